@@ -203,16 +203,23 @@ def compare(views: Sequence[NodeReport]) -> Iterator[str]:
                 " that of"
                 f" {one.id}. Correct it: certificates and sessions depend on it."
             )
-    if len({view.timeouts for view in views}) > 1:
-        found = "; ".join(f"{v.id}: {v.timeouts[0]:g} and {v.timeouts[1]:g} s" for v in views)
-        yield (
-            f"heartbeat_timeout and election_timeout differ ({found}), so the servers do not agree"
-            " on when a leader is missing. Use the same on all: `raft config set-all` changes them"
-            " until the next restart; change your application's Config to make that permanent."
-        )
+    yield from _compare_timeouts(views)
     clusters = {view.stats["cluster_id"]: view.id for view in views if view.stats["cluster_id"]}
     if len(clusters) > 1:
         yield (
             f"{' and '.join(clusters.values())} belong to different clusters. One of them has a"
             " wrong folder or address, or was once started alone."
+        )
+
+
+def _compare_timeouts(views: Sequence[NodeReport]) -> Iterator[str]:
+    if len({view.timeouts for view in views}) > 1:
+        found = "; ".join(f"{v.id}: {v.timeouts[0]:g} and {v.timeouts[1]:g} s" for v in views)
+        # Every server accepts the longest ones, whatever its `leader_lease_timeout`.
+        heartbeat, election = map(max, zip(*(view.timeouts for view in views), strict=True))
+        yield (
+            f"heartbeat_timeout and election_timeout differ ({found}), so the servers do not agree"
+            " on when a leader is missing. Use the same on all: `raft config set-all"
+            f" heartbeat_timeout={heartbeat} election_timeout={election}` changes them until the"
+            " next restart; change your application's Config to make that permanent."
         )

@@ -103,7 +103,7 @@ def open_read_only(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | Se
     except StoreLockedError as error:
         raise StoreLockedError(
             f"a running node is using {folder}: stop its service, and run this again. `raft status`"
-            " and `raft backup` work while the node is running"
+            " and `raft backup cluster.raft` work while the node is running"
         ) from error
     except StoreError as error:
         if "disk I/O error" in str(error) and os.statvfs(folder).f_bavail < _MIN_FREE_BLOCKS:

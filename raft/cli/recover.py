@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import os
+import shlex
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -88,10 +91,25 @@ def _check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> Non
         if stopped.members.get(name) == address:
             raise RaftError(
                 f"{name} at {address} belongs to another cluster. If {name} was recovered,"
-                f" rename {_describe_storage(stopped)}, start this service, and run `raft add"
-                f" {own} {stopped.address}` on {name}. Otherwise, stop {name} or correct"
-                " MEMBERS, and run this command again"
+                f" {_describe_joining(stopped, name)}. Otherwise, stop {name} or correct MEMBERS,"
+                " and run this command again"
             )
+
+
+def _describe_joining(stopped: NodeArguments, recovered: str) -> str:
+    """Return how to join a recovered server, and keep the writes that only this one has."""
+    join = (
+        f"start this service, and run `raft add {stopped.config.local_id} {stopped.address}` on the"
+        f" host of {recovered}. Keep the old folder, which may have writes that {recovered} lacks"
+    )
+    if not isinstance(stopped.storage, Path):
+        return f"rename {_describe_storage(stopped)}, {join}"
+    names = (f"{stopped.storage.absolute()}.old-{number}" for number in itertools.count(1))
+    old = next(name for name in names if not os.path.lexists(name))
+    return (
+        f"rename {stopped.storage} to {old}, {join}: `raft inspect --log {shlex.quote(old)}` lists"
+        " its entries"
+    )
 
 
 def recover_node(
@@ -232,6 +250,7 @@ def _next_steps(
             "3. Then here, one after the other:",
             *(
                 f"   raft add {each['id']} {stopped.members.get(each['id'], each['address'])}"
+                + ("" if each["suffrage"] == "voter" else " --nonvoter")
                 for each in others
             ),
         ]

@@ -36,7 +36,13 @@ FAILING_STEP_PATTERN = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
 
 def names_a_leader(rejection: str) -> bool:
     """Return True if a vote was rejected because the voter has a leader."""
-    return re.fullmatch(LEADER_IS_KNOWN.format(".*"), rejection) is not None
+    return bool(leader_named_in(rejection))
+
+
+def leader_named_in(rejection: str) -> str:
+    """Return the leader because of which a vote was rejected, or "" for any other reason."""
+    found = re.fullmatch(LEADER_IS_KNOWN.format("(.*)"), rejection)
+    return found[1] if found else ""
 
 
 def is_unknown_method(error: BaseException) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -12,6 +14,7 @@ from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
 from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
 from raft.types import Configuration, Peer
+from raft.util.variables import read_variable
 
 _POLL_INTERVAL = 0.2  # seconds
 
@@ -26,11 +29,20 @@ def advise_on_socket(error: Exception) -> str:
     if "refused" in text or "No such file" in text:
         text = text.removesuffix(". Start a node with `raft serve`")  # the client's shorter advice
         return (
-            f"{text}. Start the node with `raft serve`, or pass its address with --socket. If the"
-            " node exits right after it starts, read its log, and check its data directory with"
-            " `raft inspect`"
+            f"{text}. Start the node's service, or run `raft serve` with that service's variables,"
+            " or pass the node's address with --socket. If the node exits right after it starts,"
+            f" read its log{_advise_on_folder()}"
         )
     return f"{text}. The node may be overloaded or stuck: check its log"
+
+
+def _advise_on_folder() -> str:
+    """Return how to check this host's data directory, if the environment shows where it is."""
+    host, folder = (read_variable(os.environ, name) for name in ("HOST", "FOLDER"))
+    folder = os.path.expanduser(folder or f"data/{host or 'dev'}")
+    if not os.path.exists(os.path.join(folder, "raft.db")):
+        return ""
+    return f", and check its data directory with `raft inspect {shlex.quote(folder)}`"
 
 
 def leader_peers(client: RaftClient) -> list[Peer]:

@@ -79,6 +79,6 @@ def describe_missed_changes(
     if own in voters:
         return f"{known}. Run `raft doctor` on the host of {who}."
     return (
-        f"{known}. So {own} was removed, or has no vote. If it is to come back, say `raft add {own}"
+        f"{known}. So {own} was removed, or has no vote. If it is to come back, run `raft add {own}"
         f" {address}` on the host of {who} while its service runs."
     )

@@ -174,7 +174,8 @@ def diagnose_functions(parts: SharedConnection, now: float) -> Iterator[str]:
         subject = f"1 run of {name} waits" if count == 1 else f"{count:,} runs of {name} wait"
         yield (
             f"{subject} for other code: `raft run {number}` says why. Deploy the code that the run"
-            " began with, or end the wait with `--cancel` or `--repeat --after STEP`."
+            f" began with, or end the wait with `raft run {number} --cancel`. To repeat the run"
+            " from a step instead, see `raft help functions`."
         )
     for key in list_keys(parts):
         if key.is_stuck or now - key.since > _KEY_HELD_SECONDS:
@@ -187,7 +188,8 @@ def _describe_blocked_key(key: KeyInfo) -> str:
     cause = "That run waits for other code" if key.is_stuck else "The wait has lasted over an hour"
     return (
         f"{subject} for the key {sanitize_for_log(repr(key.key))}, which run {key.run} has."
-        f" {cause}. `raft run {key.run}` shows the run, and `--cancel` frees the key."
+        f" {cause}. `raft run {key.run}` shows the run, and `raft run {key.run} --cancel` frees"
+        " the key."
     )
 
 

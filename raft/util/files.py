@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shlex
 import shutil
 import stat
 
@@ -142,10 +143,14 @@ def _check_regular_file(path: _Path, status: os.stat_result, *, require_owner: b
 
 def _check_owner(path: _Path, status: os.stat_result) -> None:
     if not _has_trusted_owner(status):
+        advice = ""
+        if stat.S_ISDIR(status.st_mode):
+            command = f"chown -R {os.geteuid()} {shlex.quote(os.path.abspath(path))}"
+            advice = f". If the service's user has changed, run `{command}` as root"
         raise OSError(
             errno.EPERM,
             f"it belongs to user {status.st_uid}, not to this process's user {os.geteuid()}: run"
-            " this as its owner",
+            f" this as its owner{advice}",
             os.fspath(path),
         )
 

@@ -2,13 +2,17 @@
 
 `raft doctor` prints these findings for operators. No finding advises deleting a server's data,
 because after an undetected rollback any server may hold the only copy of acknowledged writes.
+
+A command in a finding must work as printed. Findings are also shown on other hosts, so they name
+the host if it matters. A server without a vote or a leader cannot pass a command on.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 
-from raft.compat.texts import names_a_leader
+from raft.compat.texts import leader_named_in
 from raft.engine.core import Core
 from raft.engine.diagnostics.divergence import find_diverged
 from raft.engine.diagnostics.network_hints import add_advice, is_unreachable
@@ -21,7 +25,7 @@ from raft.engine.state import PublishedState
 from raft.errors import TooOldError
 from raft.interfaces import WithDoubts
 from raft.messages import RPCHeader
-from raft.types import Peer, RaftState, ServerID, ServerSuffrage, sanitize_for_log
+from raft.types import Peer, RaftState, ServerAddress, ServerID, ServerSuffrage, sanitize_for_log
 from raft.util.durations import format_duration
 
 # A peer or the state machine is reported as lagging if it is more entries behind than this.
@@ -116,17 +120,24 @@ def _busy_seconds(core: Core) -> float:
     return 0.0 if since is None else core.runtime.monotonic() - since
 
 
+def _own_address(core: Core) -> ServerAddress:
+    return core.seed_addresses.get(core.local_id, core.header.address)
+
+
 def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
-    members = now.configuration
+    members, address = now.configuration, _own_address(core)
     if not members.servers:
+        example = json.dumps([{"id": core.local_id, "address": address}])
         yield (
-            "This server belongs to no cluster yet. Have a leader add it, or, for a new cluster,"
-            " run `raft bootstrap --peers FILE` on one server."
+            f"This server belongs to no cluster yet. To join one, run `raft add {core.local_id}"
+            f" {address}` on the host of a member. For a new cluster, list the members in"
+            f" peers.json, as in {example}, and run `raft bootstrap --peers peers.json` on one"
+            " server."
         )
     elif members.server(core.local_id) is None:
         yield (
             f"{core.local_id} is not a member. If it was removed on purpose, stop it. If not, run"
-            f" `raft add {core.local_id} {core.header.address}` on the host of a member."
+            f" `raft add {core.local_id} {address}` on the host of a member."
         )
     elif now.role is RaftState.LEADER:
         yield from _peer_problems(core, now)
@@ -177,7 +188,7 @@ def _address_problems(core: Core) -> Iterator[str]:
     if own is not None and given and own.address not in (given, core.header.address):
         yield (
             f"The cluster has {own.id} at {own.address}, and MEMBERS at {given}. Run `raft move"
-            f" {own.id} {given}`, or the other servers cannot reach it."
+            f" {own.id} {given}` on the host of another voter, or the others cannot reach it."
         )
     asker = _recent_outside_candidate(core)
     if asker is not None and now.leader_id and now.configuration.server(asker.id) is None:
@@ -254,8 +265,8 @@ def _functions_without_workers(core: Core) -> Iterator[str]:
         if (ready := found["ready"]) and not found["workers"]:
             yield (
                 f"{ready} {'run' if ready == 1 else 'runs'} of {sanitize_for_log(name)} cannot go"
-                " on, because"
-                " no worker knows that function. Start one with `raft work MODULE`."
+                " on, because no worker knows that function. Start one with `raft work MODULE`,"
+                " naming the module that defines it."
             )
 
 
@@ -277,11 +288,8 @@ def _election_problems(core: Core, now: PublishedState) -> Iterator[str]:
         yield f"{own} got {lost.votes} of {lost.voters} votes, and needs {quorum}."
         for peer, reason in lost.refusals.items():
             yield f"{peer} has not voted for {own}: {_advise_on_peer(core, now, peer, reason)}"
-        if any(map(names_a_leader, reasons)):
-            yield (
-                f"So there is a leader that does not reach {own}. Run `raft doctor` on its host. If"
-                f" {own} has a new address, run `raft move` there."
-            )
+        if leader := next(filter(None, map(leader_named_in, reasons)), ""):
+            yield _describe_unheard_leader(core, now, leader)
         elif (
             lost.voters - sum(is_unreachable(r) or r == DISK_LOSS_REASON for r in reasons) < quorum
         ):
@@ -299,6 +307,17 @@ def _election_problems(core: Core, now: PublishedState) -> Iterator[str]:
             )
 
 
+def _describe_unheard_leader(core: Core, now: PublishedState, leader: ServerID) -> str:
+    own, address = core.local_id, _own_address(core)
+    text = (
+        f"So there is a leader that does not reach {own}."
+        f" Run `raft doctor` on the host of {leader}."
+    )
+    if any(each.id == own and each.address != address for each in now.configuration.servers):
+        text += f" If {own} has moved, run `raft move {own} {address}` on the host of {leader}."
+    return text
+
+
 def _peer_problems(core: Core, now: PublishedState) -> Iterator[str]:
     """Yield the leader's findings about its peers."""
     peers = describe_peers(core)
@@ -313,7 +332,8 @@ def _peer_problems(core: Core, now: PublishedState) -> Iterator[str]:
             yield (
                 f"{peer.id} has lost some or all of its data, so its vote does not count. If its"
                 " disk is just unmounted, stop its service and mount it. Otherwise run `raft remove"
-                f" {peer.id}`, and then `raft add {peer.id} {peer.address}`."
+                f" {peer.id}`, and then `raft add {peer.id} {peer.address}`, both on the host of"
+                f" {core.local_id}."
             )
         elif (peer.lag or 0) > _MAX_LAG_ENTRIES:
             yield f"{peer.id} is {peer.lag:,} entries behind, and catching up ({peer.activity})."
@@ -389,8 +409,8 @@ def _disk_problems(core: Core) -> Iterator[str]:
         yield (
             f"{own} was started on an older copy of its data, and cannot lead. If the right disk is"
             " just unmounted, stop the service and mount it. Otherwise run `raft remove"
-            f" {own}`, and then `raft add {own}"
-            f" {core.seed_addresses.get(own, core.header.address)}`."
+            f" {own}`, and then `raft add {own} {_own_address(core)}`, both on the host of"
+            " another voter."
         )
     if not core.corruption.is_intact():
         yield (
@@ -433,7 +453,7 @@ def _fsm_problems(core: Core) -> Iterator[str]:
     elif failure := core.snapshotter.failure:
         yield (
             f"The last snapshot of this server failed: {failure}. Until one succeeds, the log"
-            " grows. Fix the cause, and run `raft snapshot`."
+            f" grows. Fix the cause, and run `raft snapshot` on the host of {core.local_id}."
         )
     pending, pace = core.fsm.pending(), core.fsm.seconds_per_entry
     if pending > _MAX_LAG_ENTRIES or pending * pace > _MAX_BACKLOG_SECONDS:

@@ -219,7 +219,8 @@ def describe_lost_writes(core: Core) -> Iterator[str]:
         yield (
             f"{own} does not follow {' or '.join(rejected)}, whose log conflicts with entries"
             f" committed on {own}. Keep the data directory of {own}, which may hold the only copy"
-            ' of acknowledged writes, and read "Lost writes" in `raft help backup`.'
+            f" of acknowledged writes. Save its state with `raft backup lost-state.raft` on the"
+            f' host of {own}, and read "Lost writes" in `raft help backup`.'
         )
 
 

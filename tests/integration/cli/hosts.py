@@ -57,6 +57,7 @@ class Hosts:
         self.nodes = {}
         self.acknowledged = []
         self.config = QUICK
+        self.variables = {}  # replace those of `log_in`
         self.make_fsm = lambda: ExactlyOnce(Ledger())
         self._running = {}
 
@@ -73,8 +74,10 @@ class Hosts:
             arguments = self.root / name, self.make_fsm(), name, members or self.members
             self.serve(name, open_node(*arguments, config=config))
 
-    def serve(self, name, node):
+    def serve(self, name, node, *stores):
         running = self._running[name] = ExitStack()
+        for store in stores:
+            running.enter_context(store)
         self.nodes[name] = running.enter_context(node)
         running.enter_context(Endpoint(node, self.socket(name)))
 
@@ -124,7 +127,7 @@ class Hosts:
             "FOLDER": str(self.root / name),
             "MEMBERS": ",".join(map("=".join, self.members.items())),
         }
-        for variable, value in variables.items():
+        for variable, value in (variables | self.variables).items():
             self._monkeypatch.setenv(variable, value)
 
     def run(self, name, command):

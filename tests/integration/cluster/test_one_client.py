@@ -150,7 +150,7 @@ def test_a_client_bootstraps_an_empty_node_only_once(empty_node):
 
 def test_the_command_bootstraps_the_node_that_asks_for_it(empty_node, folder):
     (folder / "peers.json").write_text('[{"id": "n1", "address": "n1:1"}]')
-    assert "`raft bootstrap --peers FILE`" in empty_node.explain()[0]
+    assert "`raft bootstrap --peers peers.json`" in empty_node.explain()[0]
 
     assert main(["bootstrap", "--peers", "peers.json", "--socket", "empty.sock"]) == 0
 

@@ -64,8 +64,9 @@ def test_servers_that_have_started_at_other_times_do_not_differ() -> None:
 
 def test_a_server_without_a_cluster_and_one_that_was_removed_say_so() -> None:
     assert explain(node_with(EMPTY_CONFIGURATION)) == [
-        "This server belongs to no cluster yet. Have a leader add it, or, for a new cluster,"
-        " run `raft bootstrap --peers FILE` on one server."
+        "This server belongs to no cluster yet. To join one, run `raft add n1 n1:1` on the host of"
+        ' a member. For a new cluster, list the members in peers.json, as in [{"id": "n1",'
+        ' "address": "n1:1"}], and run `raft bootstrap --peers peers.json` on one server.'
     ]
     assert explain(node_with(servers("n2", "n3"))) == [
         "n1 is not a member. If it was removed on purpose, stop it. If not, run `raft add n1 n1:1`"
@@ -115,8 +116,7 @@ def test_a_server_that_the_leader_does_not_reach_is_told_so() -> None:
     )
 
     assert explain(core)[-1] == (
-        "So there is a leader that does not reach n1. Run `raft doctor` on its host. If n1 has a"
-        " new address, run `raft move` there."
+        "So there is a leader that does not reach n1. Run `raft doctor` on the host of n2."
     )
 
 
@@ -264,7 +264,8 @@ def test_a_leader_says_when_no_other_server_may_fail() -> None:
     assert explain(core) == [
         "n3 has lost some or all of its data, so its vote does not count. If its disk is just"
         " unmounted, stop its service and mount it. Otherwise run `raft remove n3`, and"
-        " then `raft add n3 n3:1`.",
+        " then `raft add n3 n3:1`,"
+        " both on the host of n1.",
         "If one more server fails, no command works.",
     ]
 

@@ -1,0 +1,831 @@
+"""Follow every piece of advice of `raft doctor`, `raft status` and `raft recover` as printed.
+
+Each test causes a problem in a cluster of a user's own state machine, takes the commands from the
+printed message, and runs each on the host that the message names. It ends with a healthy cluster
+that has every acknowledged write once, except those in a file that the message names.
+"""
+
+import ast
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import textwrap
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from examples.kv.tour import free_address
+from raft import Configuration, Raft, RaftError, Server
+from raft.backup import open_backup
+from raft.cli import recover
+from raft.shared import Shared, SharedMachine
+from raft.shared.inspection import list_schedules
+from raft.snapshots import FileSnapshotStore
+from raft.testing.cluster import wait_for
+from raft.transport import TCPTransport
+from raftsqlite import SQLiteStore
+from tests.integration.cli.hosts import PATIENCE, QUICK, TIMEOUT, Ledger
+
+pytestmark = pytest.mark.timeout(120)
+
+ROOT = Path(__file__).parents[3]
+# The sources of the messages that the three commands print.
+SOURCES = """
+    cli/admin.py:status cli/admin.py:NO_SOCKET_MESSAGE cli/doctor.py cli/offline.py cli/recover.py
+    engine/diagnostics/*.py engine/disk_loss/lost_writes.py engine/lifecycle/recovery*.py
+    engine/roles/leadership/consent.py engine/roles/leadership/upgrades.py bootstrap.py folder.py
+    service/folder_check.py service/operations.py:advise_on_socket
+    service/operations.py:_advise_on_folder service/peer_probe.py shared/inspection.py
+"""
+NEVER_PRINTED = Counter(
+    {
+        "time_write: doctor": 1,  # doctor ignores this error
+        "_apply_probe_results: recover": 1,  # the text is searched for
+        "advise_on_socket: serve": 1,  # the client's advice, which is cut off
+    }
+)
+FOLLOWED = Counter()
+COMMAND = re.compile(r"(?:`|^ +)(raft ([a-z]+)[^`\n]*)", re.MULTILINE)
+
+
+def follows(**commands):
+    """Declare, for each function of the sources, the commands in its text that a test runs."""
+    FOLLOWED.update(f"{place}: {word}" for place, text in commands.items() for word in text.split())
+
+    def mark(test):
+        test.commands = set(" ".join(commands.values()).split())
+        return pytest.mark.slow(test)
+
+    return mark
+
+
+def commands_in(node, place=""):
+    """Yield "function or constant: subcommand" for each command in the strings of a syntax tree."""
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+        return  # a docstring
+    if isinstance(node, ast.FunctionDef):
+        place = place or node.name
+    elif isinstance(node, ast.Assign) and not place:
+        place = ast.unparse(node.targets[0])
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+        yield from (f"{place}: {word}" for _, word in COMMAND.findall(node.value) if word != "help")
+    for child in ast.iter_child_nodes(node):
+        yield from commands_in(child, place)
+
+
+def test_every_command_in_a_message_has_a_test_that_follows_it():
+    """test_help.py checks the references to `raft help`."""
+    named = Counter()
+    for pattern, _, only in (source.partition(":") for source in SOURCES.split()):
+        paths = list((ROOT / "raft").glob(pattern))
+        assert paths, pattern
+        for path in paths:
+            found = commands_in(ast.parse(path.read_text()))
+            named.update(each for each in found if not only or each.startswith(f"{only}:"))
+
+    assert dict(named - NEVER_PRINTED - FOLLOWED) == {}, "add a test with @follows"
+    assert dict(FOLLOWED + NEVER_PRINTED - named) == {}, "no message has these commands"
+
+
+class Message:
+    """A message that a command has printed on `host`."""
+
+    def __init__(self, hosts, host, text):
+        self._hosts, self.host, self.text = hosts, host, text
+
+    def find(self, word, position=0):
+        """Return the host on which to run the subcommand `word`, and the whole command."""
+        found = [each for each in COMMAND.finditer(self.text) if each[2] == word]
+        assert found, f"no `raft {word}` in: {self.text}"
+        start, end = found[position].span()
+        sentence = self.text[:start].rpartition(". ")[2] + self.text[end:].partition(". ")[0]
+        self._hosts.followed.add(word)
+        host = self.host
+        if named := re.search(r"host of (n\d)", sentence):
+            host = named[1]
+        elif re.search("host of (a|another) (member|voter)", sentence):
+            host = next(name for name in self._hosts.nodes if self._is_other_voter(name))
+        return host, found[position][1]
+
+    def _is_other_voter(self, name):
+        members = self._hosts.nodes[name].get_configuration().result()
+        return name != self.host and name not in self.subject() and members.has_vote(name)
+
+    def subject(self):
+        return re.findall(r"raft (?:add|move|remove) (n\d)", self.text)
+
+    def run(self, *words, position=0):
+        """Run commands until they succeed, and return the last one's output."""
+        for word in words:
+            host, command = self.find(word, position)
+            # A removal may take effect although an election has made the command fail.
+            output = self._hosts.until(
+                host,
+                command,
+                lambda status, text, word=word: (
+                    status == 0 or (word == "remove" and "there is no server" in text)
+                ),
+            )
+        return output
+
+    def ask(self, word, words, host=None):
+        """Run a command that leads to the next message, which contains `words`."""
+        named, command = self.find(word)
+        return message(self._hosts, host or named, words, command)
+
+
+def message(hosts, host, words, command="raft doctor"):
+    """Repeat a command until a line of its output has `words`, and return that line."""
+    lines = hosts.read(host, words, command).splitlines()
+    return Message(hosts, host, next(line for line in lines if words in line))
+
+
+@pytest.fixture(autouse=True)
+def _prepare(request, hosts, monkeypatch):
+    """Add `assert_healthy`, which also checks that the test has run the commands it declares."""
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("raft.cli.admin._POLL_INTERVAL", 0.01)
+    monkeypatch.setattr("raft.ipc.departures._PROCESS_EXIT_GRACE", 0.0)
+    hosts.followed = set()
+    hosts.elsewhere = []  # acknowledged writes that the test has found in a file instead
+
+    def check():
+        assert hosts.followed >= request.function.commands
+        hosts.write()
+        for name, node in hosts.nodes.items():
+            assert "Nothing is wrong" in hosts.succeed(name, "raft doctor")
+            members = node.get_configuration().result()
+            assert {server.id for server in members.servers} == set(hosts.nodes)
+            assert sorted(node.query(b"", PATIENCE)) == sorted(
+                {*hosts.acknowledged} - {*hosts.elsewhere}
+            )
+
+    hosts.assert_healthy = check
+
+
+def wipe(hosts, *names):
+    for name in names:
+        shutil.rmtree(hosts.root / name)
+
+
+def set_aside(hosts, name):
+    return (hosts.root / name).rename(hosts.root / f"{name}.old")
+
+
+def copy_folder(hosts, name):
+    shutil.copytree(hosts.root / name, hosts.root / "copy")
+
+
+def roll_back(hosts, name):
+    wipe(hosts, name)
+    (hosts.root / "copy").rename(hosts.root / name)
+
+
+def restart(hosts, *names):
+    for name in names:
+        hosts.stop(name)
+        hosts.start(name)
+        hosts.write()
+
+
+def wait_until_known(hosts, name, after=-1):
+    """Wait until the other servers would notice that `name` lost its data, or an epoch."""
+
+    def knows(node):
+        notes = node._core.incarnations.records_for_rollback_check(name)
+        return any(note.run > after for note in notes)
+
+    wait_for(lambda: all(knows(node) for i, node in hosts.nodes.items() if i != name), PATIENCE)
+
+
+def start_own_node(hosts, name):
+    """Start a node that is built with `Raft(...)`, and so knows nothing of MEMBERS."""
+    folder = hosts.root / name
+    folder.mkdir(exist_ok=True)
+    store = SQLiteStore(folder / "raft.db")
+    config, transport = replace(QUICK, local_id=name), TCPTransport(hosts.members[name])
+    node = Raft(config, hosts.make_fsm(), store, store, FileSnapshotStore(folder), transport)
+    hosts.serve(name, node, store)
+
+
+@contextmanager
+def service(hosts, host, command):
+    """Run a command that does not end by itself in a process of its own."""
+    hosts.log_in(host)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(ROOT))
+        process = subprocess.Popen([sys.executable, "-m", *shlex.split(command)])
+    try:
+        yield
+    finally:
+        process.send_signal(signal.SIGTERM)
+        try:
+            process.wait(PATIENCE)
+        finally:
+            process.kill()
+
+
+# ---- membership ----
+
+
+@follows(_cluster_problems="bootstrap add")
+def test_empty_nodes_of_the_application_form_a_cluster_or_join_it(hosts):
+    hosts.members = {"n1": free_address(), "n2": free_address()}
+    start_own_node(hosts, "n1")
+    advice = message(hosts, "n1", "belongs to no cluster yet", "raft status")
+
+    for name, content in re.findall(r"in (\S+\.json), as in (\[.*\])", advice.text):
+        Path(name).write_text(content)
+    advice.run("bootstrap")
+    hosts.write()
+    start_own_node(hosts, "n2")
+    message(hosts, "n2", "belongs to no cluster yet").run("add")
+
+    hosts.assert_healthy()
+
+
+@follows(_cluster_problems="add")
+def test_a_removed_server_is_added_again(hosts):
+    hosts.form()
+    name = hosts.followers()[0]
+    hosts.succeed(hosts.leader(), f"raft remove {name}")
+
+    # On a busy machine, the server may miss its removal. It then gets the same command from a peer.
+    message(hosts, name, "`raft add").run("add")
+
+    hosts.assert_healthy()
+
+
+@follows(__init__="add", _servers_never_added="add")
+def test_new_servers_in_members_are_added(hosts):
+    hosts.form(1)
+    hosts.members["n2"] = free_address()
+    hosts.start("n2")
+    restart(hosts, "n1")
+    message(hosts, "n1", "MEMBERS names n2").run("add")
+
+    for name in ("n3", "n0"):  # the first id tries to form a cluster, and the others wait for it
+        hosts.members[name] = free_address()
+        hosts.start(name)
+        message(hosts, name, "`raft add").run("add")
+
+    hosts.assert_healthy()
+
+
+@follows(_servers_never_removed="remove")
+def test_a_server_that_has_left_members_is_removed(hosts):
+    hosts.form()
+    hosts.stop("n1", "n2", "n3")
+    del hosts.members["n3"]
+    hosts.start("n1", "n2")
+
+    message(hosts, hosts.followers()[0], "MEMBERS does not list n3").run("remove")
+
+    hosts.assert_healthy()
+
+
+@follows(describe_missed_changes="add")
+@pytest.mark.parametrize("command", ["doctor", "recover"])
+def test_a_server_that_was_removed_while_it_was_down_comes_back(hosts, command):
+    hosts.form()
+    hosts.stop("n3")
+    hosts.write()
+    hosts.succeed(hosts.leader(), "raft remove n3")
+    restart(hosts, hosts.leader())  # it would tell n3 of its removal
+
+    if command == "doctor":
+        hosts.start("n3")
+    advice = message(hosts, "n3", "The cluster has gone on", f"raft {command}")
+    if command == "recover":
+        hosts.start("n3")
+    advice.run("add")
+
+    hosts.assert_healthy()
+
+
+@follows(describe_missed_changes="doctor")
+def test_a_server_that_has_missed_a_change_is_sent_to_one_that_knows_it(hosts):
+    hosts.form()
+    hosts.stop("n3")
+    hosts.members["n4"] = free_address()
+    hosts.start("n4")
+    hosts.succeed(hosts.leader(), f"raft add n4 {hosts.members['n4']}")
+
+    advice = message(hosts, "n3", "The cluster has gone on", "raft recover")
+    assert "n3" in advice.ask("doctor", "start its service").text
+    hosts.start("n3")
+
+    hosts.assert_healthy()
+
+
+@follows(_absent_objection="remove remove")
+def test_a_silent_voter_that_blocks_a_feature_is_removed(hosts):
+    hosts.make_fsm = lambda: SharedMachine(Ledger())
+    hosts.members = {name: free_address() for name in ("n1", "n2", "n3")}
+    hosts.start("n1", "n2")
+    members = Configuration([Server(*each) for each in hosts.members.items()])
+    hosts.nodes["n1"].bootstrap_cluster(members).result(PATIENCE)
+    hosts.write()
+
+    with closing(Shared(hosts.nodes["n1"], timeout=TIMEOUT)) as shared:
+        sell = shared.durable(lambda: None, name="sell")
+
+        def is_refused(*_):
+            with suppress(RaftError, TimeoutError):
+                sell.start()
+            return "need a new feature" in hosts.run("n1", "raft doctor")[1]
+
+        wait_for(is_refused, PATIENCE)
+    message(hosts, "n1", "need a new feature").run("remove")
+
+    with closing(Shared(hosts.nodes["n1"], timeout=PATIENCE)) as shared:
+        run = shared.durable(lambda: 7, name="sell").start()
+        with shared.work(1):
+            assert run.result(PATIENCE) == 7
+    hosts.assert_healthy()
+
+
+# ---- addresses ----
+
+
+def move(hosts, name):
+    hosts.stop(name)
+    hosts.write()
+    hosts.members[name] = free_address()
+    hosts.start(name)
+
+
+@follows(_address_problems="move")
+def test_a_server_with_a_new_address_is_moved(hosts):
+    hosts.form()
+    move(hosts, "n3")
+
+    message(hosts, "n3", "and MEMBERS at").run("move")
+
+    hosts.assert_healthy()
+
+
+@follows(_advise_on_peer="move")
+def test_the_leader_finds_the_new_address_in_members(hosts):
+    hosts.form()
+    hosts.stop("n1", "n2", "n3")
+    hosts.members["n3"] = free_address()
+    hosts.start("n1", "n2", "n3")
+    hosts.succeed("n1", "raft status")
+
+    advice = hosts.until("n1", "raft doctor", lambda _, text: "raft move n3" in text)
+    Message(hosts, "n1", next(t for t in advice.splitlines() if "raft move n3" in t)).run("move")
+
+    hosts.assert_healthy()
+
+
+@follows(_describe_unheard_leader="doctor move")
+def test_a_server_that_its_leader_does_not_reach_is_moved(hosts):
+    hosts.form()
+    hosts.stop("n3")
+    hosts.write()
+    hosts.members["n3"] = free_address()
+    start_own_node(hosts, "n3")
+
+    advice = message(hosts, "n3", "does not reach n3")
+    advice.ask("doctor", "n3 has been missing")
+    advice.run("move")
+
+    hosts.assert_healthy()
+
+
+@follows(_election_problems="move")
+def test_servers_that_have_all_moved_go_back_and_move_one_by_one(hosts):
+    hosts.form()
+    hosts.stop("n1", "n2", "n3")
+    old, new = hosts.members, {name: free_address() for name in hosts.members}
+    hosts.start("n1", "n2", "n3", members=new)
+
+    assert "old addresses again" in message(hosts, "n1", "`raft move` needs a leader").text
+    hosts.stop("n1", "n2", "n3")
+    hosts.start("n1", "n2", "n3", members=old)
+    for name in new:
+        hosts.stop(name)
+        hosts.write()
+        hosts.members[name] = new[name]
+        hosts.start(name)
+        message(hosts, name, "and MEMBERS at").run("move")
+    restart(hosts, "n1", "n2")
+
+    hosts.assert_healthy()
+
+
+# ---- servers that are down or differ ----
+
+
+@follows(_ADVICE="doctor", advise_on_socket="serve", _advise_on_folder="inspect")
+def test_a_stopped_server_is_found_inspected_and_started(hosts):
+    # The advice is for host names, and only `localhost` in lower case is known to be none.
+    hosts.members = {f"n{i}": free_address().replace("127.0.0.1", "LOCALHOST") for i in (1, 2, 3)}
+    hosts.start(*hosts.members)
+    hosts.write()
+    hosts.settle()
+    hosts.stop("n3")
+    hosts.write()
+
+    advice = message(hosts, "n1", "on that host").ask("doctor", "no node serves", host="n3")
+    assert "n3" in advice.run("inspect")
+    with service(hosts, *advice.find("serve")):
+        hosts.succeed("n3", "raft status")
+        hosts.succeed("n1", "raft doctor")
+    hosts.start("n3")
+
+    hosts.assert_healthy()
+
+
+@follows(NO_SOCKET_MESSAGE="serve")
+def test_a_developer_without_a_node_starts_one(hosts):
+    hosts.variables = {"RAFT_SOCKET": "", "MEMBERS": "", "HOST": "", "FOLDER": ""}
+    hosts.variables["RAFT_TEST_SOCKET"] = f"unix://{hosts.root}/data/raft.sock"
+
+    with service(hosts, *message(hosts, "n1", "give --socket", "raft status").find("serve")):
+        assert "Nothing is wrong" in hosts.succeed("n1", "raft doctor")
+
+
+@follows(_compare_timeouts="config")
+def test_different_timeouts_are_made_equal(hosts):
+    hosts.form()
+    hosts.stop("n3")
+    longer = dict.fromkeys(("heartbeat_timeout", "election_timeout", "leader_lease_timeout"), 0.5)
+    hosts.start("n3", **longer)
+    doctor = "raft doctor " + " ".join(f"--socket {hosts.socket(name)}" for name in hosts.nodes)
+
+    message(hosts, "n1", "election_timeout differ", doctor).run("config")
+
+    assert "differ" not in hosts.run("n1", doctor)[1]
+    hosts.assert_healthy()
+
+
+@follows(_fsm_problems="snapshot")
+def test_a_failed_snapshot_is_repeated_on_the_right_host(hosts, monkeypatch):
+    hosts.form()
+    name = hosts.followers()[0]
+    with monkeypatch.context() as patch:
+        patch.setattr(Ledger, "snapshot", lambda _: 1 / 0)
+        assert hosts.nodes[name].snapshot().exception(PATIENCE)
+
+    message(hosts, hosts.leader(), "The last snapshot").run("snapshot")
+
+    assert hosts.nodes[name].stats()["last_snapshot_index"] != "0"
+    hosts.assert_healthy()
+
+
+@follows(_overdue_backup="backup")
+def test_an_overdue_backup_is_taken(hosts):
+    hosts.config = replace(QUICK, max_backup_age=3600)
+    hosts.form()
+
+    message(hosts, hosts.followers()[0], "no backup").run("backup")
+
+    hosts.assert_healthy()
+
+
+@follows(_cluster_problems="doctor")
+def test_a_leader_that_commits_nothing_points_to_the_disks_of_the_others(hosts, monkeypatch):
+    hosts.config = replace(QUICK, commit_stall_timeout=TIMEOUT, disk_stall_timeout=4 * TIMEOUT)
+    hosts.form()
+    leader, others, is_repaired = hosts.leader(), hosts.followers(), threading.Event()
+    with ExitStack() as repair:
+        repair.callback(is_repaired.set)
+        for name in others:
+            hosts.nodes[name]._core.disk.submit("hang", is_repaired.wait)
+        hosts.nodes[leader].barrier()
+
+        advice = message(hosts, leader, "committed nothing")
+        advice.ask("doctor", "this server's disk takes longer", host=others[0])
+
+    hosts.assert_healthy()
+
+
+# ---- lost disks ----
+
+
+@follows(_peer_problems="remove add")
+def test_a_wiped_voter_is_rebuilt(hosts):
+    hosts.form()
+    wait_until_known(hosts, "n3")
+    hosts.stop("n3")
+    wipe(hosts, "n3")
+    hosts.write()
+    hosts.start("n3")
+
+    message(hosts, "n3", "has lost some or all of its data").run("remove", "add")
+
+    hosts.assert_healthy()
+
+
+@follows(_disk_problems="remove add")
+def test_a_voter_that_was_rolled_back_is_rebuilt(hosts):
+    hosts.form()
+    epoch = hosts.nodes["n3"]._core.epochs
+    hosts.stop("n3")
+    copy_folder(hosts, "n3")
+    hosts.start("n3")
+    wait_until_known(hosts, "n3", after=epoch.latest())
+    hosts.stop("n3")
+    roll_back(hosts, "n3")
+    hosts.write()
+    hosts.start("n3")
+
+    message(hosts, "n3", "n3 was started on an older copy").run("remove", "add")
+
+    hosts.assert_healthy()
+
+
+def lose_writes(hosts, on_n1=lambda: None):
+    """Let n2 and n3 go on without two writes that only the disk of n1 has. Return those."""
+    hosts.form()
+    hosts.stop("n1", "n2", "n3")
+    copy_folder(hosts, "n3")
+    hosts.start("n1", "n3")
+    lost = [hosts.write(), hosts.write()]
+    hosts.nodes["n1"].call(lost[0].encode(), PATIENCE, operation_id=lost[0])  # a retry
+    on_n1()
+    term = hosts.nodes["n1"].current_term()
+    hosts.stop("n1", "n3")
+    roll_back(hosts, "n3")
+    hosts.start("n2", "n3")
+
+    def is_past_n1():
+        if min(node.current_term() for node in hosts.nodes.values()) > term + 1:
+            return True
+        hosts.nodes[hosts.leader()].leadership_transfer().exception(PATIENCE)
+
+    wait_for(is_past_n1, PATIENCE)
+    hosts.write()
+    # An early campaign of n1 would reveal the rollback, and leave the cluster without a leader.
+    hosts.start("n1", heartbeat_timeout=600, election_timeout=600)
+    hosts.read("n1", "Acknowledged writes are lost", "raft status")
+    hosts.nodes["n1"].reload_config(hosts.nodes["n2"].reloadable_config())
+    return lost
+
+
+def read_manual(hosts, advice):
+    return json.loads(hosts.succeed(advice.host, f"{advice.find('help')[1]} --json"))["text"]
+
+
+def repeat_lost_writes(hosts):
+    """Run the loop of the manual on the file that doctor names, and move that file away."""
+    advice = message(hosts, "n2", "saved them in")
+    path = Path(re.search(r"saved them in (\S+jsonl)", advice.text)[1])
+    (loop,) = re.findall(r"(?ms)^ +import json\n.*?client\.call.*?\n", read_manual(hosts, advice))
+    loop = loop.replace("unix:///run/shop/raft.sock", hosts.socket("n2"))
+    exec(re.sub(r"lost-entries-\S+jsonl", str(path), textwrap.dedent(loop)), {})
+    path.rename(hosts.root / path.name)
+
+
+@follows()
+def test_lost_writes_are_repeated_once_by_the_loop_of_the_manual(hosts):
+    lost = lose_writes(hosts)
+    hosts.nodes["n2"].call(lost[1].encode(), PATIENCE, operation_id=lost[1])  # its client was first
+
+    repeat_lost_writes(hosts)
+
+    hosts.assert_healthy()
+
+
+@follows()
+def test_lost_writes_that_cannot_be_saved_are_kept_until_they_can(hosts):
+    obstacle = hosts.root / "n1" / "lost-entries.tmp"
+    lose_writes(hosts, obstacle.mkdir)
+
+    message(hosts, "n2", "cannot save them")
+    obstacle.rmdir()
+    repeat_lost_writes(hosts)
+
+    hosts.assert_healthy()
+
+
+@follows(describe_lost_writes="backup")
+def test_a_server_that_rejects_the_leader_is_backed_up_and_rebuilt(hosts):
+    hosts.config = replace(QUICK, trailing_logs=0)
+
+    def compact():
+        hosts.nodes["n1"].snapshot().result(PATIENCE)
+        wait_for(lambda: not hosts.nodes["n1"]._core.log_store.first_index(), PATIENCE)
+
+    lost = lose_writes(hosts, compact)
+    advice = message(hosts, "n1", "n1 does not follow")
+
+    host, command = advice.find("backup")
+    hosts.read(host, "may be stale", command)
+    steps = read_manual(hosts, advice).partition("To rebuild `n3`:")[2].replace("n3", "n1")
+    steps = Message(hosts, "n2", steps.replace("10.0.0.3:7000", hosts.members["n1"]))
+    steps.run("remove")
+    hosts.stop("n1")
+    set_aside(hosts, "n1")
+    hosts.start("n1")
+    steps.run("add")
+
+    with open_backup(command.split()[-1]) as (_, reader):
+        saved = reader.read().decode(errors="replace")
+    assert all(f'"{row}"' in saved for row in lost)
+    hosts.elsewhere = lost
+    hosts.assert_healthy()
+
+
+# ---- recovery ----
+
+
+def confirm_recovery(hosts, name, command):
+    """Run a dry run, and then the command that it asks for. Return the next steps."""
+    assert "run this command again with --yes" in hosts.succeed(name, command)
+    status, steps = hosts.run(name, f"{command} --yes")
+    assert status == 0, steps
+    return Message(hosts, name, steps)
+
+
+def rebuild_from(hosts, steps, *others):
+    assert "give that folder another name" in steps.text
+    for name in others:
+        with suppress(FileNotFoundError):
+            set_aside(hosts, name)
+    hosts.start(steps.host, *others)
+    for position in range(len(others)):
+        steps.run("add", position=position)
+
+
+@follows(_election_problems="recover", _next_steps="add")
+@pytest.mark.parametrize("are_others_running", [False, True])
+def test_the_last_server_with_data_is_recovered(hosts, are_others_running):
+    hosts.form()
+    for name in ("n2", "n3"):
+        wait_until_known(hosts, name)
+    hosts.stop("n2", "n3")
+    wipe(hosts, "n2", "n3")
+    if are_others_running:
+        hosts.start("n2", "n3")
+
+    host, command = message(hosts, "n1", "permanently lost").find("recover")
+    hosts.stop(*hosts.nodes)
+    rebuild_from(hosts, confirm_recovery(hosts, host, command), "n2", "n3")
+
+    hosts.assert_healthy()
+
+
+@follows()
+def test_a_non_voter_stays_one_after_a_recovery(hosts):
+    hosts.form()
+    hosts.succeed("n1", "raft demote n3")
+    hosts.write()
+    hosts.settle()
+    hosts.stop("n1", "n2", "n3")
+    wipe(hosts, "n2", "n3")
+
+    rebuild_from(hosts, confirm_recovery(hosts, "n1", "raft recover"), "n2", "n3")
+
+    assert not hosts.nodes["n1"].get_configuration().result().has_vote("n3")
+    hosts.assert_healthy()
+
+
+@follows(_describe_joining="add inspect")
+def test_a_second_survivor_joins_the_recovered_server_and_keeps_its_writes(hosts):
+    hosts.form()
+    hosts.stop("n1")
+    hosts.elsewhere = [hosts.write()]
+    hosts.stop("n2", "n3")
+    wipe(hosts, "n3")
+    steps = confirm_recovery(hosts, "n1", "raft recover")  # without a look at n2
+    hosts.start("n1")
+
+    advice = message(hosts, "n2", "belongs to another cluster", "raft recover")
+    Path.rename(*map(Path, re.search(r"rename (\S+) to (\S+),", advice.text).groups()))
+    hosts.start("n2", "n3")
+    advice.run("add")
+    steps.run("add", position=1)
+
+    assert hosts.elsewhere[0] in advice.run("inspect")
+    hosts.assert_healthy()
+
+
+@follows(_check_quorum_lost="doctor")
+@pytest.mark.parametrize("words", ["forms a majority", "has a leader"])
+def test_a_recovery_that_is_not_needed_leads_to_a_start(hosts, monkeypatch, words):
+    hosts.form(3 if "majority" in words else 5)
+    hosts.stop("n1")
+    hosts.write()
+    probe = recover.probe_peers  # a firewall lets this host reach only n2
+    monkeypatch.setattr(recover, "probe_peers", lambda *given: probe(*given[:2], given[2][:2]))
+
+    advice = message(hosts, "n1", words, "raft recover")
+    hosts.start("n1")
+    advice.run("doctor")
+
+    hosts.assert_healthy()
+
+
+@follows(open_read_only="status backup")
+def test_the_folder_of_a_running_node_is_read_through_the_node(hosts):
+    hosts.form(1)
+
+    message(hosts, "n1", "a running node is using", "raft recover").run("status", "backup")
+
+    hosts.assert_healthy()
+
+
+@follows()
+def test_a_recovery_is_undone_as_its_message_says(hosts):
+    hosts.form()
+    hosts.stop("n1", "n2", "n3")
+    steps = confirm_recovery(hosts, "n1", "raft recover")
+    assert "mv -T" in read_manual(hosts, steps)
+
+    kept = Path(re.search(r"is kept in (\S+)\. ", steps.text)[1])
+    (set_aside(hosts, "n1") / kept.name).rename(hosts.root / "n1")
+    hosts.start("n1", "n2", "n3")
+
+    hosts.assert_healthy()
+
+
+@follows()
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change an owner")
+def test_a_folder_of_another_user_is_taken_over(hosts):
+    hosts.form(1)
+    hosts.stop("n1")
+    subprocess.run(["chown", "-R", "12345", hosts.root / "n1"], check=True)
+
+    with pytest.raises((OSError, RaftError), match="belongs to user 12345") as refusal:
+        hosts.start("n1")
+    subprocess.run(shlex.split(re.search("`(chown [^`]*)", str(refusal.value))[1]), check=True)
+    hosts.start("n1")
+
+    hosts.assert_healthy()
+
+
+# ---- durable functions beside the user's state machine ----
+
+TASKS = """
+from raft.shared import Shared
+
+shared = Shared()
+shared.durable(lambda: 7, name="sell")
+shared.durable(lambda: None, name="new year", cron="@yearly")
+"""
+
+
+@pytest.fixture
+def shared(hosts):
+    hosts.make_fsm = lambda: SharedMachine(Ledger())
+    hosts.form(1)
+    with closing(Shared(hosts.nodes["n1"], timeout=PATIENCE)) as shared:
+        yield shared
+
+
+def abandon_schedule(shared, name):
+    shared.durable(lambda: None, name=name, cron="@yearly")
+    with shared.work(1):
+        wait_for(lambda: list_schedules(shared._parts, time.time()), PATIENCE)
+
+
+@follows(_functions_without_workers="work", diagnose_functions="work")
+def test_a_worker_is_started_for_a_run_and_a_schedule(hosts, shared):
+    Path("tasks.py").write_text(TASKS)
+    abandon_schedule(shared, "new year")
+    run = shared.durable(lambda: 7, name="sell").start()
+
+    advice = [message(hosts, "n1", words) for words in ("no worker knows", "No worker follows")]
+    ((host, command),) = {each.find("work") for each in advice}
+    # The cluster cannot know the module, because workers report only the names of functions.
+    with service(hosts, host, command.replace("MODULE", "tasks")):
+        assert run.result(PATIENCE) == 7
+        hosts.assert_healthy()
+
+
+@follows(diagnose_functions="runs")
+def test_a_retired_schedule_is_removed(hosts, shared):
+    abandon_schedule(shared, "old year")
+
+    message(hosts, "n1", "No worker follows").run("runs")
+
+    hosts.assert_healthy()
+
+
+@follows(diagnose_functions="run run", _describe_blocked_key="run run")
+@pytest.mark.parametrize("words", ["of sell waits for other code", "for the key"])
+def test_a_run_that_waits_for_other_code_is_shown_and_cancelled(hosts, shared, words):
+    keyed = shared.durable(lambda order: 1, name="sell").using(key="ada")
+    keyed.start(1)
+    second = shared.durable(lambda: 2, name="sell").using(key="ada").start()
+
+    with shared.work(1):
+        advice = message(hosts, "n1", words)
+        assert "sell" in advice.run("run")
+        advice.run("run", position=1)
+
+        assert second.result(PATIENCE) == 2
+        hosts.assert_healthy()
