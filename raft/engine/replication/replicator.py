@@ -25,6 +25,7 @@ A peer is in one of three states (`PeerState`):
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import NamedTuple
@@ -132,6 +133,7 @@ class PeerReplicator:
         # entry that matches the peer's log.
         self._pipeline_broken = False
         self._has_new_records = False  # see `send_records`
+        self._repeat_records_after = math.inf  # an index, see `_build_request_with_records`
         # True if the peer is up to date, in which case the replication thread sleeps longer.
         self._is_idle = False
         self.snapshot_sender = SnapshotSender(context)  # used by the replication thread
@@ -268,7 +270,7 @@ class PeerReplicator:
                 remaining = window.sent_at + period - context.runtime.monotonic()
                 if remaining <= 0.0:
                     self._send_pending, remaining = True, period
-                if (self._send_pending or self._has_new_records) and window.has_room():
+                if (self._send_pending or self._are_records_due()) and window.has_room():
                     return True
                 limit = self._removal[1].remaining() if self._removal else None
                 self._changed.wait(min(remaining, limit or remaining))
@@ -352,15 +354,25 @@ class PeerReplicator:
         self._enter_pipeline(server)
 
     def _build_request_with_records(self, next_index: int) -> AppendEntriesRequest:
-        """Build an empty request that carries the latest records and committed term ranges."""
+        """Build an empty request that carries the latest records and committed term ranges.
+
+        A peer accepts records only from a voter that it knows. So if it lacks the configuration
+        that they belong to, they are sent again right after that entry.
+        """
         context = self._context
         self._has_new_records = False  # first, so that a change from now on is sent again
+        notes = context.incarnation_records(self._server.id)
+        newest = max((note.since for note in notes), default=NO_INDEX)
+        self._repeat_records_after = newest if newest >= next_index else math.inf
         return replace(
             _build_request(context, next_index, is_empty=True),
-            notes=context.incarnation_records(self._server.id),
+            notes=notes,
             term_ranges=context.term_ranges(),
             features=context.feature_records(),
         )
+
+    def _are_records_due(self) -> bool:
+        return self._has_new_records or self._progress.next_index > self._repeat_records_after
 
     def _report_features(self, response: AppendEntriesResponse) -> None:
         if response.features:
@@ -448,7 +460,7 @@ class PeerReplicator:
         if window := self._claim_send():
             try:
                 next_index = self._progress.next_index
-                if self._has_new_records:
+                if self._are_records_due():
                     self._send(window, self._build_request_with_records(next_index))
                 else:
                     self._send(window, _build_request(self._context, next_index))
@@ -465,7 +477,7 @@ class PeerReplicator:
             is_sent = False
             try:
                 is_cached = self._context.log.is_cached(self._progress.next_index - 1)
-                if is_cached and not self._has_new_records:
+                if is_cached and not self._are_records_due():
                     request = _build_request(self._context, self._progress.next_index)
                     if window.can_send_without_blocking(request):
                         self._send(window, request)
@@ -488,7 +500,7 @@ class PeerReplicator:
                 self._changed.notify_all()
             window.inflight.append(InflightRequest(last, window.sent_at, request))
             self._progress.next_index = last + 1
-            if last < self._context.log.last_index():
+            if last < self._context.log.last_index() or self._are_records_due():
                 self._send_pending = True
         try:
             window.pipeline.append_entries(request)

@@ -943,3 +943,17 @@ def test_records_that_change_during_a_probe_are_sent_after_it():
     bench.into_pipeline()
 
     assert [each.notes for each in bench.pipeline.requests][:1] == [bench.records]
+
+
+def test_records_are_sent_again_after_the_configuration_that_they_belong_to():
+    """Until then, a server that is catching up may not know the leader as a voter."""
+    bench = Bench(1, 1, 1, next_index=2, start=False, max_append_entries=1)
+    bench.records = (Note("n2", "abc", 2),)
+    bench.start()
+
+    bench.into_pipeline()
+    for _ in range(3):
+        bench.answer_pipeline(yes())
+
+    sent_records = [(each.notes, len(each.entries)) for each in bench.pipeline.requests]
+    assert sent_records == [((), 1), (bench.records, 0), ((), 1)]

@@ -28,6 +28,9 @@ NEWER_DISK_ACCESSES = (
     Change("_new_entries", "request.entries[0].index > core.raft_log.last_index()", "False"),
     Change("LeaderClient.locate", "self._moved_leader_since == self._state.leader_since", "True"),
     Change("Peers.send_records", "replicator.send_records()", "replicator.probe_again()"),
+    Change(
+        "_build_request_with_records", "newest if newest >= next_index else math.inf", "math.inf"
+    ),
     Change("HeartbeatSender._record_success", "self._on_news()", "self._on_resumed()"),
     Change("Candidate._is_vote_being_stored", "return not self.is_pre_vote", "return False"),
     Change("Candidate._request_votes", "if not is_pre_vote:", "if False:"),
