@@ -44,8 +44,8 @@ _MAX_VOTE_WRITE_DELAY = 0.4  # maximum extra seconds to write a vote; equals the
 # timeout on the slowest clock.
 _STEP_DOWN_TIMEOUT = 12.0
 # Extra seconds for a stalled leader to step down, because a snapshot transfer counts as progress
-# until it times out.
-_STALLED_SNAPSHOT_GRACE = 10.0
+# until it times out, which the slowest clock delays fivefold.
+_STALLED_SNAPSHOT_GRACE = 30.0
 _MAX_CLOCK_JUMP = 86_400.0  # maximum jump of a wall clock, in seconds
 
 
