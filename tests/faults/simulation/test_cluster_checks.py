@@ -120,6 +120,8 @@ def test_a_node_that_must_be_rebuilt_is_lost_and_does_not_start_again():
 def test_a_committed_entry_may_leave_any_disk_but_the_last():
     def story(cluster, leader):
         index = leader.node.commit_index()
+        disks = [server.disk for server in cluster.servers.values()]
+        cluster.wait_for(lambda: all(index in d.content.logs for d in disks), 60, "all copies")
         log = leader.disk.content.logs[index]
         for count, server in enumerate(cluster.servers.values()):
             server.disk.delete_entries(server.disk.content, index, index)
