@@ -120,8 +120,13 @@ class IOLoop:
         """Close all connections, and wait up to `timeout` seconds for the I/O thread to exit."""
         self._is_closed = True
         self._wake()
+        # A running thread closes the descriptors itself, as closing them could cancel its wake-up.
         if (thread := self._thread.thread()) is not None:
             thread.join(timeout)
+        else:
+            self._close_descriptors()
+
+    def _close_descriptors(self) -> None:
         for each in (self._selector, self._wakeup_writer, self._wakeup_reader):
             each.close()
 
@@ -144,6 +149,7 @@ class IOLoop:
             self._is_closed = True
             for client in list(self.clients):
                 self._disconnect(client, None)
+            self._close_descriptors()
 
     def _serve(self, piece: memoryview) -> None:
         seconds: float | None = None
