@@ -184,8 +184,6 @@ class Operations(FaultGroup):
         self._call_node(
             leader, add_voter(fresh, catch_up=self._scheduler.pick(2) > 0), _CATCH_UP_SECONDS
         )
-        if _was_added_with_old_incarnation(fresh, leader):
-            fresh.disk.content.was_replaced = True  # so it is rebuilt again, as the leader advises
         return True
 
     # ---- other operations ----
@@ -365,20 +363,6 @@ def transfer_to(target: SimServer) -> Action:
     """Return an action that transfers leadership to `target`."""
     return lambda node: node.leadership_transfer_to_server(target.id, target.address).result(
         _CALL_SECONDS
-    )
-
-
-def _was_added_with_old_incarnation(server: SimServer, leader: SimServer) -> bool:
-    """Return True if the leader promoted a wiped non-voter before it had heard of the wipe."""
-    if server.node is None or leader.node is None:
-        return False
-    core = leader.node._core
-    record = core.incarnations._latest_records.get(server.id)  # it may not be durable yet
-    return (
-        record is not None
-        and core.membership.latest.has_vote(server.id)
-        and record.since >= core.membership.voting_since(server.id)
-        and record.incarnation != server.node._core.header.incarnation
     )
 
 

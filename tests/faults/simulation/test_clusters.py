@@ -45,7 +45,7 @@ def averages(text):
 
 @pytest.mark.timeout(180)  # a quarter of a minute on two quiet cores; `make simulate` runs more
 def test_seeds_in_two_processes_hold_every_invariant():
-    count, seconds = amount((4, 20), full=(8, scenario.DEFAULT_FAULT_SECONDS))
+    count, seconds = amount((4, 32), full=(8, scenario.DEFAULT_FAULT_SECONDS))
     code, text = output(simulate("--count", count, "--seconds", seconds, "--jobs", 2, "--strict"))
 
     assert code == 0, text

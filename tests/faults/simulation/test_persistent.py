@@ -51,14 +51,12 @@ def test_a_run_with_lost_and_older_states_passes():
     assert not missing
 
 
-def test_a_voter_that_is_promoted_just_after_its_wipe_is_rebuilt_again():
+def test_a_voter_that_is_promoted_just_after_its_wipe_counts():
     def story(cluster, leader):
         cluster.scheduler.sleep(1.0)  # until all servers have recorded each other's incarnations
         victim = next(server for server in cluster.live_servers() if server is not leader)
         operations = Operations(cluster)
-        # The first rebuild demotes the server, wipes it, and promotes it without waiting. The
-        # second one removes it before the wipe, and lets it catch up.
-        choices = [1, 1, 0, 1, 0, 1]
+        choices = [1, 1, 0]  # demote the server, wipe it, and promote it without waiting
         operations._scheduler = SimpleNamespace(pick=lambda _: choices.pop(0), note=print)
 
         def wipe_after_late_contact():
@@ -72,11 +70,7 @@ def test_a_voter_that_is_promoted_just_after_its_wipe_is_rebuilt_again():
         with patch.object(victim, "reset_disk", wipe_after_late_contact):
             assert operations.rebuild(victim)
         cluster.network.heal()
-        cluster.wait_for(lambda: not counts(leader, victim), 10, "the report of the wipe")
-        DiskFaults(cluster, lambda: True).repair()
-        assert operations.lost() == [victim]
-
-        assert operations.rebuild(victim)
+        cluster.scheduler.sleep(3.0)  # the leader hears the new incarnation
         cluster.wait_for(lambda: counts(leader, victim), 10, "the vote of the rebuilt server")
         DiskFaults(cluster, lambda: True).repair()
         return operations.lost(), choices
