@@ -70,7 +70,7 @@ from raft.cli.watch import watch
 from raft.client import RaftClient
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.ipc.discovery import default_address, find_address, local_address
-from raft.ipc.protocol import normalize_address
+from raft.ipc.protocol import normalize_address, split_addresses
 from raft.service.application import application_name
 from raft.service.operations import advise_on_socket
 from raft.shared.fsm.run_store import STATES
@@ -160,6 +160,8 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Comman
     options.sockets = [normalize_address(each) for each in options.sockets]
     for address in options.sockets:
         _check_socket(parser, address, is_local=run in (serve, backup, restore))
+    if getattr(options, "action", "") == "set" and len(split_addresses(options.sockets[-1])) > 1:
+        parser.error("`config set` changes one node: give its address alone, or use `set-all`")
     if run is runs.work:
         return run(options)
     if len(set(options.sockets)) > 1 and run is not diagnose:
@@ -200,6 +202,11 @@ def _check_socket(parser: argparse.ArgumentParser, address: str, *, is_local: bo
         parser.error(NO_SOCKET_MESSAGE)
     if not address.startswith("unix:///" if is_local else ("unix:///", "tcp://")):
         source = "RAFT_SOCKET" if address == default_address() else "--socket"
+        if address.startswith("tcp://"):
+            parser.error(
+                f"{source}: this command needs the node's socket file, not a TCP address. Run it on"
+                " the node's host or in its container, with a path such as /run/app/raft.sock"
+            )
         parser.error(
             f"{source}: {address!r:.200} is not a valid socket address: use a path, such as"
             " /run/app/raft.sock or unix:///run/app/raft.sock"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -24,11 +26,24 @@ from raft.errors import (
 from raft.futures import Future
 from raft.ipc.client_sessions import RESUME_SESSIONS, ClientSessions
 from raft.ipc.failover import IS_READY_REQUEST, NodeMonitor, Nodes
-from raft.ipc.protocol import HANDSHAKE_TIMEOUT, MAX_IN_FLIGHT_REQUESTS, frame, read_frames
+from raft.ipc.protocol import (
+    CLOSING_NOTICE,
+    HANDSHAKE_TIMEOUT,
+    MAX_IN_FLIGHT_REQUESTS,
+    frame,
+    read_frames,
+)
+from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline, LazyThread, after_fork_in_child, can_run_signal_handlers
 from raft.transport.stream import SocketStream
 from raft.util.lockfree import CombiningQueue, Waiters, drain
 
+_log = get_logger(__name__)
+
+# Seconds for which a node that the client is leaving may finish its requests: if it is about to
+# close, and if it has a leader but is not ready, as during a long query.
+_CLOSING_DRAIN_TIMEOUT = 0.5
+_BUSY_DRAIN_TIMEOUT = 60.0
 _MAX_RESPONSE_BYTES = 1 << 30  # size limit of one response
 _SEND_STALL_TIMEOUT = 10.0  # seconds a send may stall because the node is not reading
 _SEND_PIECE_BYTES = 64 * 1024  # bytes in one write, so that the progress of an upload is known
@@ -81,7 +96,9 @@ class ClientConnection:
         self._successor: dict[str, ClientConnection] = {}
         self._closed = THREADS.gate()  # wakes the monitor thread
         self._sent_bytes = 0
-        self._is_leaving = False  # True while the node reports the outcomes of the last requests
+        self._is_leaving = False  # True once new requests go to the successor
+        self._is_cut_short = False  # True once the node was asked for the outcomes of the others
+        self._predecessor: Callable[[], ClientConnection | None] = lambda: None
         self.heard_at = 0.0
         self.is_open = True
         self.is_forbidden = False  # connecting failed with a permission error; do not retry
@@ -152,6 +169,10 @@ class ClientConnection:
         self, number: int, data: bytes, future: Future[Any], *, may_block: bool = True
     ) -> None:
         self._pending[number] = future
+        if self._is_leaving:  # checked second, so that `_drain` cannot miss a request
+            self._pending.pop(number, None)
+            future.fail(NotServedError(self._close_reason))
+            return
         self._unsent[number] = frame(number, data)
         self._schedule_send(number, may_block=may_block)
         self._thread.start()
@@ -219,9 +240,11 @@ class ClientConnection:
             self._close_after_fork()  # a fork from C code may skip Python's at-fork hooks
         elif self.is_open and not self._is_leaving:
             self._shut_down()
-        return self._successor.get("") or self._successor.setdefault(
+        link = self._successor.get("") or self._successor.setdefault(
             "", ClientConnection(address, self._sessions, self._on_lost)
         )
+        link._predecessor = weakref.ref(self)
+        return link
 
     def leads_to(self, address: Nodes) -> bool:
         """Return True if the connection is open, for this address, and not inherited by a fork."""
@@ -235,7 +258,7 @@ class ClientConnection:
 
     def close(self) -> None:
         """Close this connection and its successors, and fail all pending requests."""
-        link: ClientConnection | None = self
+        link: ClientConnection | None = self._predecessor() or self  # that one may be draining
         while link is not None:
             link._shut_down()
             link = link._successor.get("")
@@ -287,22 +310,46 @@ class ClientConnection:
         return 0
 
     def leave(self, *, is_silent: bool) -> None:
-        """Close the connection, so that requests go to a new one.
+        """Send new requests to a new connection, and close this one.
 
-        A node that still responds is first asked for the outcome of the pending requests. Those
-        that it has only held back, for lack of a leader, can then be sent to the next node.
+        A node that responds may first finish the pending requests, because sending them elsewhere
+        would repeat a slow query, and lose the outcome of a write. Without a leader it cannot, and
+        the requests that it has only held back are sent to the next node.
         """
-        problem = "is not responding" if is_silent else "is not ready"
+        if is_silent:
+            self._begin_leaving("is not responding")
+            self._shut_down()
+        elif self._has_leader():
+            self._drain("is not ready", _BUSY_DRAIN_TIMEOUT)
+        else:
+            self._drain("has no leader", 0.0)
+
+    def _has_leader(self) -> bool:
+        with suppress(RaftError):
+            return bool(self.request(Deadline(THREADS, _TIMEOUT_GRACE), "leader_with_id")[1])
+        return False
+
+    def _begin_leaving(self, problem: str) -> None:
+        assert self._stream is not None
         self._close_reason = self._loss_reason = f"the client has left a node that {problem}"
         self._is_leaving = True
-        if not is_silent:
-            pending, deadline = self._pending.copy(), Deadline(THREADS, _TIMEOUT_GRACE)
-            for number in pending:
-                self._schedule_send(-number, may_block=False)
-            with suppress(ResultTimeoutError):
-                for future in pending.values():
-                    future.exception(deadline.remaining())
+        _log.info("leaving a node that %s peer=%s", problem, self._stream.peer)
+
+    def _drain(self, problem: str, timeout: float) -> None:
+        """Wait for the pending requests, ask for the outcome of the rest, and close."""
+        self._begin_leaving(problem)
+        self._wait_for_pending(timeout)
+        self._is_cut_short = True
+        for number in self._pending.copy():
+            self._schedule_send(-number, may_block=False)
+        self._wait_for_pending(_TIMEOUT_GRACE)
         self._shut_down()
+
+    def _wait_for_pending(self, timeout: float) -> None:
+        deadline = Deadline(THREADS, timeout)
+        with suppress(ResultTimeoutError):
+            for future in self._pending.copy().values():
+                future.exception(deadline.remaining())
 
     # ---- background threads ----
 
@@ -340,6 +387,9 @@ class ClientConnection:
         try:
             frames = read_frames(self._stream, _MAX_RESPONSE_BYTES, on_bytes=self._note_bytes)
             for number, data in frames:
+                if number == CLOSING_NOTICE:
+                    leave = partial(self._drain, "is stopping", _CLOSING_DRAIN_TIMEOUT)
+                    threading.Thread(target=leave, name="raft-client-leave", daemon=True).start()
                 future = self._pending.pop(number, None)
                 self._capacity_waiters.wake()
                 if future is None:
@@ -348,7 +398,7 @@ class ClientConnection:
                     self._complete(future, decode_result(data or b""))  # None if oversized
                 except ProtocolError as error:
                     future.fail(undecodable_result(error))
-        except (OSError, RaftError, ValueError, TypeError):
+        except (OSError, RaftError, ValueError, TypeError, RuntimeError):
             pass  # closing the connection below fails all pending requests
         finally:
             self._shut_down()
@@ -359,9 +409,9 @@ class ClientConnection:
     def _complete(self, future: Future[Any], answer: Any) -> None:
         if not isinstance(answer, Raised):
             future.respond(answer)
-        elif self._is_leaving and isinstance(answer.error, EnqueueTimeoutError):
+        elif self._is_cut_short and isinstance(answer.error, EnqueueTimeoutError):
             future.fail(NotServedError(self._close_reason))  # `leave` has cut the wait short
-        elif self._is_leaving and isinstance(answer.error, ResultTimeoutError):
+        elif self._is_cut_short and isinstance(answer.error, ResultTimeoutError):
             future.fail(LinkLostError(self._loss_reason))
         else:
             future.fail(answer.error)

@@ -45,12 +45,15 @@ _FRAME_HEADER = struct.Struct(">IQ")  # frame header: payload length, request id
 LARGE_PAYLOAD_BYTES = 64 * 1024
 _READ_BUFFER_BYTES = 32 * 1024  # bytes in each client connection's read buffer
 MAX_IN_FLIGHT_REQUESTS = 512  # in-flight requests per client; further requests wait in the client
+# A response with this id, which no request has, says that the endpoint is about to close. Clients
+# up to 0.2.0 ignore it.
+CLOSING_NOTICE = 0
 HANDSHAKE_TIMEOUT = 10.0  # seconds allowed for connecting and authenticating
 _BACKLOG = 1024  # connections that may wait to be accepted
 # OS limit on a socket path, in bytes.
 _MAX_SOCKET_PATH_BYTES = 107 if sys.platform.startswith("linux") else 103
 _UNIX, _TCP = "unix://", "tcp://"
-_LIST_ADVICE = "a list must have only TCP addresses, as in tcp://10.0.0.1:7100,tcp://10.0.0.2:7100"
+_LIST_ADVICE = "a list must have only TCP addresses, with commas: tcp://n1:7100,tcp://n2:7100"
 
 
 AddressOrList = str | os.PathLike[str] | Sequence[str]
@@ -92,7 +95,8 @@ def parse_addresses(
     """Return a client's addresses. Raise `InvalidConfigError` if one is malformed."""
     items = split_addresses(normalize_address(listed))
     # A client that moved from a socket to another host would leave the local replica behind.
-    if len(items) > 1 and not all(each.startswith(_TCP) for each in items):
+    is_mixed = len(items) > 1 and not all(each.startswith(_TCP) for each in items)
+    if is_mixed or any(each.startswith(_TCP) and each.count(_TCP) > 1 for each in items):
         raise InvalidConfigError(f"{_LIST_ADVICE}, not {listed!r:.200}")
     return [Address(each, secret, tls, authorize) for each in items]
 

@@ -123,7 +123,7 @@ def test_programs_and_commands_use_the_port_by_their_environment(
     assert "counter/visits: 1" in capsys.readouterr().out
     with pytest.raises(SystemExit):
         main(["backup", f"{tmp_path}/backup"])
-    assert "is not a valid socket address" in capsys.readouterr().err
+    assert "needs the node's socket file" in capsys.readouterr().err
 
     secret.write_text("x" * 32)
     with RaftClient(f"tcp://{port}") as client, pytest.raises(RaftError, match="secret"):

@@ -6,12 +6,13 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
 from examples.kv.tour import free_address
 from raft import EnqueueTimeoutError, InvalidConfigError, OutcomeUnknownError, RaftClient
+from raft.cli.main import main
 from raft.endpoint import Endpoint
 from raft.ipc import failover, isolation
 from raft.ipc.connection import ClientConnection
@@ -118,6 +119,23 @@ def client(ports: list[Port], monkeypatch: pytest.MonkeyPatch) -> Iterator[RaftC
         wait_for(lambda: len(client._route.own_address().resolver._known) == len(named), ANSWER)
         names.records.clear()  # every move happens during a DNS outage
         yield client
+
+
+@contextmanager
+def blocked(machine, method, monkeypatch):
+    """Make a method of the machine wait until the block ends. Yield an event that it has begun."""
+    has_begun, may_end, original = threading.Event(), threading.Event(), getattr(machine, method)
+
+    def wait_and_run(*arguments):
+        has_begun.set()
+        may_end.wait(ANSWER)
+        return original(*arguments)
+
+    monkeypatch.setattr(machine, method, wait_and_run)
+    try:
+        yield has_begun
+    finally:
+        may_end.set()
 
 
 def node_of(client: RaftClient) -> str:
@@ -235,6 +253,42 @@ def test_a_write_that_a_leaderless_node_holds_back_goes_to_the_next_node(
 
 
 @pytest.mark.slow
+def test_a_node_that_stops_finishes_the_calls_in_flight(ports, client, monkeypatch):
+    monkeypatch.setattr("raft.endpoint._DRAIN_TIMEOUT", ANSWER)
+    monkeypatch.setattr("raft.ipc.connection._CLOSING_DRAIN_TIMEOUT", ANSWER)
+    connection, machine = client._connection, ports[0].member.fsm.application
+    with ThreadPoolExecutor(2) as pool:
+        with blocked(machine, "apply", monkeypatch) as has_begun:
+            call = pool.submit(client.call, b"second", ANSWER)
+            assert has_begun.wait(ANSWER)
+            closing = pool.submit(ports[0].endpoint.close)
+            wait_for(lambda: connection._is_leaving, ANSWER)
+            assert client.call(b"third", ANSWER) == 3
+
+        assert (call.result(ANSWER), closing.result(ANSWER)) == (2, None)
+
+
+@pytest.mark.slow
+def test_a_busy_node_keeps_its_calls_while_new_ones_go_elsewhere(
+    ports, client, allow_move, monkeypatch
+):
+    monkeypatch.setattr(failover.NodeMonitor, "_silent_seconds", lambda _: 0.0)
+    monkeypatch.setattr(ClientConnection, "_has_leader", lambda _: True)
+    connection, machine = client._connection, ports[0].member.fsm.application
+    with ThreadPoolExecutor(1) as pool:
+        with blocked(machine, "apply", monkeypatch) as has_begun:
+            call = pool.submit(client.call, b"second", ANSWER)
+            assert has_begun.wait(ANSWER)
+            monkeypatch.setattr(ports[0].member.node, "is_ready", lambda: False)
+            allow_move()
+            wait_for(lambda: connection._is_leaving, ANSWER)
+            assert client.call(b"third", ANSWER) == 3
+
+        assert call.result(ANSWER) == 2
+    wait_for(lambda: not connection.is_open, ANSWER)
+
+
+@pytest.mark.slow
 def test_a_client_keeps_its_connection_while_no_node_is_ready(
     ports, client, allow_move, monkeypatch
 ):
@@ -295,3 +349,19 @@ def test_a_slow_upload_is_not_silence(monkeypatch, step, is_failing):
     monkeypatch.setattr(failover, "_FAILOVER_TIMEOUT", 0.05)
 
     assert failover.NodeMonitor(None, Upload(step))._is_failing() == is_failing
+
+
+def test_addresses_with_a_space_between_them_get_the_advice_to_use_commas():
+    with pytest.raises(InvalidConfigError, match="with commas"):
+        RaftClient("tcp://a:1 tcp://b:2", secret=SECRET)
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [(["config", "set", "priority=1"], "changes one node"), (["backup", "x"], "socket file")],
+)
+def test_a_command_for_one_node_refuses_a_list(command, message, capsys):
+    with pytest.raises(SystemExit):
+        main([*command, "--socket", "tcp://127.0.0.1:1,tcp://127.0.0.1:2"])
+
+    assert message in capsys.readouterr().err
