@@ -499,9 +499,11 @@ class Leader(Role):
         """
         core = self.core
         self.peers.kick()
-        if core.config.shutdown_on_remove and not core.membership.latest.server(core.local_id):
-            core.request_shutdown()
+        must_stop = core.config.shutdown_on_remove and not core.membership.latest.server(
+            core.local_id
+        )
         self._step_down("it is no longer a voter")
+        self.transfers.name_successor(core.request_shutdown if must_stop else lambda: None)
         core.logger.info("this node is no longer a voter, gave up leadership")
 
     def on_leader_callback(self, message: LeaderCallback) -> None:

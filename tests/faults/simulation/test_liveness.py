@@ -72,3 +72,20 @@ def test_servers_that_stood_still_together_are_not_dead():
         return leader.call(lambda node: remove_dead_server(node, 50.0), 60.0)
 
     assert in_quick_cluster(story, 5) == (True, "")
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("change", ["remove_server", "demote_voter"])
+def test_a_leader_that_loses_its_vote_hands_over_to_the_highest_priority(change, seed):
+    def configure(config):
+        config.priority = int(config.local_id != "n1")
+
+    def story(cluster, leader):
+        cluster.wait_for(lambda: cluster.leader() not in (None, cluster.servers["n1"]), 30, "it")
+        cluster.scheduler.sleep(1.0)
+        leader = cluster.leader()
+        leader.call(lambda node: getattr(node, change)(leader.id).result(5), 5)
+        cluster.wait_for(lambda: cluster.leader() not in (None, leader), 0.3, "a successor")
+        return cluster.leader().id
+
+    assert in_led_cluster(story, seed=seed, configure=configure) != "n1"

@@ -99,3 +99,15 @@ def test_a_slow_vote_does_not_delay_the_next_election():
         cluster.wait_for(lambda: has_committed_its_log(cluster), 4, "a prompt election")
 
     in_led_cluster(story, 5)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_transfer_waits_for_slow_disks(seed):
+    def story(cluster, leader):
+        for server in cluster.servers.values():
+            server.disk.vote_seconds, server.disk.slowness = 1.5, 400.0
+        for _ in range(20):  # the leader measures its disk
+            leader.call(lambda node: node.barrier().result(10), 10)
+        return leader.call(lambda node: node.leadership_transfer().result(20), 20)
+
+    assert in_led_cluster(story, seed=seed) == (True, None)

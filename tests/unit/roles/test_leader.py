@@ -827,6 +827,7 @@ def test_a_leader_that_is_no_member_any_more_shuts_down_if_it_is_told_to(kind, s
 
     bench.change(kind, "n1")
 
+    bench.runtime.advance(bench.core.config.election_timeout)  # its successor does not respond
     assert asked == (["shutdown"] if shutdown and kind is REMOVE else [])
     assert not bench.is_leading()
     bench.node.start(Follower)

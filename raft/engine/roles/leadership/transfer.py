@@ -1,12 +1,13 @@
 """Leadership transfer (thesis 3.10): bring the target up to date, then send it TimeoutNow.
 
 The leader rejects new entries during a transfer, so that the target can catch up. If the target
-does not take over within at most twice `election_timeout`, the leader resumes normal operation.
+does not take over within twice `election_timeout`, plus the time for a few disk writes, the leader
+resumes normal operation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
@@ -27,6 +28,8 @@ from raft.errors import (
 from raft.futures import Future
 from raft.messages import TimeoutNowRequest
 from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
+
+_WRITES_PER_PHASE = 3  # for a write in progress, the awaited one, and a margin
 
 
 def most_up_to_date_voter(
@@ -183,7 +186,35 @@ class LeadershipTransfers:
             log.warning("%s, handing leadership over", reason)
 
     def _phase_deadline(self) -> float:
-        return self._core.runtime.monotonic() + self._core.config.election_timeout
+        # The target must store entries, and then its term. If the leader resumed meanwhile, the
+        # target would still depose it, but lose the election for its shorter log.
+        core = self._core
+        writes = min(
+            _WRITES_PER_PHASE * core.disk.average_write_seconds, core.config.disk_stall_timeout
+        )
+        return core.runtime.monotonic() + core.config.election_timeout + writes
+
+    def name_successor(self, then: Callable[[], None]) -> None:
+        """Send TimeoutNow to the best voter in the background, and call `then` afterwards.
+
+        This is for a leader that has lost its vote and stepped down. If it fails, an ordinary
+        election follows.
+        """
+        core = self._core
+        target = most_up_to_date_voter(
+            core.membership.latest, self._peers.next_indexes(), self._preferred_candidates()
+        )
+        if target is None:
+            return then()
+
+        def send() -> None:
+            self._call_timeout_now(target)
+            then()
+
+        try:
+            core.threads.spawn(f"transfer-{target.id}", send)
+        except NoThreadError:
+            then()
 
     def on_peer_reached_index(self, server_id: ServerID, index: int) -> None:
         """Send TimeoutNow if `server_id` is the transfer target and has now caught up."""
@@ -206,18 +237,18 @@ class LeadershipTransfers:
                 self._post_result(current, error)
 
     def _send_timeout_now(self, transfer: _Transfer) -> None:
-        core, target = self._core, transfer.target
-        error: Exception | None = None
+        self._post_result(transfer, self._call_timeout_now(transfer.target))
+
+    def _call_timeout_now(self, target: Server) -> Exception | None:
+        core = self._core
+        request = TimeoutNowRequest(core.header, self._term)
         try:
             core.transport.timeout_now(
-                target.id,
-                target.address,
-                TimeoutNowRequest(core.header, self._term),
-                core.config.election_timeout,
+                target.id, target.address, request, core.config.election_timeout
             )
-        except (RaftError, OSError) as exc:
-            error = exc
-        self._post_result(transfer, error)
+        except (RaftError, OSError) as error:
+            return error
+        return None
 
     def _post_result(self, transfer: _Transfer, error: Exception | None) -> None:
         answered = partial(self._on_timeout_now_result, transfer, error)

@@ -36,6 +36,13 @@ NEWER_DISK_ACCESSES = (
     Change("Candidate._request_votes", "if not is_pre_vote:", "if False:"),
     Change("_recent_vote_rejection", "if is_taken and", "if False and"),
     Change("record_vote_write", "if seconds <= config", "if True or seconds <= config"),
+    Change("LeadershipTransfers._phase_deadline", "election_timeout + writes", "election_timeout"),
+    Change(
+        "Leader._leave_cluster",
+        'self._step_down("it is no longer a voter") self.transfers.name_successor(',
+        'must_stop and core.request_shutdown(); self._step_down("it is no longer a voter"); (',
+    ),
+    Change("_departed_leader", "return former if is_current", "return former if False"),
     Change("HeldChanges.must_hold", "if server_id == self._core.local_id:", "if True:"),
     Change("VoterTracker.on_configuration_change", "if configuration.has_vote(each)", ""),
 )
