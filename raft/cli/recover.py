@@ -68,7 +68,10 @@ def _check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> Non
     regain its quorum with this server, or a member already belongs to another cluster.
     """
     heard, own = _probe_peers(stopped, report), stopped.config.local_id
-    last_resort = "If no leader is elected even then, stop the other servers and run this again"
+    last_resort = (
+        "If no leader is elected even then, as when a responding server has lost its data, start"
+        " another voter, or stop the other servers and run this again"
+    )
     if later := heard.voters_newer_than(report["members_since"]):
         details = describe_missed_changes(own, stopped.address, *later)
         raise RaftError(f"{own} is out of date, so it was not recovered. {details} {last_resort}")

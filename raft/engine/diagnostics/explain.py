@@ -141,6 +141,8 @@ def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
         )
     elif now.role is RaftState.LEADER:
         yield from _peer_problems(core, now)
+        for reason in core.held_changes:
+            yield f"A change of membership is held back, because {reason}."
         if blocker := core.activation_blocker:
             yield f"Commands that need a new feature are refused, because {blocker}."
         yield from _servers_never_added(core, now)
@@ -194,7 +196,8 @@ def _address_problems(core: Core) -> Iterator[str]:
     if asker is not None and now.leader_id and now.configuration.server(asker.id) is None:
         yield (
             f"A machine at {asker.address} asks for votes as {asker.id}, which is not a member any"
-            " more. Stop the service there, and move its data directory aside."
+            " more. Add it again if it is to come back. Otherwise stop the service there, and"
+            " move its data directory aside."
         )
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raft.engine.diagnostics.explain import explain
 from raft.errors import (
     CatchUpError,
     ConfigurationChangedError,
@@ -57,9 +58,11 @@ def test_a_sole_voter_keeps_working_until_the_second_one_responds(timeout):
 
     assert (future.done(), members(leader)) == (False, servers("n1"))
     assert leader.node.apply(b"x").result(0)
+    assert "held back, because n2 does not answer at n2:1" in explain(leader.core)[0]
     leader.beating.add("n2")
     leader.runtime.advance(0.3)
     assert (future.result(0), members(leader)) == (None, servers("n1", "n2"))
+    assert "held back" not in " ".join(explain(leader.core))
 
 
 @pytest.mark.parametrize("timeout", [None, 1.0])
@@ -196,10 +199,30 @@ def test_a_wiped_voter_that_is_down_is_not_reported_as_added():
     leader.storing.remove("n3")
 
     future = leader.change(ADD, "n3", "n3:1")
-    leader.runtime.advance(0.21)
+    leader.runtime.advance(2.1)
 
-    with pytest.raises(NotAppliedError, match="Start it, and add it again"):
+    with pytest.raises(CatchUpError, match="Start it or correct the address"):
         future.result(0)
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+def test_a_voter_that_was_added_while_it_was_down_counts_when_it_returns_wiped(is_added):
+    leader = of_three()
+    leader.incarnations["n3"] = "old"
+    leader.runtime.advance(0.1)
+    leader.beating.remove("n3")
+    leader.storing.remove("n3")
+    if is_added:
+        future = leader.change(ADD, "n3", "n3:1")
+        leader.runtime.advance(0.3)
+        assert future.result(0) is None
+
+    leader.incarnations["n3"] = "new"
+    leader.beating.add("n3")
+    leader.store("n3")
+    leader.runtime.advance(1.0)
+
+    assert (members(leader), counts(leader, "n3")) == (THREE, is_added)
 
 
 def test_a_running_voter_is_not_replaced_by_an_empty_server_with_its_id():

@@ -8,10 +8,14 @@ There are two kinds:
   last heard from it, and its vote would then be ignored (see `engine/disk_loss/`).
 
 Nothing is appended for a held change, so it can always fail without an effect.
+
+A voter that is down cannot be asked, and waiting for it would block programs that add all servers
+at every start. Such a change succeeds, and this leader repeats it if the voter returns wiped.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from raft.engine.core import Core
@@ -27,8 +31,9 @@ from raft.errors import (
     NoThreadError,
     RaftError,
 )
+from raft.futures import IndexFuture
 from raft.runtime import Deadline
-from raft.types import ChangeKind
+from raft.types import NO_INDEX, ChangeKind, ServerID
 
 # Seconds for which a change without a timeout is held: enough to start a server by hand.
 _DEFAULT_HOLD_SECONDS = 300.0
@@ -43,6 +48,11 @@ class ReleasedChange(NamedTuple):
     is_wiped: bool  # True if the server is a voter whose vote does not count
 
 
+def _describe_silence(probe: VoterProbe) -> str:
+    message = probe.message
+    return f"{message.server_id} does not answer at {message.address} ({probe.error})"
+
+
 class HeldChanges:
     """The held changes of one leader, in the order of their arrival. Main thread only."""
 
@@ -50,7 +60,8 @@ class HeldChanges:
         self._core = core
         self._peers = peers
         self.probes: list[VoterProbe] = []
-        self._reported: set[VoterProbe] = set()  # the probes whose change was logged as held
+        self._reported: dict[VoterProbe, str] = {}  # why each change is held, once that is logged
+        self._unverified: dict[ServerID, ChangeConfiguration] = {}  # of voters that were down
 
     def must_hold(self, message: ChangeConfiguration) -> bool:
         """Return True if the server must be asked before the change can begin."""
@@ -66,7 +77,7 @@ class HeldChanges:
         """Start asking the server of a change."""
         # A timeout of 0 is usual in programs for hashicorp/raft, where it means "no limit".
         seconds = message.deadline.remaining() or _DEFAULT_HOLD_SECONDS
-        if message.catch_up:
+        if message.catch_up or message.server_id in self._peers.voters.excluded:
             seconds = min(seconds, CATCH_UP_SILENCE_TIMEOUTS * self._core.config.election_timeout)
         probe = VoterProbe(self._core, message, Deadline(self._core.runtime, seconds))
         try:
@@ -85,25 +96,39 @@ class HeldChanges:
         for probe in [each for each in self.probes if each.has_result()]:
             message = probe.message
             is_wiped = self._is_wiped(probe)
-            if is_wiped and (refusal := self._readmission_refusal(probe)):
+            if probe.incarnation is None and (is_wiped or self._needs_response(message)):
+                self._keep_waiting(probe)
+            elif is_wiped and (refusal := self._readmission_refusal(message)):
                 self._fail(probe, NotAppliedError(refusal))
-            elif probe.incarnation is not None or not self._needs_response(message):
+            else:
                 self._remove(probe)
                 if not self._core.membership.latest.has_vote(message.server_id):
                     self._peers.voters.forget(message.server_id, unless=probe.incarnation)
+                elif probe.incarnation is None and message.kind is ChangeKind.ADD_VOTER:
+                    self._unverified[message.server_id] = message
                 return ReleasedChange(message, is_wiped)
-            elif isinstance(probe.error, ClusterMismatchError):  # waiting cannot help
-                self._fail(
-                    probe, NotAppliedError(f"{message.server_id} was not added: {probe.error}")
-                )
-            elif probe not in self._reported:
-                self._reported.add(probe)
-                self._core.logger.warning(
-                    "holding a membership change until the server responds peer=%s address=%s"
-                    " error=%s",
-                    *(message.server_id, message.address, probe.error),
-                )
         return None
+
+    def _keep_waiting(self, probe: VoterProbe) -> None:
+        server_id = probe.message.server_id
+        if isinstance(probe.error, ClusterMismatchError):  # waiting cannot help
+            self._fail(probe, NotAppliedError(f"{server_id} was not added: {probe.error}"))
+        elif probe not in self._reported:
+            self._reported[probe] = text = _describe_silence(probe)
+            self._core.held_changes = tuple(self._reported.values())
+            self._core.logger.warning("holding a membership change reason=%s", text)
+
+    def pop_repeats(self) -> list[ChangeConfiguration]:
+        """Return the changes to make again, because their voter has returned without its data."""
+        unverified, excluded = self._unverified, self._peers.voters.excluded
+        due = [each for each in unverified if each in excluded]
+        forever = Deadline(self._core.runtime, None)
+        return [
+            replace(
+                unverified.pop(each), prev_index=NO_INDEX, future=IndexFuture(), deadline=forever
+            )
+            for each in due
+        ]
 
     def _needs_response(self, message: ChangeConfiguration) -> bool:
         return message.catch_up or self._is_needed_for_quorum(message)
@@ -123,19 +148,14 @@ class HeldChanges:
             return server_id in self._peers.voters.excluded
         return core.incarnations.verdict(server_id, probe.incarnation) is IncarnationVerdict.ANOTHER
 
-    def _readmission_refusal(self, probe: VoterProbe) -> str:
+    def _readmission_refusal(self, message: ChangeConfiguration) -> str:
         """Return why a voter that does not count cannot be made to count, and the cure, or ""."""
-        core, server_id, address = self._core, probe.message.server_id, probe.message.address
+        core, server_id, address = self._core, message.server_id, message.address
         present = core.state.address_of(server_id)
         if core.incarnations.is_distrusted(server_id):
             return (
                 f"the vote of {server_id} does not count, because its log has contradicted"
                 " committed entries. Keep its data directory, and run `raft doctor`"
-            )
-        if probe.incarnation is None:
-            return (
-                f"the vote of {server_id} does not count, because it has lost its data, and it does"
-                f" not answer at {address}: {probe.error}. Start it, and add it again"
             )
         if present != address and server_id in self._peers.counting_servers():
             return (
@@ -146,6 +166,7 @@ class HeldChanges:
 
     def supersede(self, later: ChangeConfiguration) -> None:
         """Fail the held changes that `later` contradicts, so that they cannot undo it."""
+        self._unverified.pop(later.server_id, None)
         for probe in list(self.probes):
             held = probe.message
             is_same = (held.kind, held.address) == (later.kind, later.address)
@@ -158,13 +179,12 @@ class HeldChanges:
         for probe in [each for each in self.probes if each.has_result()]:
             if not probe.deadline.is_over():
                 continue
-            message = probe.message
-            silent = f"{message.server_id} does not answer at {message.address} ({probe.error})"
+            silent = _describe_silence(probe)
             cure = "Nothing was changed. Start it or correct the address, and add it again"
             error: RaftError
             if probe.incarnation is not None:
                 error = EnqueueTimeoutError("timed out waiting for a stable configuration")
-            elif message.catch_up:
+            elif probe.message.catch_up or self._is_wiped(probe):
                 error = CatchUpError(f"{silent}, so its vote may not count. {cure}")
             else:
                 error = EnqueueTimeoutError(
@@ -188,5 +208,6 @@ class HeldChanges:
 
     def _remove(self, probe: VoterProbe) -> None:
         self.probes.remove(probe)
-        self._reported.discard(probe)
+        self._reported.pop(probe, None)
+        self._core.held_changes = tuple(self._reported.values())
         probe.stop()
