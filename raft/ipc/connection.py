@@ -21,6 +21,8 @@ from raft.errors import (
     ProtocolError,
     RaftError,
     ResultTimeoutError,
+    ShutdownNotAppliedError,
+    ShutdownOutcomeUnknownError,
     describe_error,
 )
 from raft.futures import Future
@@ -44,6 +46,7 @@ _log = get_logger(__name__)
 # close, and if it has a leader but is not ready, as during a long query.
 _CLOSING_DRAIN_TIMEOUT = 0.5
 _BUSY_DRAIN_TIMEOUT = 60.0
+_SHUTDOWN_ERRORS = (ShutdownNotAppliedError, ShutdownOutcomeUnknownError)
 _MAX_RESPONSE_BYTES = 1 << 30  # size limit of one response
 _SEND_STALL_TIMEOUT = 10.0  # seconds a send may stall because the node is not reading
 _SEND_PIECE_BYTES = 64 * 1024  # bytes in one write, so that the progress of an upload is known
@@ -320,9 +323,11 @@ class ClientConnection:
             self._begin_leaving("is not responding")
             self._shut_down()
         elif self._has_leader():
-            self._drain("is not ready", _BUSY_DRAIN_TIMEOUT)
+            self._begin_leaving("is not ready")
+            self._drain(_BUSY_DRAIN_TIMEOUT)
         else:
-            self._drain("has no leader", 0.0)
+            self._begin_leaving("has no leader")
+            self._drain(0.0)
 
     def _has_leader(self) -> bool:
         with suppress(RaftError):
@@ -335,9 +340,8 @@ class ClientConnection:
         self._is_leaving = True
         _log.info("leaving a node that %s peer=%s", problem, self._stream.peer)
 
-    def _drain(self, problem: str, timeout: float) -> None:
+    def _drain(self, timeout: float) -> None:
         """Wait for the pending requests, ask for the outcome of the rest, and close."""
-        self._begin_leaving(problem)
         self._wait_for_pending(timeout)
         self._is_cut_short = True
         for number in self._pending.copy():
@@ -388,8 +392,7 @@ class ClientConnection:
             frames = read_frames(self._stream, _MAX_RESPONSE_BYTES, on_bytes=self._note_bytes)
             for number, data in frames:
                 if number == CLOSING_NOTICE:
-                    leave = partial(self._drain, "is stopping", _CLOSING_DRAIN_TIMEOUT)
-                    threading.Thread(target=leave, name="raft-client-leave", daemon=True).start()
+                    self._leave_stopping_node()
                 future = self._pending.pop(number, None)
                 self._capacity_waiters.wake()
                 if future is None:
@@ -403,12 +406,25 @@ class ClientConnection:
         finally:
             self._shut_down()
 
+    def _leave_stopping_node(self) -> None:
+        if not self._is_leaving:
+            self._begin_leaving("is stopping")
+            leave = partial(self._drain, _CLOSING_DRAIN_TIMEOUT)
+            threading.Thread(target=leave, name="raft-client-leave", daemon=True).start()
+
     def _note_bytes(self) -> None:
         self.heard_at = THREADS.monotonic()
 
     def _complete(self, future: Future[Any], answer: Any) -> None:
         if not isinstance(answer, Raised):
             future.respond(answer)
+        elif isinstance(answer.error, _SHUTDOWN_ERRORS) and not (
+            self.address and self.address.is_local
+        ):
+            # A removed leader has shut down before its endpoint closes. Another node can serve.
+            self._leave_stopping_node()
+            is_unsent = isinstance(answer.error, ShutdownNotAppliedError)
+            future.fail((NotServedError if is_unsent else LinkLostError)(str(answer.error)))
         elif self._is_cut_short and isinstance(answer.error, EnqueueTimeoutError):
             future.fail(NotServedError(self._close_reason))  # `leave` has cut the wait short
         elif self._is_cut_short and isinstance(answer.error, ResultTimeoutError):

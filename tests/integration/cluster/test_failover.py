@@ -269,6 +269,13 @@ def test_a_node_that_stops_finishes_the_calls_in_flight(ports, client, monkeypat
 
 
 @pytest.mark.slow
+def test_a_client_leaves_a_node_that_has_shut_down_behind_an_open_port(cluster, ports, client):
+    cluster.stop(ports[0].member)
+
+    assert client.call(b"second", ANSWER) == 2
+
+
+@pytest.mark.slow
 def test_a_busy_node_keeps_its_calls_while_new_ones_go_elsewhere(
     ports, client, allow_move, monkeypatch
 ):
