@@ -99,19 +99,20 @@ def status(client: RaftClient, _: argparse.Namespace) -> CommandResult:
     if versions := stats.get("fsm_versions"):  # older nodes do not report fsm_versions
         data |= {"versions": versions}
         lines.append(versions)
-    if age := stats.get("last_backup_seconds"):  # releases up to 0.2.0 do not report it
-        seconds = None if age == "never" else int(age)
-        data |= {"last_backup_seconds": seconds}
-        lines.append(
-            f"last backup: {age if seconds is None else format_duration(seconds) + ' ago'}"
-        )
     if "shared" in stats:
         # The query fails if the state machine is stuck, which `troubles` already reports.
         with suppress(RaftError, TimeoutError):
             sizes = Shared(client, timeout=_NODE_WAIT_TIMEOUT).sizes()
             data |= {"shared": dict(sizes)}
             lines.append(describe_sizes(sizes))
-    text = "\n".join([*lines, *troubles, *(f"  {peer}" for peer in peers)])
+    lines += troubles
+    if age := stats.get("last_backup_seconds"):  # releases up to 0.2.0 do not report it
+        seconds = None if age == "never" else int(age)
+        data |= {"last_backup_seconds": seconds}
+        lines.append(
+            f"last backup: {age if seconds is None else format_duration(seconds) + ' ago'}"
+        )
+    text = "\n".join([*lines, *(f"  {peer}" for peer in peers)])
     return CommandResult(
         text, data, EXIT_OK if leader else EXIT_NO_LEADER, has_warning=bool(troubles)
     )
