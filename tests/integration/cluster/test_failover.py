@@ -332,6 +332,7 @@ def test_locks_copies_and_workers_go_on_after_a_move(ports, client, allow_move):
             assert double.start(21).result(ANSWER) == 42
             held.check()
 
+        ports[2].member.node.read_barrier(ANSWER).result(ANSWER)  # `sizes` reads the local replica
         assert not {"lock/held", "lock/in flight"} & observer.sizes()["keys"].keys()
 
 
