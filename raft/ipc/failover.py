@@ -211,7 +211,7 @@ def _discard(future: futures.Future[Any]) -> None:
 
 
 class MonitoredConnection(Protocol):
-    """What `NodeMonitor` needs of a connection."""
+    """The connection interface that `NodeMonitor` uses."""
 
     heard_at: float
     """The `THREADS.monotonic` time at which bytes last arrived."""

@@ -57,7 +57,7 @@ _LIST_ADVICE = "a list must have only TCP addresses, with commas: tcp://n1:7100,
 
 
 AddressOrList = str | os.PathLike[str] | Sequence[str]
-"""What a client takes as its address: the path of a socket, or one or more TCP addresses."""
+"""A client's address: the path of a socket, or one or more TCP addresses."""
 
 
 def normalize_address(address: AddressOrList) -> str:

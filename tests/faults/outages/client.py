@@ -2,8 +2,8 @@
 
     python -m tests.faults.outages.client NAME ADDRESSES
 
-It prints a line once it is under way, and reads a line once the fault has begun. When it has
-recovered, it checks its writes, and prints its longest pause and its problems as JSON.
+It prints a line after its first successful calls, and reads a line once the fault has begun. After
+recovering, it checks its writes, and prints its longest pause and its problems as JSON.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def main(name: str, addresses: str) -> None:
         for caller in callers:
             caller.start()
         wait_for(lambda: all(each.sent_at for each in callers), _TIMEOUT)
-        print("under way", flush=True)
+        print("started", flush=True)
         sys.stdin.readline()
         fault_at, until = time.monotonic(), held.until
         wait_for(lambda: all(each.sent_at > fault_at for each in callers), _TIMEOUT)

@@ -58,8 +58,9 @@ class Bench:
         wait_for(self._leader, _TIMEOUT, "three ready nodes")
         clients = [self._start_client(f"{name}-{first}", first) for first in range(len(HOSTS))]
         for client in clients:
-            client.stdout.readline()  # a client that cannot get under way exits
+            client.stdout.readline()  # returns at EOF too, if the client fails to start
         with self._network.dns_outage() if fault == "dns" else nullcontext():
+            # This awaits nothing: it puts the fault at a random phase of the probes and renewals.
             time.sleep(rng.uniform(0.5, _MAX_LOAD_SECONDS))
             victim = leader = wait_for(self._leader, _TIMEOUT, "a leader")
             if fault == "follower":

@@ -292,7 +292,7 @@ def test_a_tracked_peer_is_resolved_again_without_being_dialed(layer, monkeypatc
     assert known_address() == []
     for address in ("127.0.0.1", "127.0.0.2"):
         names.records["a.test"] = [address]
-        wait_for(lambda: known_address() == [address], PATIENCE)  # noqa: B023
+        wait_for(lambda address=address: known_address() == [address], PATIENCE)
 
 
 def test_every_address_of_a_name_is_tried(layer, monkeypatch):
