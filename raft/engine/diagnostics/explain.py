@@ -151,7 +151,7 @@ def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
         if target := core.transfer_target():
             yield (
                 f"Leadership is being handed to {target}. Commands are refused until that ends."
-                f" That takes {2 * core.config.election_timeout:g} s at most."
+                f" That takes {2 * core.config.election_timeout:g} s at most on fast disks."
             )
     elif not now.leader_id:
         yield from _election_problems(core, now)
