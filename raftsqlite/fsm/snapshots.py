@@ -29,6 +29,7 @@ _CHUNK_BYTES = 1 << 20  # a multiple of every page size
 _SYNC_BYTES = 32 << 20
 _WAL_HEADER = struct.Struct(">16x8s8x")  # the salt, which changes when the log restarts
 _FRAME_HEADER = struct.Struct(">I4x8s8x")  # the page number and the salt
+_CONTENT_CODES = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_CORRUPT_VTAB)
 
 
 class StateSnapshot:
@@ -141,17 +142,31 @@ def _check(handle: Handle, fingerprints: Sequence[str]) -> None:
 
 
 def _find_damage(cursor: sqlite3.Cursor) -> str | None:
-    """Return what is wrong with the database, or None. SQLite reads it all, without the GIL."""
+    """Return what is wrong with the state, or None."""
     try:
         if not schema.is_state(cursor):
             return "its position in the log cannot be read"
-        cursor.execute("PRAGMA ignore_check_constraints=ON")  # they may depend on the time
-        ((verdict,),) = cursor.execute("PRAGMA quick_check(1)").fetchall()
+        return find_damaged_page(cursor)
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         if _is_unusable(error):
             return str(error)
         raise
-    return None if verdict == "ok" else " ".join(verdict.split())
+
+
+def find_damaged_page(cursor: sqlite3.Cursor) -> str | None:
+    """Return the first fault in the file's b-trees, or None. SQLite reads it all, without the GIL.
+
+    After the b-trees, `quick_check` judges the content, which commands may have left in any shape:
+    a stale full-text index, or a virtual column that raises for one row. That is not damage.
+    """
+    cursor.execute("PRAGMA ignore_check_constraints=ON")  # they may call a command's functions
+    try:
+        ((verdict,),) = cursor.execute("PRAGMA quick_check(1)").fetchall()
+    except sqlite3.DatabaseError as error:
+        if getattr(error, "sqlite_errorcode", 0) not in _CONTENT_CODES:
+            raise
+        return None
+    return " ".join(verdict.split()) if verdict.startswith("*** in database main ***") else None
 
 
 def _is_unusable(error: Exception) -> bool:

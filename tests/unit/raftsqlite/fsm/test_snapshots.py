@@ -69,6 +69,32 @@ def test_a_damaged_state_is_not_copied_into_a_snapshot(machine, offset):
     assert not sink.getvalue()
 
 
+ODD_CONTENTS = {
+    "stale fts4": "create virtual table f using fts4(v, content='t');"
+    " insert into f (f) values ('rebuild'); update t set v = 'other'",
+    "stale fts5": "create virtual table f using fts5(v); insert into f values ('a');"
+    " update f_content set c0 = 'b'",
+    "edited rtree": "create virtual table r using rtree(id, a, b); insert into r values (1, 2, 3);"
+    " delete from r_rowid",
+    "column that raises": "alter table t add column j text as (json_extract(v, '$.a'))",
+    "column that is too big": "alter table t add column z text as (zeroblob(2e9) || v)",
+}
+
+
+@pytest.mark.parametrize("script", ODD_CONTENTS.values(), ids=ODD_CONTENTS)
+def test_a_state_that_commands_produced_is_not_called_corrupt(machine, script):
+    machine.run(insert("needle"))
+    for statement in script.split(";"):
+        machine.run(statement)
+    values = machine.values()
+    machine.restore(snapshot := machine.snapshot())
+    assert machine.values() == values
+
+    page = snapshot.index(values[0].encode()) // 4096 * 4096
+    with pytest.raises(SnapshotError, match="damaged"):
+        machine.restore(snapshot[:page] + b"\xee" * 8 + snapshot[page + 8 :])
+
+
 def test_neither_commands_nor_closing_wait_for_the_check_of_a_snapshot(machine):
     view, checking, resume = machine.fsm.snapshot(), threading.Event(), threading.Event()
 
