@@ -20,13 +20,29 @@ if TYPE_CHECKING:
     from raftsqlite.fsm.database import Database
     from raftsqlite.fsm.machine import SQLiteFSM
     from raftsqlite.fsm.readers import reading
+    from raftsqlite.plain import SQLResult, apply_sql, execute_sql
+    from raftsqlite.plain_machine import sql_machine
 
-__all__ = ["Database", "SQLiteFSM", "SQLiteStore", "reading", "tables"]
+__all__ = [
+    "Database",
+    "SQLResult",
+    "SQLiteFSM",
+    "SQLiteStore",
+    "apply_sql",
+    "execute_sql",
+    "reading",
+    "sql_machine",
+    "tables",
+]
 
 _LAZY_MODULES = {
     "Database": "raftsqlite.fsm.database",
+    "SQLResult": "raftsqlite.plain",
     "SQLiteFSM": "raftsqlite.fsm.machine",
+    "apply_sql": "raftsqlite.plain",
+    "execute_sql": "raftsqlite.plain",
     "reading": "raftsqlite.fsm.readers",
+    "sql_machine": "raftsqlite.plain_machine",
     "tables": "raftsqlite.browse",
 }
 
