@@ -36,7 +36,7 @@ _INTEGERS = range(-(2**63), 2**63)
 # The first alternative skips comments. Only the group is a token.
 _TOKEN = re.compile(
     r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*'?|"[^"]*"?|`[^`]*`?|\[[^]]*]?"""
-    r"|[:@]?[\w$\x80-\U0010ffff]+|\S)",
+    r"|[:@]?(?:[\w$]|[^\0-\x7f])+|\S)",
     re.DOTALL | re.ASCII,
 )
 _NAME_MARKS = (":", "@", "$")

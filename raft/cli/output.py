@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -14,6 +15,10 @@ from typing import Any
 from raft.contrib.logs import run_fields
 from raft.shared import current_run
 from raft.types import escape_unprintable, one_line
+
+# Matches where a spreadsheet would see the start of a formula. In many locales, spreadsheets split
+# cells at semicolons or tabs. They then miss the quotes, so a line end also starts a cell.
+_FORMULA_START = re.compile(r'(^|[;\t\n])(?=[ "]*[-+=@])')
 
 
 def dump_json(value: Any, *, indent: int | None = None) -> str:
@@ -52,6 +57,11 @@ def _member_names(mapping: Mapping[Any, Any]) -> Iterator[str]:
             name += f" ({type(key).__name__})"
         used.add(name)
         yield name
+
+
+def escape_formulas(text: str) -> str:
+    """Return the text of a CSV cell, with an apostrophe before anything that is like a formula."""
+    return _FORMULA_START.sub(r"\1'", text)
 
 
 def print_error(text: str, *, as_json: bool, prefix: str = "raft") -> None:

@@ -56,7 +56,7 @@ def migrations_applied() -> int:
 
 
 def test_these_tests_know_every_program() -> None:
-    assert list(PROGRAMS) == ["orders.py", "reports.py", "bank.py", "bank2.py"]
+    assert list(PROGRAMS) == ["orders.py", "users.py", "reports.py", "bank.py", "bank2.py"]
     assert GUIDE.count("```python") == len(PROGRAMS)
 
 
