@@ -134,16 +134,17 @@ def test_what_cron_runs_is_silent_until_something_is_wrong(
     assert "is not a backup" in operator.errors
 
 
-def test_a_comparison_that_left_a_server_out_is_not_quiet(
+def test_a_comparison_that_left_a_server_out_fails(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = [ReplicaComparison(5, (), ()), ReplicaComparison(5, (), ("n3",))]
     monkeypatch.setattr(RaftClient, "compare_replicas", Mock(side_effect=found))
 
     assert operator.run("compare", "-q") == ""
-    first, advice = operator.run("compare", "-q", "--timeout", "200").splitlines()
+    output = operator.run("compare", "-q", "--timeout", "200", status=EXIT_FAILED)
+    first, advice = output.splitlines()
     assert first == "n3 has not answered"
-    assert "incomplete after 200 s" in advice
+    assert "incomplete" in advice
     assert "--timeout 600" in advice
 
 

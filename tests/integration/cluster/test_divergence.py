@@ -6,13 +6,14 @@ import json
 import queue
 import random
 from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raft import FSMError, Log, Observation, Observer, ReplicaComparison, ReplicaDivergedObservation
-from raft.cli.admin import EXIT_OK, EXIT_UNHEALTHY
+from raft.cli.admin import EXIT_FAILED, EXIT_OK, EXIT_UNHEALTHY
 from raft.cli.main import main
 from raft.endpoint import Endpoint
 from raft.sessions import ExactlyOnce
@@ -114,6 +115,41 @@ def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture
         assert main(["--socket", address, "compare", "--json"]) == EXIT_UNHEALTHY
 
         assert json.loads(capsys.readouterr().out)["different"] == [odd.id]
+
+
+@pytest.mark.slow
+def test_a_comparison_waits_for_a_slow_digest_but_not_for_a_server_that_is_down(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    patience = 0.2 * SCALE
+    monkeypatch.setattr("raft.engine.diagnostics.divergence._DOWN_TIMEOUT", patience)
+    address = f"unix://{tmp_path}/raft.sock"
+    with (
+        Cluster(3, make_fsm=DigestFSM) as cluster,
+        Endpoint(cluster.leader().node, address),
+        ThreadPoolExecutor() as pool,
+    ):
+        leader, (down, slow) = cluster.leader(), cluster.followers()
+        digest, asked = slow.fsm.digest(), queue.Queue[Future[bytes]]()
+
+        def start_digest() -> Future[bytes]:
+            asked.put(future := Future[bytes]())
+            return future
+
+        def silence() -> float:
+            return next(p.last_contact or 0.0 for p in leader.node.peers() if p.id == down.id)
+
+        slow.fsm.digest = start_digest
+        cluster.disconnect(down)
+        status = pool.submit(main, ["--socket", address, "compare", "--json"])
+        future, limit = asked.get(timeout=ANSWER), silence() + 2 * patience
+        cluster.wait_for(lambda: silence() > limit)
+        future.set_result(digest)
+
+        assert status.result(ANSWER) == EXIT_FAILED
+
+    found = json.loads(capsys.readouterr().out)
+    assert (found["different"], found["silent"]) == ([], [down.id])
 
 
 def test_a_state_machine_that_rolls_dice_is_found_within_an_interval() -> None:
