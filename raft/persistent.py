@@ -129,6 +129,10 @@ class PersistentFSM(ABC):
     def discard_results(self, index: int) -> None:  # noqa: B027 - subclasses may omit it
         """Delete the stored results of the commands up to `index`. Called before `snapshot`."""
 
+    def _stored_result_bytes(self) -> int:
+        """Return the size of the stored results, if the machine knows it. Called on any thread."""
+        return 0
+
     def migrate(self, log: Log, version: int) -> None:  # noqa: B027 - subclasses may omit it
         """Convert the state to a new `VersionedFSM.version`, at the entry that activates it.
 

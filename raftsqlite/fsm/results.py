@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import sqlite3
+from collections import defaultdict, deque
+from collections.abc import Sequence
 from typing import Any
 
 from raft.encoding.results import Raised, decode_result, pack_answer
 from raft.encoding.values import dump_value, load_value
 from raft.errors import FSMError, ProtocolError
+from raft.sessions import parse_retry_fields
+from raft.types import Log
 from raftsqlite.fsm.schema import TAG
 
 _SCALARS = {type(None), bool, int, float, str, bytes}
 _MAX_ROW_BYTES = 1 << 20  # a row is closed when its results exceed this size
 _MAX_RESULT_BYTES = 1 << 28  # well below SQLite's limit for a row
+_MAX_WAITING = 10_000  # results that are tracked for one session
+_SWEEP_BYTES, _SWEEP_ROWS = 1 << 18, 256  # received results are deleted when they exceed either
 
 
 def pack_value(value: Any) -> bytes:
@@ -52,21 +58,64 @@ def pack_failure(error: BaseException) -> tuple[Raised, bytes]:
 
 
 class StoredResults:
-    """The table `_raft_results`. A row holds many results, to save a statement for each command."""
+    """The table `_raft_results`. A row holds many results, to save a statement for each command.
 
-    def __init__(self) -> None:
+    A result is deleted soon after a later command of its session shows that the caller has it. The
+    others, such as those with an operation id, stay until a snapshot covers them. So do the results
+    that this object forgets in a restart or a rollback.
+    """
+
+    def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._last_read: dict[int, bytes] = {}  # the node asks for results in the order of the log
+        # By session, the number, index, row and size of each result that its caller may still need.
+        self._waiting: dict[bytes, deque[tuple[int, int, int, int]]]
+        self._waiting = defaultdict(lambda: deque(maxlen=_MAX_WAITING))
+        self._received: dict[int, set[int]] = defaultdict(set)  # the indexes to delete, by row
+        self._received_bytes = 0
+        self.size = self._measure(cursor)  # approximate bytes in the table; any thread may read it
 
-    def store(self, cursor: sqlite3.Cursor, results: dict[int, bytes]) -> None:
-        """Add encoded results, which are keyed by ascending log indexes."""
-        row, size, last = {}, 0, max(results, default=0)
-        for index, packed in results.items():
-            row[index] = packed
+    def store(self, cursor: sqlite3.Cursor, results: Sequence[tuple[Log, bytes]]) -> None:
+        """Add encoded results, in the order of the log."""
+        first = size = 0
+        for end, (log, packed) in enumerate(results, 1):
             size += len(packed)
-            if size > _MAX_ROW_BYTES or index == last:
-                insert = f"REPLACE INTO _raft_results VALUES (?, ?) -- {TAG}"
-                cursor.execute(insert, (index, dump_value(list(row.items()))))
-                row, size = {}, 0
+            if size > _MAX_ROW_BYTES or end == len(results):
+                row = results[first:end]
+                self._write(cursor, log.index, [(each.index, data) for each, data in row])
+                self._track(log.index, row)
+                first, size = end, 0
+        if self._received_bytes > _SWEEP_BYTES or len(self._received) > _SWEEP_ROWS:
+            self._sweep(cursor)
+
+    def _write(self, cursor: sqlite3.Cursor, row: int, results: list[Any]) -> None:
+        if results:
+            data = dump_value(results)
+            cursor.execute(f"REPLACE INTO _raft_results VALUES (?, ?) -- {TAG}", (row, data))
+            self.size += len(data)
+
+    def _track(self, row: int, results: Sequence[tuple[Log, bytes]]) -> None:
+        for log, packed in results:
+            session, number, needed_from, has_id = parse_retry_fields(log.extensions)
+            waiting = self._waiting[session]
+            while waiting and waiting[0][0] < needed_from:
+                _, index, its_row, size = waiting.popleft()
+                self._received[its_row].add(index)
+                self._received_bytes += size
+            if session and not has_id:
+                waiting.append((number, log.index, row, len(packed)))
+
+    def _sweep(self, cursor: sqlite3.Cursor) -> None:
+        """Delete the results that their callers have received."""
+        where = f"WHERE idx IN ({','.join(map(str, self._received))}) -- {TAG}"
+        kept = {}
+        for row, data in cursor.execute(f"SELECT idx, results FROM _raft_results {where}"):
+            kept[row] = [each for each in load_value(data) if each[0] not in self._received[row]]
+            self.size -= len(data)
+        cursor.execute(f"DELETE FROM _raft_results {where}")
+        for row, results in kept.items():
+            self._write(cursor, row, results)
+        self._received.clear()
+        self._received_bytes = 0
 
     def load(self, cursor: sqlite3.Cursor, index: int) -> Any:
         """Return the result of the command at `index`. Raise `KeyError` if it is not stored."""
@@ -83,8 +132,18 @@ class StoredResults:
 
     def discard(self, cursor: sqlite3.Cursor, index: int) -> None:
         """Delete the results up to `index`. Must be called in a transaction."""
-        query = f"SELECT results FROM _raft_results WHERE idx > ? ORDER BY idx LIMIT 1 -- {TAG}"
-        for (row,) in cursor.execute(query, (index,)).fetchall():
-            self.store(cursor, {at: packed for at, packed in load_value(row) if at > index})
+        self._sweep(cursor)
+        query = (
+            f"SELECT idx, results FROM _raft_results WHERE idx > ? ORDER BY idx LIMIT 1 -- {TAG}"
+        )
+        for row, data in cursor.execute(query, (index,)).fetchall():
+            self._write(cursor, row, [each for each in load_value(data) if each[0] > index])
         cursor.execute(f"DELETE FROM _raft_results WHERE idx <= ? -- {TAG}", (index,))
-        self._last_read = {}
+        for session, waiting in list(self._waiting.items()):
+            if not waiting or waiting[-1][1] <= index:
+                del self._waiting[session]
+        self._last_read, self.size = {}, self._measure(cursor)
+
+    def _measure(self, cursor: sqlite3.Cursor) -> int:
+        query = f"SELECT total(length(results)) FROM _raft_results -- {TAG}"
+        return int(cursor.execute(query).fetchall()[0][0])

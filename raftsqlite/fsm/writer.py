@@ -40,11 +40,16 @@ class Writer:
 
     def __init__(self, path: Path, db: Database) -> None:
         self.path = path
-        self.results = StoredResults()
         self._db = db
         self._checkpointer = Checkpointer()
         self._next_maintenance_at = 0.0
         self._connect(())
+        try:
+            with self.idle() as cursor:
+                self.results = StoredResults(cursor)
+        except BaseException:
+            self.close()
+            raise
 
     def _connect(self, settings: tuple[str, ...]) -> None:
         handle = Handle(self.path, writable=True, factory=Connection)

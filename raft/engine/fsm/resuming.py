@@ -153,6 +153,10 @@ class PersistentState:
         position = self._reached._replace(cluster_id=self._link.cluster_id() or "")
         self._fsm.store_position(position.encode())
 
+    def stored_result_bytes(self) -> int:
+        """Return the size of the results that only snapshots let the machine drop. Thread-safe."""
+        return self._fsm._stored_result_bytes()
+
     def before_snapshot(self, snapshots: SnapshotStore) -> None:
         """Drop the results that no start can replay, and store the position of the snapshot."""
         if indexes := [meta.index for meta in snapshots.list() if not meta.unsettled]:

@@ -167,10 +167,15 @@ class Snapshotter:
         return is_due or self._is_snapshot_missing() or self._has_grown(self._growth_threshold())
 
     def _is_worth_rewriting(self) -> bool:
-        """Return False if a state on disk is still too large for the entries since its snapshot."""
+        """Return False if a state on disk is still too large for the entries since its snapshot.
+
+        Stored results count like entries. They are part of the snapshot, so otherwise large results
+        would delay each snapshot longer than the one before.
+        """
         if self._fsm.persistent is None:
             return True
         size = self._newest_size() // _STATE_BYTES_PER_LOG_BYTE
+        size -= self._fsm.persistent.stored_result_bytes()
         return size < MIB or self._has_grown(size)
 
     def _has_grown(self, size: int) -> bool:

@@ -376,10 +376,20 @@ class LargeFSMOnDisk(LargeFSM, PersistentFSM):
         pass
 
 
+class LargeFSMWithResults(LargeFSMOnDisk):
+    def _stored_result_bytes(self):
+        return 3 * MIB
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fsm", "size", "is_due"),
-    [(LargeFSM, 100, True), (LargeFSMOnDisk, 100, False), (LargeFSMOnDisk, MIB // 2, True)],
+    [
+        (LargeFSM, 100, True),
+        (LargeFSMOnDisk, 100, False),
+        (LargeFSMOnDisk, MIB // 2, True),
+        (LargeFSMWithResults, 100, True),
+    ],
 )
 def test_a_state_on_disk_is_rewritten_only_after_a_tenth_of_its_size_in_entries(fsm, size, is_due):
     log = [
