@@ -26,6 +26,7 @@ OWN_TABLES = {
     "_raft_results": "CREATE TABLE _raft_results (idx INTEGER PRIMARY KEY, results BLOB)",
 }
 _APPLICATION_ID = int.from_bytes(b"Rft1")
+AUTO_VACUUM = 1  # FULL: each commit moves the free pages to the end of the file, and cuts them off
 
 TAG = f"raft_{secrets.token_hex(8)}"
 """A word in each of the library's statements on a connection that the application also uses.
@@ -40,7 +41,8 @@ def create_state(path: Path) -> None:
     os.close(open_file(path, os.O_RDWR | os.O_CREAT))  # for mode 0600, which the WAL inherits
     with closing(Handle(path, writable=True)) as handle, handle.lock:
         handle.cursor.executescript(
-            f"PRAGMA synchronous=FULL; BEGIN; PRAGMA application_id={_APPLICATION_ID};"
+            f"PRAGMA synchronous=FULL; PRAGMA auto_vacuum={AUTO_VACUUM};"
+            f" BEGIN; PRAGMA application_id={_APPLICATION_ID};"
             f" {'; '.join(OWN_TABLES.values())}; COMMIT; PRAGMA journal_mode=WAL"
         )
 

@@ -1,4 +1,4 @@
-"""Keeps the write-ahead log of the state short."""
+"""Keeps the write-ahead log of the state short, and lets the files shrink with the data."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ import time
 from raft.logs import get_logger
 from raft.runtime import THREADS
 from raftsqlite.fsm.handles import BUSY_TIMEOUT, Handle
+from raftsqlite.fsm.schema import TAG
 
 CHECKPOINT_BYTES = 4 << 20  # also the size to which SQLite truncates the log when it restarts it
 _RESTART_BYTES = 32 << 20
 _RESTART_TIMEOUT = 0.25  # seconds for which commands pause so that short readers can finish
 _POLL_INTERVAL = 0.002
+_SHRINK_BYTES = 1 << 20  # the files are truncated at once when the data has shrunk by this much
+_SHRINK_RETRY_INTERVAL = 10.0  # seconds without another pause, after a reader has outlasted one
 
 _log = get_logger(__name__)
 
@@ -27,6 +30,23 @@ class Checkpointer:
 
     def __init__(self) -> None:
         self._restart_at = _RESTART_BYTES
+        self._page_size = 0
+        self._peak_bytes = 0  # the largest size of the database since the files were truncated
+        self._next_shrink_at = 0.0
+
+    def shrink_if_due(self, handle: Handle) -> None:
+        """Truncate the files if commits have freed enough, because no later command may come."""
+        cursor = handle.cursor
+        if not self._page_size:
+            ((self._page_size,),) = cursor.execute(f"PRAGMA page_size -- {TAG}").fetchall()
+            self._peak_bytes = handle.path.stat().st_size
+        size = cursor.execute(f"PRAGMA page_count -- {TAG}").fetchall()[0][0] * self._page_size
+        self._peak_bytes = max(self._peak_bytes, size)
+        if self._peak_bytes - size >= _SHRINK_BYTES and THREADS.monotonic() >= self._next_shrink_at:
+            if _restart(handle, "TRUNCATE"):
+                self._peak_bytes = size
+            else:
+                self._next_shrink_at = THREADS.monotonic() + _SHRINK_RETRY_INTERVAL
 
     def checkpoint_if_due(self, handle: Handle) -> None:
         """Copy the log into the database if it is long enough."""
@@ -35,7 +55,7 @@ class Checkpointer:
             self._restart_at = _RESTART_BYTES
         elif size < self._restart_at:
             checkpoint(handle)
-        elif not _restart(handle):
+        elif not _restart(handle, "RESTART"):
             self._restart_at = 2 * size
             _log.info(
                 "a long reader or a snapshot keeps the write-ahead log growing path=%s bytes=%d",
@@ -52,12 +72,12 @@ def checkpoint(handle: Handle) -> range:
     return range(copied + 1, total + 1)
 
 
-def _restart(handle: Handle) -> bool:
+def _restart(handle: Handle, mode: str) -> bool:
     # Poll, because SQLite's busy handler waits for one lock, which new readers keep sharing.
     deadline = THREADS.monotonic() + _RESTART_TIMEOUT
     handle.cursor.execute("PRAGMA busy_timeout=0").fetchall()
     try:
-        while handle.cursor.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()[0][0]:
+        while handle.cursor.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()[0][0]:
             if THREADS.monotonic() > deadline:
                 return False
             time.sleep(_POLL_INTERVAL)

@@ -104,6 +104,7 @@ class Writer:
                 if self.connection.in_transaction:
                     cursor.execute(f"ROLLBACK -- {TAG}")
                 raise
+            self._checkpointer.shrink_if_due(self.handle)
 
     def maintain(self) -> None:
         """Checkpoint if it is due. Raise `FSMHaltError` if the files were removed or replaced."""

@@ -5,11 +5,13 @@ from __future__ import annotations
 import io
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from raft.persistent import OPERATION_PREFIX, Position
 from raft.testing.determinism import persisted
 from raft.types import Log
 from raftsqlite import SQLiteFSM
+from raftsqlite.fsm import wal
 
 MIGRATIONS = ["create table rows (id integer primary key, data blob); create index i on rows (id)"]
 FAILING = 7  # a command whose index is a multiple of this raises after its insert
@@ -27,6 +29,8 @@ def _entry(index: int) -> Log:
 
 
 def _insert(db: Any, command: bytes) -> int:
+    if not command:
+        return int(db.execute("delete from rows where id % 4").rowcount)
     db.execute("insert into rows values (?, ?)", [db.log.index, command])
     if db.log.index % FAILING == 0:
         raise ValueError("refused")
@@ -47,6 +51,11 @@ class Machine:
 
     def apply(self, first: int, last: int) -> None:
         self._fsm.apply_batch([_entry(index) for index in range(first, last + 1)])
+
+    def delete(self, index: int) -> None:
+        """Delete most rows, and truncate the files as after a much larger delete."""
+        with mock.patch.object(wal, "_SHRINK_BYTES", 1):
+            self._fsm.apply(Log(index, 1))
 
     def store_position(self, index: int) -> None:
         self._fsm.store_position(Position(index, 1).encode())
@@ -96,6 +105,10 @@ class ModelMachine:
     def apply(self, first: int, last: int) -> None:
         new = tuple(index for index in range(first, last + 1) if index % FAILING)
         self._position, self._rows, self._results = last, self._rows + new, self._results + new
+
+    def delete(self, index: int) -> None:
+        self._position, self._rows = index, tuple(each for each in self._rows if not each % 4)
+        self._results = tuple(each for each in self._results if each in self._rows)
 
     def discard_results(self, index: int) -> None:
         self._results = tuple(each for each in self._results if each > index)

@@ -64,7 +64,8 @@ SHARES = {
     "torn log": 0.05,
     "segments": 0.2,
     "snapshots": 0.2,
-    "state machine": 0.15,
+    "state machine": 0.1,
+    "old state": 0.05,
     "log": 1,
 }  # of the images that are still wanted
 ENOUGH = 10  # faults shown

@@ -62,6 +62,7 @@ def benches(needs_strace):
         ("segments", 300),
         ("snapshots", 200),
         ("state machine", 300),
+        ("old state", 120),
     ],
 )
 @pytest.mark.timeout(60)  # a recording, and some hundred images

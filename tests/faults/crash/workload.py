@@ -23,6 +23,7 @@ from functools import partial
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import raft.snapshots.file
 import raft.stores.segment_log
@@ -38,6 +39,7 @@ from raft.testing.contracts import CONFIGURATION, entries
 from raft.types import SnapshotMeta
 from raft.util.files import sync_directory
 from raftsqlite import SQLiteStore
+from raftsqlite.fsm import schema
 from tests.faults.crash.machine import Machine, ModelMachine
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "store-v1"
@@ -477,13 +479,32 @@ LIFE_OF_A_STATE: Sequence[Sequence[Step]] = (
     (position(60), batch(61, 62), position(62), call("close")),
 )
 
+PAST_OF_AN_OLD_STATE = (call("migrate", 1), batch(2, 30), call("delete", 31), position(31))
+LIFE_OF_AN_OLD_STATE: Sequence[Sequence[Step]] = (
+    (batch(32, 60), position(60), call("delete", 61), batch(62, 80), call("delete", 81)),
+    (position(81), batch(82, 84), call("close")),
+)
+
 
 class MachineScenario(LogScenario):
-    """A `SQLiteFSM`."""
+    """A `SQLiteFSM`. The steps of `past` have run on a file without auto-vacuum, as in 0.2.0."""
+
+    def __init__(self, phases: Sequence[Sequence[Step]], past: Sequence[Step] = ()) -> None:
+        super().__init__(phases, self._leave_past, Machine)
+        self._past = past
+
+    def _leave_past(self, folder: Path) -> None:
+        if self._past:
+            with mock.patch.object(schema, "AUTO_VACUUM", 0), closing(Machine(folder)) as machine:
+                for step in self._past:
+                    step.act(machine)
 
     def states(self) -> list[State]:
         """Return the state at the beginning and after each step."""
-        return self._states(ModelMachine(), ModelMachine.read)
+        model = ModelMachine()
+        for step in self._past:
+            step.act(model)
+        return self._states(model, ModelMachine.read)
 
     def recover(self, folder: Path) -> State:
         """Open what a crash has left, return its state, and see that it takes a command."""
@@ -502,7 +523,8 @@ SCENARIOS: dict[str, LogScenario] = {
     "torn log": LogScenario(LIFE_OF_A_TORN_LOG, leave_torn_log),
     "segments": LogScenario(LIFE_OF_SEGMENTS, opened=BothStores),
     "snapshots": SnapshotScenario(LIFE_OF_SNAPSHOTS, opened=Snapshots),
-    "state machine": MachineScenario(LIFE_OF_A_STATE, opened=Machine),
+    "state machine": MachineScenario(LIFE_OF_A_STATE),
+    "old state": MachineScenario(LIFE_OF_AN_OLD_STATE, PAST_OF_AN_OLD_STATE),
 }
 
 
