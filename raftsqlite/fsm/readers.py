@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import get_ident
@@ -20,6 +20,10 @@ from raftsqlite.fsm.folder import MOVE_ADVICE, StateFolder
 from raftsqlite.fsm.handles import Handle
 
 _MAX_ATTEMPTS = 10  # each further attempt needs another restore to finish in the meantime
+_OWN_STATEMENTS = (  # how the statements of a dump begin if they concern the library's tables
+    *schema.OWN_TABLES.values(),
+    *(f'INSERT INTO "{name}" VALUES' for name in schema.OWN_TABLES),
+)
 
 
 class _ReadCursor(sqlite3.Cursor):
@@ -37,6 +41,28 @@ class _ReadConnection(sqlite3.Connection):
         super().__init__(*arguments, **options)
         self.thread = get_ident()
         self.cursors: WeakSet[sqlite3.Cursor] = WeakSet()
+        self._is_dumping = False
+
+    def authorize(self, action: int, first: str | None, *_: str | None) -> int:
+        """Refuse to end the view's transaction, to open other files, and to use hidden tables."""
+        if first in schema.OWN_TABLES:
+            return sqlite3.SQLITE_IGNORE if self._is_dumping else sqlite3.SQLITE_DENY
+        is_refused = action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH)
+        return sqlite3.SQLITE_DENY if is_refused else sqlite3.SQLITE_OK
+
+    def iterdump(self, **options: Any) -> Generator[str, None, None]:
+        """Yield the SQL that recreates the database, without the library's tables."""
+        statements = super().iterdump(**options)
+        while True:
+            self._is_dumping = True  # the dump then reads those tables as NULLs
+            try:
+                statement = next(statements, None)
+            finally:
+                self._is_dumping = False
+            if statement is None:
+                return
+            if not statement.startswith(_OWN_STATEMENTS):
+                yield statement
 
     def cursor(self, factory: Any = _ReadCursor) -> Any:
         _check_thread(self)
@@ -67,8 +93,13 @@ class _ReadConnection(sqlite3.Connection):
         self.cursors.clear()
 
 
+class _ReadDatabase(StateDatabase):
+    def iterdump(self) -> Generator[str, None, None]:
+        return self.conn.iterdump()  # sqlite-utils would prefer the package sqlite-dump
+
+
 def _check_thread(used: Any) -> None:
-    """Refuse other threads, which could deadlock on SQLite's mutex and the GIL in `_authorize`."""
+    """Refuse other threads, which could deadlock on SQLite's mutex and the GIL in `authorize`."""
     connection = used if isinstance(used, _ReadConnection) else used.connection
     if connection.thread != get_ident():
         raise sqlite3.ProgrammingError(
@@ -120,8 +151,8 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
     with closing(handle):
         connection = cast(_ReadConnection, handle.connection)
         try:
-            connection.set_authorizer(_authorize)
-            db = StateDatabase(connection, recursive_triggers=False, execute_plugins=False)
+            connection.set_authorizer(connection.authorize)
+            db = _ReadDatabase(connection, recursive_triggers=False, execute_plugins=False)
             db.version = version
             yield db
         finally:
@@ -168,9 +199,3 @@ def _no_state(folder: StateFolder) -> StoreError:
         f"there is no state in {folder.path} yet. It exists once the node has applied its first"
         " command or migration. If the node has, pass the folder that SQLiteFSM was given"
     )
-
-
-def _authorize(action: int, first: str | None, *_: str | None) -> int:
-    """Refuse to end the view's transaction, to open other files, and to use hidden tables."""
-    is_refused = action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH)
-    return sqlite3.SQLITE_DENY if is_refused or first in schema.OWN_TABLES else sqlite3.SQLITE_OK

@@ -39,6 +39,21 @@ def test_a_reader_can_only_read_the_users_tables(machine, sql):
         db.execute(sql)
 
 
+def test_a_dump_has_only_the_users_tables(machine):
+    machine.run(insert("_raft_state"))
+    with reading(machine.folder) as db:
+        dump = db.iterdump()
+        statements = [next(dump), next(dump)]
+        with pytest.raises(sqlite3.DatabaseError):
+            db.execute("select * from _raft_state")
+        statements += dump
+        assert list(db.conn.iterdump()) == statements
+    assert statements[1:-1] == [
+        "CREATE TABLE t (id integer primary key, v unique);",
+        """INSERT INTO "t" VALUES(1,'_raft_state');""",
+    ]
+
+
 def test_a_missing_or_empty_state_is_an_error(tmp_path):
     fsm = SQLiteFSM(tmp_path, print)
     for step in (fsm.load_position, fsm.close):
