@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
@@ -33,6 +33,7 @@ from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.node import Raft
 from raft.runtime import THREADS
+from raft.snapshots.crc64 import CheckedReader
 from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
 from raft.types import LogType, RaftState, SnapshotMeta, check_type
 
@@ -303,13 +304,16 @@ class _RemoteSnapshotReader:
     def __init__(self, ask: SendRequest, number: bytes) -> None:
         self._send_request = ask
         self._transfer_id = number
+        self._is_at_end = False  # the node then has dropped the transfer
 
     def read(self, size: int = -1, /) -> bytes:
         """Return the next chunk of the snapshot, or b"" at the end."""
-        return cast(
-            bytes,
-            self._send_request("read_state", self._transfer_id, size if size > 0 else _CHUNK_BYTES),
-        )
+        if self._is_at_end:
+            return b""
+        size = size if size > 0 else _CHUNK_BYTES
+        data: bytes = self._send_request("read_state", self._transfer_id, size)
+        self._is_at_end = not data
+        return data
 
     def close(self) -> None:
         """Ask the node to close the snapshot, in case it was not read to the end."""
@@ -346,6 +350,18 @@ def download_backup(
         with suppress(RaftError, TimeoutError):  # the backup is complete nonetheless
             ask("record_backup", *current_at)
     return index
+
+
+@contextmanager
+def open_remote_state(ask: SendRequest) -> Iterator[tuple[SnapshotMeta, SnapshotReader, bool]]:
+    """Open a snapshot of a node, without counting it as a backup. Its reader verifies it.
+
+    The last value is False if the node reports that the snapshot may lack acknowledged writes.
+    """
+    number, packed, *current_at = _open_state(ask, None)
+    meta = _unpack_metadata(packed)
+    with closing(_RemoteSnapshotReader(ask, number)) as reader:
+        yield meta, CheckedReader(reader, meta) if meta.checksum else reader, current_at != [0]
 
 
 def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[Any]:

@@ -20,6 +20,7 @@ _log = get_logger(__name__)
 # The rows of `_raft_state`. Row 0 holds nothing: writing it resets `last_insert_rowid()`.
 POSITION, MIGRATIONS = 1, 2
 FINGERPRINTS = 100  # row 100 + n identifies migration n
+APPLICATION_ID = 8  # that of an imported file, which an export gives back
 OWN_TABLES = {
     "_raft_state": "CREATE TABLE _raft_state (id INTEGER PRIMARY KEY, value)",
     # One row for each transaction, under the index of its last stored result.

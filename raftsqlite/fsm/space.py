@@ -35,7 +35,7 @@ def convert_state(folder: StateFolder, path: Path) -> Path:
         _log.info("rewriting the state once, so that it can shrink path=%s", path)
         try:
             with folder.next_generation() as incoming:
-                _convert(handle.connection, incoming, frozenset())
+                copy_state(handle.connection, incoming)
         except (sqlite3.Error, UnicodeDecodeError) as error:
             _log.warning(
                 "failed to rewrite the state, so it keeps the space of deleted rows (remove the"
@@ -47,7 +47,8 @@ def convert_state(folder: StateFolder, path: Path) -> Path:
     return folder.current() or path
 
 
-def _convert(source: sqlite3.Connection, path: Path, stubs: frozenset[str]) -> None:
+def copy_state(source: sqlite3.Connection, path: Path, stubs: tuple[str, ...] = ()) -> None:
+    """Like `copy_compactly`, for a schema that may name functions which only commands have."""
     try:
         copy_compactly(source, path)
     except sqlite3.OperationalError as error:
@@ -57,7 +58,7 @@ def _convert(source: sqlite3.Connection, path: Path, stubs: frozenset[str]) -> N
         # A command registered this function for a CHECK, which the copy never evaluates.
         source.create_function(function, -1, lambda *_: None)
         path.unlink()
-        _convert(source, path, stubs | {function})
+        copy_state(source, path, (*stubs, function))
 
 
 def copy_compactly(source: sqlite3.Connection, path: Path) -> None:

@@ -1,0 +1,126 @@
+"""The `raft export` subcommand, and the ways in which commands get a state file of a `SQLiteFSM`.
+
+A snapshot of that machine has a version header, the tables of its wrappers, and then the file.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import os
+import shutil
+import tempfile
+from pathlib import Path
+from typing import BinaryIO, cast
+
+from raft.backup import SQLITE_MAGIC, ProgressReader, open_backup, sync_backup_directory
+from raft.cli import pipes
+from raft.cli.admin import CommandResult, UsageError
+from raft.cli.progress import StatusLine, show_progress
+from raft.client import RaftClient
+from raft.engine.fsm.versions import read_versions
+from raft.errors import RaftError, SnapshotError
+from raft.ipc.backup_transfer import open_remote_state
+from raft.messages import SnapshotReader
+from raft.sessions import SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC, PrefixedStream, read_rows
+from raft.util.files import open_file, sync
+from raftsqlite.plain_files import make_plain
+
+_BLOCK_BYTES = 1 << 20
+_STALE = "No majority has confirmed that, so the file may be stale: see `raft doctor`"
+
+
+def export(client: RaftClient | None, options: argparse.Namespace) -> CommandResult:
+    """Write the database of a SQLiteFSM to a plain SQLite file, from a node or from a backup."""
+    if pipes.is_stdout(options.file):
+        raise UsageError("a database cannot be written to standard output: specify a file name")
+    target = Path(options.file).absolute()
+    _check_unused(target)
+    with _folder_beside(target) as folder, show_progress(options) as line:
+        path = Path(folder, "database")
+        if client is None:
+            index, is_current = copy_backup_state(options.backup, path, line), True
+        else:
+            index, is_current = copy_node_state(client, path, line)
+        line.text = "removing the library's tables"
+        migrations = make_plain(path)
+        _publish(path, target)
+    text = f"{options.file} has the database up to entry {index}"
+    if not is_current:
+        text += f". {_STALE}"
+    if migrations:
+        text += f"\nto import it, run `raft restore` with --migrations {migrations}"
+    data = {"index": index, "migrations": migrations, "may_be_stale": not is_current}
+    return CommandResult(text, data, has_warning=not is_current)
+
+
+def _check_unused(target: Path) -> None:
+    # SQLite would apply the journal of an earlier database to the new one.
+    for name in (f"{target}{ending}" for ending in ("", "-wal", "-journal")):
+        if os.path.lexists(name):
+            raise RaftError(f"{name} exists: remove it, or choose another name")
+
+
+def _folder_beside(target: Path) -> tempfile.TemporaryDirectory[str]:
+    try:
+        return tempfile.TemporaryDirectory(".tmp", "raft-export-", target.parent)
+    except OSError as error:
+        raise RaftError(
+            f"cannot write to {target.parent}: {error.strerror}. Choose another folder"
+        ) from None
+
+
+def _publish(path: Path, target: Path) -> None:
+    """Give a complete file its name, unless another file has taken that name in the meantime."""
+    _check_unused(target)
+    try:
+        os.link(path, target)
+    except OSError:  # the name has just been taken, or the file system has no hard links
+        _check_unused(target)
+        path.rename(target)
+    sync_backup_directory(target.parent)
+
+
+def copy_node_state(client: RaftClient, path: Path, line: StatusLine) -> tuple[int, bool]:
+    """Write a node's state to the new file `path`, by way of a snapshot.
+
+    Return the index of its last entry, and whether it certainly has every acknowledged write.
+    """
+    progress = line.track("taking a snapshot", "copying the database", "syncing the database")
+    with open_remote_state(client._request_once) as (meta, reader, is_current):
+        _extract_state(ProgressReader(reader, meta.size, progress), path, "the node")
+    return meta.index, is_current
+
+
+def copy_backup_state(name: str, path: Path, line: StatusLine) -> int:
+    """Write the state in a backup to the new file `path`. Return the index of its last entry."""
+    checking = line.track("opening the backup", "checking the backup", "checking the backup")
+    with pipes.open_source(name) as source, open_backup(source, progress=checking) as opened:
+        meta, reader = opened
+        progress = line.track("reading the backup", "copying the database", "syncing the database")
+        _extract_state(ProgressReader(reader, meta.size, progress), path, "the backup")
+    return meta.index
+
+
+def _extract_state(reader: SnapshotReader, path: Path, origin: str) -> None:
+    stream = _unread(b"", reader)
+    read_versions(stream)
+    for magic in (SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC):
+        if (start := stream.read(len(magic))) == magic:
+            list(read_rows(stream, lambda _: ()))  # skips the table without decoding it
+        else:
+            stream = _unread(start, stream)
+    if stream.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
+        raise SnapshotError(
+            f"{origin} has no SQLite database, because its state machine is not a SQLiteFSM. Use"
+            " `raft backup` and `raft restore` for such a state"
+        )
+    with open(open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
+        file.write(SQLITE_MAGIC)
+        shutil.copyfileobj(stream, file, _BLOCK_BYTES)
+        file.flush()
+        sync(file.fileno())
+
+
+def _unread(start: bytes, rest: SnapshotReader) -> io.BufferedReader:
+    return io.BufferedReader(PrefixedStream(start, cast(BinaryIO, rest)), _BLOCK_BYTES)
