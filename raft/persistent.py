@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from raft.encoding.results import Raised
+from raft.encoding.sql_control import SQLControl
 from raft.errors import FSMHaltError, StateMismatchError
 from raft.logs import get_logger
 from raft.types import NO_INDEX, NO_TERM, Configuration, Log, LogType
@@ -77,6 +78,7 @@ class PersistentFSM(ABC):
     """
 
     _node_link: NodeLink | None = None
+    _sql_control: SQLControl | None = None  # only `SQLiteFSM` has one
 
     @abstractmethod
     def load_position(self) -> str | None:

@@ -25,6 +25,7 @@ from raft.cli.admin import (
     format_write_latency,
 )
 from raft.client import RaftClient
+from raft.encoding.sql_control import MIGRATION_FAILURE
 from raft.engine.diagnostics.explain import BACKUP_OVERDUE
 from raft.errors import RaftError
 from raft.service.operations import advise_on_socket, wait_for
@@ -39,6 +40,7 @@ _QUERY_TIMEOUT = 1.0  # seconds to wait for each query about durable functions
 _SLOW_WRITE_THRESHOLD = 0.5
 _MIN_FAULT_TOLERANT_VOTERS = 3  # the fewest voters that can tolerate one failure
 _MAX_CLOCK_SKEW = 5.0  # seconds of clock skew tolerated between servers
+_OF_THE_CLUSTER = (BACKUP_OVERDUE, MIGRATION_FAILURE)  # findings that all servers report alike
 
 
 class NodeReport(NamedTuple):
@@ -77,8 +79,8 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
             if not trouble.startswith(relayed_prefixes)
         ]
         problems += [(asked.leader, trouble) for trouble in more]
-    overdue = [("", text) for _, text in problems if text.startswith(BACKUP_OVERDUE)]
-    problems = [each for each in problems if not each[1].startswith(BACKUP_OVERDUE)] + overdue[:1]
+    common = dict.fromkeys(("", text) for _, text in problems if text.startswith(_OF_THE_CLUSTER))
+    problems = [*(each for each in problems if not each[1].startswith(_OF_THE_CLUSTER)), *common]
     problems += [("", trouble) for trouble in compare([view for view in views if view.stats])]
     of_functions = next((view.function_problems for view in views if view.function_problems), ())
     problems += [("", trouble) for trouble in of_functions]

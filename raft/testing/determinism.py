@@ -106,6 +106,9 @@ def new_replica(make_fsm: Callable[[], FSM]) -> FSM:
                 f"make_fsm returned a {type(persistent).__name__} that already has a state. Each"
                 " replica needs its own files: give it a new folder in every call of make_fsm"
             )
+        if (sql := persistent._sql_control) is not None:
+            sql.start_rules(Log(NO_INDEX, NO_TERM))
+            sql.set_budget(Log(NO_INDEX, NO_TERM), sql.report().max_steps)
         if isinstance(persistent, VersionedFSM) and persistent.version:
             persistent.migrate(Log(NO_INDEX, NO_TERM), persistent.version)
         persistent.store_position(Position().encode())  # marks the files as in use

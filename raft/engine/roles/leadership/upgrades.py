@@ -26,6 +26,7 @@ from raft.engine.fsm.versions import (
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.consent import Consent
 from raft.engine.roles.leadership.peers import Peers
+from raft.engine.roles.leadership.sql_coordinator import SQLCoordinator
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.futures import IndexFuture
 from raft.interfaces import PartsFSM
@@ -63,6 +64,19 @@ class Upgrades:
         # The features that the latest rejected command needed, and the time of that rejection.
         self._rejected, self._rejected_at = Versions(), 0.0
         core.activation_blocker = ""
+        self.sql: SQLCoordinator | None = None
+        if (control := core.features.sql) is not None:
+            self.sql = SQLCoordinator(
+                core, control, self.consent, dispatch, self._append_version_entry, self._active
+            )
+
+    def _active(self) -> Versions:
+        """Return the versions that are active at the end of the log, as far as they are known."""
+        return self._appended_versions.join(self._core.features.in_use())
+
+    def is_holding(self) -> bool:
+        """Return True while commands must wait, because a `SQLiteFSM` is about to migrate."""
+        return self.sql is not None and self.sql.is_holding()
 
     def begin(self) -> None:
         """Start a new cluster at the newest FSM version that its electors support.
@@ -71,7 +85,9 @@ class Upgrades:
         that uses another wire protocol has no incarnation, and cannot report its version.
         """
         core = self._core
-        if self._start_index == _FIRST_LEADER_START_INDEX:
+        if self._start_index == _FIRST_LEADER_START_INDEX and self.sql is not None:
+            self.sql.begin_cluster()
+        elif self._start_index == _FIRST_LEADER_START_INDEX:
             votes = core.feature_records.vote_headers(core.state.term).values()
             versions = [advertised_versions(each).own for each in votes if each.incarnation]
             if own := min([core.features.supported.own, *versions]):
@@ -81,8 +97,10 @@ class Upgrades:
         """Raise the version of the user's state machine to the highest that all voters support."""
         self.consent.record_reachable()
         self._update_blocker()
+        if self.sql is not None and self.sql.on_tick():
+            return
         program = self._core.features
-        if program.supported.own > (used := max(self._appended_versions.own, program.in_use().own)):
+        if program.supported.own > (used := self._active().own):
             known = min(
                 advertised_versions(said).own if said else 0
                 for said in self.consent.voter_headers().values()
@@ -95,7 +113,7 @@ class Upgrades:
         core = self._core
         if core.runtime.monotonic() - self._rejected_at > _REPORT_SECONDS:
             self._rejected = Versions()
-        needed = self._rejected.newer_than(self._appended_versions.join(core.features.in_use()))
+        needed = self._rejected.newer_than(self._active())
         core.activation_blocker = self.consent.find_objection(needed)
         if not core.activation_blocker:
             self._rejected = Versions()
@@ -170,9 +188,8 @@ class Upgrades:
 
     def missing_on_peer(self, header: RPCHeader) -> str:
         """Describe a feature that a peer lacks and the log needs, even in an unapplied entry."""
-        needed = self._appended_versions.join(self._core.features.in_use())
         versions = advertised_versions(header, default_shared=1)
-        return versions.describe_missing(needed) if header.id else ""
+        return versions.describe_missing(self._active()) if header.id else ""
 
     def _append_version_entry(self, to: Versions) -> None:
         self._dispatch(Apply(*make_version_entry(to, self._core.features.in_use()), IndexFuture()))
@@ -198,6 +215,8 @@ class Upgrades:
 
         def append_followup_entries() -> None:
             self._appended_versions = Versions()
+            if self.sql is not None:
+                self.sql.after_restore()
             self.on_tick()
             command = b"" if parts is None else parts.behind_restore(token, self._timers.now())
             if command and (who := self.admit_command(core.header, b"", command)):

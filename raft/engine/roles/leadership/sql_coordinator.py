@@ -1,0 +1,232 @@
+"""The leader's decisions for a `SQLiteFSM`. See `raft/encoding/sql_control.py` for the design.
+
+A failed migration cannot be a failed command. The user would correct it, and a server that replays
+the log with the corrected code would then succeed where the others failed. So the log activates
+only a migration that has passed:
+
+1. The leader appends an entry at which every server runs the migration and rolls it back.
+2. It holds all commands back, so that the data stays as it was rehearsed.
+3. It appends the version entry if every voter reports a success. Otherwise it tries again later.
+
+A new leader knows nothing of a rehearsal, and begins its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from raft.encoding.sql_control import FAILED, RULES_VERSION, Action, Report, SQLControl
+from raft.engine.core import Core
+from raft.engine.diagnostics.sql_checks import SQLChecks
+from raft.engine.fsm.versions import Versions, advertised_versions
+from raft.engine.inbox_messages import Apply
+from raft.engine.roles.leadership.consent import Consent
+from raft.futures import IndexFuture
+from raft.messages import RPCHeader
+from raft.types import NO_INDEX, LogType, ServerID
+
+_POLL_INTERVAL = 0.01  # seconds between checks while commands are held back
+# Once a majority has rehearsed, the others get this multiple of its time, plus a grace period.
+_SLOW_VOTER_FACTOR = 3
+_GRACE_ELECTION_TIMEOUTS = 2
+# A failed migration is retried after this multiple of its time, because commands wait for it.
+_RETRY_FACTOR = 100
+_MIN_RETRY_ELECTION_TIMEOUTS = 10
+
+
+@dataclass(slots=True)
+class _Rehearsal:
+    """One attempt to activate `version`."""
+
+    index: int
+    version: int
+    started_at: float
+    majority_seconds: float | None = None  # the time until a majority had reported
+    failed: frozenset[ServerID] = frozenset()  # the voters at which it failed or differed
+    retry_at: float | None = None  # None until the attempt has ended without success
+
+
+class SQLCoordinator:
+    """Appends the control entries of one term. Main thread only.
+
+    `activate` appends a version entry, and `active` returns the versions as of the end of the log.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        control: SQLControl,
+        consent: Consent,
+        dispatch: Callable[[Apply], int],
+        activate: Callable[[Versions], None],
+        active: Callable[[], Versions],
+    ) -> None:
+        self._core, self._control, self._consent = core, control, consent
+        self._dispatch, self._activate, self._active = dispatch, activate, active
+        self._checks = SQLChecks(core, control)
+        self._held: list[Apply] = []
+        self._rehearsal: _Rehearsal | None = None
+        self._grace = _GRACE_ELECTION_TIMEOUTS * core.config.election_timeout
+        self._budget: int | None = None  # the latest one that this leader has appended
+        self._aborted_index = NO_INDEX
+        # The voters must have applied this entry before the next rehearsal. None if none is due.
+        self._catch_up_index: int | None = None
+        # The budget in the local machine is that of the log once this entry is applied.
+        self._start_index = core.raft_log.last_index() + 1
+        self._is_new_cluster = False
+        self._is_new_state = False  # True while a new or restored state awaits its migrations
+        self._read_floor = NO_INDEX
+        self._next_check_at = 0.0
+        self._finding = ""  # why the latest rehearsal was not enough, if no server says so itself
+
+    # ---- holding commands back ----
+
+    def is_holding(self) -> bool:
+        """Return True if no command may be appended now."""
+        rehearsal = self._rehearsal
+        return self._is_new_cluster or (rehearsal is not None and rehearsal.retry_at is None)
+
+    def hold(self, applies: list[Apply]) -> None:
+        """Keep requests until `is_holding` ends."""
+        self._held += applies
+
+    def release(self) -> None:
+        """Return the held requests to the inbox, for this role or the next one."""
+        if self._held:
+            held, self._held = self._held, []
+            self._core.inbox.requeue_clients(held)
+
+    def deadlines(self) -> list[float]:
+        """Return a list with the time of the next check, or [] if the usual ticks are enough."""
+        return [self._next_check_at] if self.is_holding() else []
+
+    def read_floor(self) -> int:
+        """Return an index that reads must wait for, so that a new state has its schema."""
+        if self._is_new_state:
+            self._read_floor = self._core.raft_log.last_index() + 1
+        return self._read_floor
+
+    # ---- deciding ----
+
+    def begin_cluster(self) -> None:
+        """Start a new cluster, as soon as every voter has either responded or failed to."""
+        self._is_new_cluster = self._is_new_state = True
+        self.on_tick()
+
+    def after_restore(self) -> None:
+        """Forget the replaced state, and let the next tick migrate the restored one."""
+        self._rehearsal, self._budget, self._start_index = None, None, NO_INDEX
+        self._is_new_state = True
+
+    def on_tick(self) -> bool:
+        """Append the entries that are due. Return False if a voter has the rules of 0.2.0."""
+        self._next_check_at = self._core.runtime.monotonic() + _POLL_INTERVAL
+        headers = self._consent.voter_headers()
+        reports = {i: Report.decode(header.sql if header else b"") for i, header in headers.items()}
+        if self._core.local_id in reports:
+            reports[self._core.local_id] = self._core.sql_report()
+        is_agreed = all(each.rules for each in reports.values())
+        if self._is_new_cluster:
+            self._start_new_cluster(headers)
+        elif self._rehearsal is not None and self.is_holding():
+            self._await_verdicts(self._rehearsal, reports)
+        elif is_agreed:
+            if not self._active().rules:
+                self._activate(Versions(rules=RULES_VERSION))
+            self._abort_stuck_command(list(reports.values()))
+            if self._core.state.applied_index >= self._start_index:
+                self._update_budget(list(reports.values()))
+            versions = [advertised_versions(each).own for each in headers.values() if each]
+            self._rehearse_if_due(min(versions), reports)
+        if not self.is_holding():
+            self._is_new_state = False
+            if self._core.raft_log.last_index() < self._read_floor:
+                self._dispatch(Apply(LogType.NOOP, b"", b"", IndexFuture()))
+            self.release()
+        self._checks.on_tick(self._finding)
+        return is_agreed or self.is_holding() or self._active().rules > 0
+
+    def _start_new_cluster(self, headers: dict[ServerID, RPCHeader | None]) -> None:
+        """Activate what the responding voters support. There is no data to rehearse on."""
+        core = self._core
+        votes = core.feature_records.vote_headers(core.state.term)
+        known = [votes.get(i) or header for i, header in headers.items()]
+        if any(each is not None and not (each.id or each.address) for each in known):
+            return
+        self._is_new_cluster = False
+        # A server that uses another wire protocol has no incarnation, and reports no versions.
+        responding = [each for each in (core.header, *known) if each is not None]
+        own = min(advertised_versions(each).own for each in responding if each.incarnation)
+        reports = [Report.decode(each.sql) for each in responding]
+        rules = min(RULES_VERSION, *(each.rules for each in reports))
+        if own or rules:
+            self._activate(Versions(own=own, rules=rules))
+        if rules:
+            self._update_budget(reports)
+
+    def _update_budget(self, reports: list[Report]) -> None:
+        wanted, *others = {each.max_steps for each in reports}
+        in_use = self._control.budget_in_use() if self._budget is None else self._budget
+        if not others and wanted != in_use:
+            self._budget = wanted
+            self._append(Action.BUDGET, wanted)
+
+    def _abort_stuck_command(self, reports: list[Report]) -> None:
+        """Fail a command that precedes its budget in the log, if no voter has finished it."""
+        index, *others = {each.stuck for each in reports}
+        if not others and index > self._aborted_index:
+            self._aborted_index = index
+            self._append(Action.ABORT, index)
+            self._core.logger.warning("aborting a command that exceeds max_steps index=%d", index)
+
+    def _append(self, action: Action, number: int) -> int:
+        return self._dispatch(Apply(LogType.BARRIER, b"", action.encode(number), IndexFuture()))
+
+    # ---- migrations ----
+
+    def _rehearse_if_due(self, version: int, reports: dict[ServerID, Report]) -> None:
+        core, last, now = self._core, self._rehearsal, self._core.runtime.monotonic()
+        if version <= self._active().own:
+            self._catch_up_index, self._finding = None, ""
+            return
+        if last is not None and last.version == version and now < (last.retry_at or 0.0):
+            # A server that has restarted may have the corrected migration.
+            has_restarted = not all(reports[i].rehearsed for i in last.failed & reports.keys())
+            if not has_restarted:
+                return
+        if self._catch_up_index is None:
+            self._catch_up_index = NO_INDEX if self._is_new_state else core.raft_log.last_index()
+        # Otherwise all commands would wait for a voter that is still replaying its log.
+        if all(each.applied >= self._catch_up_index for each in reports.values()):
+            self._catch_up_index = None
+            self._rehearsal = _Rehearsal(self._append(Action.REHEARSE, version), version, now)
+
+    def _await_verdicts(self, rehearsal: _Rehearsal, reports: dict[ServerID, Report]) -> None:
+        core, now = self._core, self._core.runtime.monotonic()
+        verdicts = {i: r.verdict for i, r in reports.items() if r.rehearsed == rehearsal.index}
+        elapsed = now - rehearsal.started_at
+        if rehearsal.majority_seconds is None and 2 * len(verdicts) > len(reports):
+            rehearsal.majority_seconds = elapsed
+        seconds = elapsed if rehearsal.majority_seconds is None else rehearsal.majority_seconds
+        missing = ", ".join(i for i in reports if i not in verdicts)
+        name = f"The migration to version {rehearsal.version} is postponed, because"
+        if FAILED in verdicts.values():
+            rehearsal.failed = frozenset(i for i in verdicts if verdicts[i] == FAILED)
+            self._finding = ""  # those servers report the error
+        elif not missing and len(set(verdicts.values())) == 1:
+            self._rehearsal, self._finding = None, ""
+            self._activate(Versions(own=rehearsal.version))
+            return
+        elif not missing:
+            rehearsal.failed = frozenset(verdicts)
+            self._finding = f"{name} the voters have different migrations. Deploy one list to all."
+        elif not all(each.rules for each in reports.values()):
+            self._finding = ""  # a voter is missing, which is reported anyway
+        elif elapsed > _SLOW_VOTER_FACTOR * seconds + self._grace:
+            self._grace = 2 * max(self._grace, elapsed)
+            self._finding = f"{name} {missing} took too long to rehearse it. It will be retried."
+        else:
+            return
+        shortest = _MIN_RETRY_ELECTION_TIMEOUTS * core.config.election_timeout
+        rehearsal.retry_at = now + max(shortest, _RETRY_FACTOR * seconds)

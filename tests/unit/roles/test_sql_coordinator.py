@@ -1,0 +1,172 @@
+"""When a leader starts new rules of SQL, aborts a command, and holds commands for a migration."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from raft import LogType
+from raft.codec import decode_message, encode_message
+from raft.encoding.sql_control import FAILED, Action, Outcomes, Report, parse_control_entry
+from raft.engine.fsm.versions import Versions, make_version_entry, parse_version_entry
+from raft.engine.inbox_messages import Apply, NewerTermSeen
+from raft.engine.roles.follower import Follower
+from raft.errors import NotLeaderError
+from raft.futures import IndexFuture
+from raft.messages import AppendEntriesResponse
+from raft.persistent import PersistentFSM
+from raft.runtime import Deadline
+from raft.sessions import ExactlyOnce
+from raft.testing.script import ScriptedNode, entries
+from raft.types import Log
+from tests.unit.roles.test_consent import THREE, Led, Versioned, probe, program
+
+PASSED = 6
+
+
+class Machine(Versioned, PersistentFSM):
+    """Has the interface of a `SQLiteFSM`, and passes every rehearsal."""
+
+    is_plain, failure = False, ""
+
+    def __init__(self, version, **fields):
+        super().__init__()
+        self.version, self._sql_control, self.own = version, self, Report(rules=1, **fields)
+
+    def report(self):
+        return self.own
+
+    def rehearse(self, log, version, is_obsolete):
+        self.own = self.own._replace(rehearsed=log.index, verdict=PASSED)
+
+    def budget_in_use(self):
+        return 0
+
+    def load_position(self, *_):
+        return None
+
+    store_position = checksum_at = start_rules = set_budget = load_position
+
+
+def upgraded(name, own=0, **fields):
+    report = Report(rules=1, applied=10**6, **fields)
+    return replace(program(name, 0, own), sql=report.encode())
+
+
+def lead(*headers, own=0, is_new=False, **fields):
+    node = ScriptedNode(configuration=THREE, fsm=ExactlyOnce(Machine(own, **fields)))
+    if not is_new:
+        node.ask(replace(probe(3, b""), entries=tuple(entries(2, terms=(3,)))))
+    led = Led(*headers, node=node)
+    led.runtime.advance(0.15)
+    return led
+
+
+def appended(led):
+    """Return the version entries, control entries and commands of this leader."""
+    logs = led.core.raft_log.entries(1, led.core.raft_log.last_index(), 1 << 20)
+    own = [log for log in logs if log.term == led.leader.term and log.type is not LogType.NOOP]
+    return [parse_version_entry(log) or parse_control_entry(log) or log.data for log in own]
+
+
+def submit(led):
+    future = IndexFuture(led.node.host)
+    led.core.inbox.submit(Apply(LogType.COMMAND, b"x", b"", future), Deadline(led.runtime, None))
+    led.runtime.advance(0.03)
+    return future
+
+
+@pytest.mark.parametrize("third", [[program("n3", 0)], []], ids=["0.2.0", "silent"])
+def test_the_rules_start_only_when_every_voter_has_them(third):
+    led = lead(upgraded("n2"), *third)
+    assert appended(led) == []
+
+    led.restart(upgraded("n3"))
+    led.runtime.advance(0.3)
+    assert appended(led) == [Versions(rules=1)]
+
+
+def test_a_migration_is_not_rehearsed_while_a_voter_runs_0_2_0():
+    assert appended(lead(upgraded("n2", 1), program("n3", 0, 1), own=1)) == [Versions(own=1)]
+
+
+@pytest.mark.parametrize(
+    ("third", "rules"), [([upgraded("n3", 2)], 1), ([], 1), ([program("n3", 0, 2)], 0)]
+)
+def test_a_new_cluster_starts_with_the_rules_of_the_voters_that_respond(third, rules):
+    led = lead(upgraded("n2", 2), *third, own=2, is_new=True)
+    assert appended(led) == [Versions(own=2, rules=rules)]
+
+
+@pytest.fixture
+def rehearsing():
+    """A leader that has rehearsed, holds a command, and lacks only the verdict of n3."""
+    led = lead(upgraded("n2", 1), upgraded("n3", 1), own=1)
+    led.index = led.core.raft_log.last_index()
+    led.restart(upgraded("n2", 1, rehearsed=led.index, verdict=PASSED))
+    led.command = submit(led)
+    assert appended(led) == [Versions(rules=1), (Action.REHEARSE, 1)]
+    return led
+
+
+@pytest.mark.parametrize(
+    ("verdict", "rest"), [(PASSED, [Versions(own=1), b"x"]), (FAILED, [b"x"]), (10, [b"x"])]
+)
+def test_commands_wait_for_the_verdicts_and_follow_the_migration(rehearsing, verdict, rest):
+    rehearsing.restart(upgraded("n3", 1, rehearsed=rehearsing.index, verdict=verdict))
+    rehearsing.runtime.advance(0.03)
+    assert appended(rehearsing)[2:] == rest
+
+
+def test_a_verdict_of_an_earlier_rehearsal_does_not_count(rehearsing):
+    rehearsing.restart(upgraded("n3", 1, rehearsed=rehearsing.index - 1, verdict=PASSED))
+    rehearsing.runtime.advance(0.5)
+    assert appended(rehearsing)[2:] == [b"x"]
+
+
+def test_a_voter_that_vanishes_ends_the_rehearsal(rehearsing):
+    rehearsing.silence("n3", seconds=0.05)
+    assert appended(rehearsing)[2:] == [b"x"]
+
+
+def test_a_held_command_fails_safely_when_leadership_ends(rehearsing):
+    term = rehearsing.leader.term
+    rehearsing.core.inbox.post(NewerTermSeen(term, "n2", term + 1, "disk-n2"))
+    rehearsing.runtime.advance(0.03)
+    rehearsing.node.start(Follower)
+    rehearsing.runtime.advance(0.01)
+    assert isinstance(rehearsing.command.exception(0), NotLeaderError)
+
+
+def test_a_command_is_aborted_only_if_every_voter_is_stuck_in_it():
+    led = lead(upgraded("n2", stuck=2), upgraded("n3"), stuck=2)
+    assert (Action.ABORT, 2) not in appended(led)
+
+    led.restart(upgraded("n3", stuck=2))
+    led.runtime.advance(0.3)
+    assert appended(led).count((Action.ABORT, 2)) == 1
+
+
+@pytest.mark.parametrize("own", [0, 3, 999_999])
+def test_release_0_2_0_reads_the_new_rules_as_a_version_that_it_lacks(own):
+    kind, data, extensions = make_version_entry(Versions(own=own, rules=1), Versions())
+    released = re.fullmatch(rb"version (\d{1,9}) (\d{1,9})\n?", extensions)
+
+    assert int(released[2]) >= 10**6
+    assert parse_version_entry(Log(1, 1, kind, data, extensions)) == Versions(own=own, rules=1)
+
+
+@pytest.mark.parametrize("own", [0, 1_000_003, 20_260_101, 999_999_999])
+def test_a_large_version_of_the_application_is_not_taken_for_rules(own):
+    entry = Log(1, 1, *make_version_entry(Versions(shared=1, own=own), Versions()))
+    assert parse_version_entry(entry) == Versions(shared=1, own=own)
+
+
+@pytest.mark.parametrize("versions", [(0, 0), (0, 3, 64), (4, 3, 1024, 1)])
+def test_a_report_survives_the_wire(versions):
+    report = Report(1, 3_040_001, 2**63 - 1, 5, Outcomes(4, -1, 2**32 - 1), 3, 2**32 - 1, 2)
+    header = replace(program("n2"), versions=versions, sql=report.encode())
+    message = AppendEntriesResponse(header, 1, 1, True)
+
+    assert decode_message(*encode_message(message)) == message
+    assert Report.decode(header.sql + b"later fields") == report
