@@ -19,8 +19,8 @@ from weakref import WeakSet
 from raft.encoding.values import dump_value, load_value
 from raft.errors import EnqueueTimeoutError, InvalidConfigError, ProtocolError
 from raft.runtime import THREADS, Deadline
-from raftsqlite.fsm.connection import split_script
 from raftsqlite.fsm.datetimes import adapt_value
+from raftsqlite.fsm.scripts import split_script
 
 if TYPE_CHECKING:
     from raftsqlite.fsm.database import Database

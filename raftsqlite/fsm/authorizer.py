@@ -1,15 +1,22 @@
-"""Decides which SQL a command may run. SQLite asks when it prepares a statement."""
+"""Decides which SQL a command may run. SQLite asks when it prepares a statement.
+
+A server that replays an old log must refuse what was refused then. So never change what a released
+version of the rules allows: add a version (`raft/encoding/sql_control.py`).
+"""
 
 from __future__ import annotations
 
+import re
 import sqlite3
 
+from raft.encoding.sql_control import RULES_VERSION
 from raftsqlite.fsm.schema import OWN_TABLES
 
 NO_TRANSACTIONS = (
     "a command cannot begin, commit or roll back a transaction, because it already runs in one."
     " Raise an exception to undo the command, or use `with db.atomic():` to undo a part of it"
 )
+_UNTIL_UPGRADED = "until every voter runs a release after 0.2.0"
 
 _TEMPORARY = {
     sqlite3.SQLITE_CREATE_TEMP_INDEX,
@@ -32,40 +39,63 @@ _LOCAL_FUNCTIONS = frozenset(
     ]
 )
 _LOCAL_TABLES = frozenset({"dbstat", "sqlite_dbpage", "sqlite_stmt"})
-# Pragmas whose argument names what to describe.
-_SCHEMA_PRAGMAS = frozenset(
-    [
-        "foreign_key_check",
-        "foreign_key_list",
-        "index_info",
-        "index_list",
-        "index_xinfo",
-        "table_info",
-        "table_list",
-        "table_xinfo",
-    ]
+_FALSE = re.compile(r"(?!(?:on|yes|true)$|0*[1-9])", re.IGNORECASE)
+
+
+def _names(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
+
+# Settings that last until the end of the command. The writer stores `recursive_triggers`.
+COMMAND_PRAGMAS = _names(
+    "defer_foreign_keys ignore_check_constraints legacy_alter_table recursive_triggers"
 )
-# Pragmas that `Table.transform` sets. They last until the end of the command.
-_COMMAND_PRAGMAS = frozenset({"defer_foreign_keys", "legacy_alter_table"})
-# Pragmas that a command may read but not set.
-_CONSTANT_PRAGMAS = frozenset({"encoding", "foreign_keys", "page_size", "recursive_triggers"})
+# Pragmas that tune or tidy the file. The node does that itself, and they change no result.
+_TUNING_PRAGMAS = _names(
+    "analysis_limit auto_vacuum automatic_index busy_timeout cache_size cache_spill cell_size_check"
+    " checkpoint_fullfsync encoding fullfsync journal_mode journal_size_limit locking_mode"
+    " mmap_size page_size synchronous temp_store threads wal_autocheckpoint"
+)
+_TIDYING_PRAGMAS = _names("incremental_vacuum optimize shrink_memory wal_checkpoint")
+# For each version of the rules: the pragmas that may have an argument, and further ones without.
+_PRAGMAS = [
+    _names(
+        "defer_foreign_keys foreign_key_check foreign_key_list index_info index_list index_xinfo"
+        " legacy_alter_table table_info table_list table_xinfo"
+    )
+]
+_PRAGMAS += [
+    _PRAGMAS[0]
+    | COMMAND_PRAGMAS
+    | _TIDYING_PRAGMAS
+    | _names("foreign_keys integrity_check quick_check user_version")
+]
+_READABLE_PRAGMAS = [
+    _names("encoding foreign_keys page_size recursive_triggers"),
+    _names("application_id encoding journal_mode page_size"),
+]
 
 
-def find_refusal(action: int, first: str, second: str | None, schema: str | None) -> str | None:
-    """Return why a command may not perform `action`, or None if it may."""
+def find_refusal(
+    rules: int, action: int, first: str, second: str | None, schema: str | None
+) -> str | None:
+    """Return why a command may not perform `action` under these rules, or None if it may."""
     if action == sqlite3.SQLITE_TRANSACTION:
         return NO_TRANSACTIONS
     if action in (sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
         return "a command cannot use ATTACH or DETACH, because other databases are not replicated"
-    if action in _TEMPORARY or (action == sqlite3.SQLITE_INSERT and schema == "temp"):
-        return (
-            "a command cannot create temporary tables, views or triggers, because a restart would"
-            " lose them on one server. Use a WITH clause or an ordinary table"
-        )
     if first.lower() in OWN_TABLES or second in OWN_TABLES:
         return f"the tables {' and '.join(OWN_TABLES)} belong to SQLiteFSM. Use your own tables"
-    if action == sqlite3.SQLITE_PRAGMA:
-        return _find_pragma_refusal(first.lower(), second, schema)
+    if not rules and creates_temporary_object(action, schema):
+        return f"a command cannot create temporary tables, views or triggers {_UNTIL_UPGRADED}"
+    if action == sqlite3.SQLITE_PRAGMA and not _is_allowed(rules, first.lower(), second, schema):
+        problem = f"a command cannot use PRAGMA {first.lower()}{' = ...' if second else ''}"
+        if _is_allowed(RULES_VERSION, first.lower(), second, schema):
+            return f"{problem} {_UNTIL_UPGRADED}"
+        return (
+            f"{problem}, because it concerns one server's file, connection or build of SQLite."
+            " Remove the statement"
+        )
     if action == sqlite3.SQLITE_FUNCTION and second in _LOCAL_FUNCTIONS:
         return f"a command cannot call {second}(), because its result differs between servers"
     if action == sqlite3.SQLITE_READ and first.lower() in _LOCAL_TABLES:
@@ -73,17 +103,27 @@ def find_refusal(action: int, first: str, second: str | None, schema: str | None
     return None
 
 
-def _find_pragma_refusal(name: str, argument: str | None, schema: str | None) -> str | None:
-    if name in _SCHEMA_PRAGMAS or name in _COMMAND_PRAGMAS:
-        return None
-    if argument is None and name in _CONSTANT_PRAGMAS:
-        return None
-    if name == "data_version" and schema is not None:  # FTS5 runs this internally
-        return None
-    return (
-        f"a command cannot use PRAGMA {name}{' = ...' if argument else ''}, because the settings of"
-        " a connection and the layout of the file differ between servers. Remove the statement"
-    )
+def _is_allowed(rules: int, pragma: str, argument: str | None, schema: str | None) -> bool:
+    if pragma in _PRAGMAS[rules] or (rules and is_ignored(pragma, argument)):
+        return True
+    if pragma == "data_version":
+        return schema is not None  # FTS5 runs it in this form
+    return argument is None and pragma in _READABLE_PRAGMAS[rules]
+
+
+def is_ignored(pragma: str, argument: str | None) -> bool:
+    """Return True if an allowed pragma must have no effect."""
+    return pragma in _TIDYING_PRAGMAS or (argument is not None and pragma in _TUNING_PRAGMAS)
+
+
+def is_off(argument: str | None) -> bool:
+    """Return True if SQLite takes the argument of a pragma for false."""
+    return argument is not None and _FALSE.match(argument) is not None
+
+
+def creates_temporary_object(action: int, schema: str | None) -> bool:
+    """Return True if `action` may put something into the schema `temp`."""
+    return action in _TEMPORARY or (action == sqlite3.SQLITE_INSERT and schema == "temp")
 
 
 def changes_schema(action: int, first: str) -> bool:
@@ -91,14 +131,12 @@ def changes_schema(action: int, first: str) -> bool:
     return action == sqlite3.SQLITE_ALTER_TABLE or (action in _WRITES and first == "sqlite_master")
 
 
-def changes_connection(action: int, first: str, second: str | None) -> bool:
+def changes_connection(action: int, first: str) -> bool:
     """Return True if `action` may leave state on the connection that a restart would reset.
 
-    That state is a setting, the planner's statistics, the count of deferred violations, or what a
-    virtual table has cached.
+    That state is the planner's statistics, the count of deferred violations, or what a virtual
+    table has cached.
     """
-    if action == sqlite3.SQLITE_PRAGMA:
-        return second is not None and first.lower() in _COMMAND_PRAGMAS
     if action in _WRITES:
         return first.startswith("sqlite_stat")
     return action in (

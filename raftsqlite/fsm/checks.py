@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 import sqlite3
+from collections import Counter
 from collections.abc import Iterable
 from itertools import accumulate
 from typing import NamedTuple
 
-from raftsqlite.fsm.connection import MAX_ROWID
+from raftsqlite.fsm.connection import MAX_ROWID, Connection, mark_as_command_error
 from raftsqlite.fsm.datetimes import DATE_FUNCTIONS
 from raftsqlite.fsm.schema import OWN_TABLES, TAG, quote
 
@@ -16,13 +17,16 @@ _STRINGS_AND_COMMENTS = re.compile(r"""("[^"]*")|'[^']*'|--[^\n]*|/\*.*?\*/""", 
 _DATE_CALL = re.compile(rf"\b({'|'.join(DATE_FUNCTIONS)})[\"`\]]?\s*\(")
 _GENERATED_COLUMN = re.compile(r"\bas\s*(?=\()")
 
+BrokenKeys = Counter[tuple[type[sqlite3.Error], str]]  # by the class and the text of their error
+
 
 class SchemaFacts(NamedTuple):
     """The properties of the schema that affect how commands are applied."""
 
     may_defer: bool  # True if a foreign key may be DEFERRABLE INITIALLY DEFERRED
     has_autoincrement: bool
-    stored_functions: frozenset[str]  # the date functions in indexes and generated columns
+    # The date functions in indexes and generated columns, each with its table in lower case.
+    stored_functions: frozenset[tuple[str, str]]
     has_virtual_tables: bool
     # For each table, those without AUTOINCREMENT that hold its rows. A virtual table has several.
     plain_tables: dict[str, list[str]]
@@ -35,7 +39,7 @@ class SchemaFacts(NamedTuple):
     def read(cls, cursor: sqlite3.Cursor) -> SchemaFacts:
         """Derive the facts from the present schema."""
         rows = cursor.execute(
-            "SELECT type = 'table', name, sql FROM sqlite_master"
+            "SELECT type = 'table', tbl_name, sql FROM sqlite_master"
             f" WHERE type IN ('table', 'index') AND rootpage > 0 AND sql IS NOT NULL -- {TAG}"
         ).fetchall()
         tables, stored = {}, []
@@ -43,9 +47,10 @@ class SchemaFacts(NamedTuple):
             sql = _STRINGS_AND_COMMENTS.sub(r" \1", text).lower()
             if is_table:
                 tables[name] = sql
-                stored += [_first_group(sql[at.end() :]) for at in _GENERATED_COLUMN.finditer(sql)]
+                parts = [_first_group(sql[at.end() :]) for at in _GENERATED_COLUMN.finditer(sql)]
             else:
-                stored.append(sql.partition("(")[2])
+                parts = [sql.partition("(")[2]]
+            stored += [(function, name.lower()) for function in _DATE_CALL.findall(" ".join(parts))]
         query = f"SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage = 0 -- {TAG}"
         virtual = [name for (name,) in cursor.execute(query).fetchall()]
         plain = [n for n in tables if "autoincrement" not in tables[n] and n not in OWN_TABLES]
@@ -54,7 +59,7 @@ class SchemaFacts(NamedTuple):
         return cls(
             any("deferred" in text.lower() for _, _, text in rows),
             "sqlite_sequence" in tables,
-            frozenset(_DATE_CALL.findall(" ".join(stored))),
+            frozenset(stored),
             bool(virtual),
             {name: [name] for name in plain}
             | {name: [n for n in plain if n.startswith(f"{name}_")] for name in virtual},
@@ -87,13 +92,20 @@ def _first_group(sql: str) -> str:
     return sql[: next((place for place, depth in enumerate(depths) if not depth), len(sql))]
 
 
-def find_stored_now(facts: SchemaFacts, asked_for_now: frozenset[str]) -> sqlite3.Error | None:
-    """Return an error if the current time may have entered an index, which would corrupt it."""
-    for name in sorted(asked_for_now & facts.stored_functions):
-        return sqlite3.NotSupportedError(
-            f"{name}() cannot be called with 'now', because an index or a generated column uses"
-            " that function. Pass CURRENT_TIMESTAMP or db.now instead"
-        )
+def find_stored_now(facts: SchemaFacts, connection: Connection) -> sqlite3.Error | None:
+    """Return an error if the current time may have entered an index, which would corrupt it.
+
+    A function is not told whether the statement or an index has called it.
+    """
+    for name, statement in sorted(connection.trace.asked_for_now):
+        writes = connection.writes.get(statement)
+        written = {table.lower() for table in writes.tables} if writes else set()
+        for function, table in sorted(facts.stored_functions):
+            if function == name and (not connection.rules or written & {table, "sqlite_master"}):
+                return sqlite3.NotSupportedError(
+                    f"{name}() cannot be called with 'now' here, because an index or a generated"
+                    f" column of {table} uses that function. Pass CURRENT_TIMESTAMP instead"
+                )
     return None
 
 
@@ -122,17 +134,32 @@ def has_rowid(cursor: sqlite3.Cursor, table: str) -> bool:
     return True
 
 
-def find_broken_foreign_key(cursor: sqlite3.Cursor) -> sqlite3.Error | None:
-    """Return an error if any row violates a foreign key. Reads all tables that have one."""
-    query = f'SELECT "table", parent FROM pragma_foreign_key_check LIMIT 1 -- {TAG}'
-    try:
-        rows = cursor.execute(query).fetchall()
-    except sqlite3.OperationalError as error:
-        if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
-            raise
-        return error  # "foreign key mismatch": the parent has no such key
-    for table, parent in rows:
-        return sqlite3.IntegrityError(
-            f"FOREIGN KEY constraint failed: a row of {table} refers to a missing row of {parent}"
-        )
-    return None
+def count_broken_keys(cursor: sqlite3.Cursor) -> BrokenKeys:
+    """Count the violations of foreign keys. Reads all tables that have one."""
+    query = (
+        "SELECT DISTINCT m.name FROM sqlite_master AS m, pragma_foreign_key_list(m.name)"
+        f" WHERE m.type = 'table' -- {TAG}"
+    )
+    found = BrokenKeys()
+    for (table,) in cursor.execute(query).fetchall():
+        query = f"SELECT parent, count(*) FROM pragma_foreign_key_check(?) GROUP BY 1 -- {TAG}"
+        try:
+            for parent, count in cursor.execute(query, (table,)).fetchall():
+                text = f"a row of {table} refers to a missing row of {parent}"
+                found[sqlite3.IntegrityError, f"FOREIGN KEY constraint failed: {text}"] = count
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                raise
+            found[type(error), str(error)] = 1  # "foreign key mismatch": the parent has no such key
+    return found
+
+
+def find_broken_foreign_key(cursor: sqlite3.Cursor, before: BrokenKeys) -> sqlite3.Error | None:
+    """Return an error if more foreign keys are violated than `before`, as in an imported file."""
+    after = count_broken_keys(cursor)
+    if after.total() <= before.total():  # only the totals are comparable after a table was renamed
+        return None
+    kind, text = next(iter(after - before))
+    error = kind(text)
+    mark_as_command_error(error)
+    return error

@@ -10,8 +10,9 @@ import gc
 import re
 import sqlite3
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import closing, suppress
+from enum import Flag, auto
 from functools import cache, partial
 from threading import get_ident
 from typing import Any, NamedTuple, NoReturn, Self
@@ -21,6 +22,7 @@ from raftsqlite.fsm import authorizer
 from raftsqlite.fsm.callbacks import Callbacks
 from raftsqlite.fsm.datetimes import adapt_row
 from raftsqlite.fsm.schema import OWN_TABLES
+from raftsqlite.fsm.scripts import split_script
 
 MAX_ROWID = 2**63 - 1
 _MAX_KNOWN_STATEMENTS = 4096  # beyond this number, a new connection starts with an empty record
@@ -39,7 +41,22 @@ _FAULT_CODES = {
     sqlite3.SQLITE_PROTOCOL,
 }
 _OPEN_CURSOR_CODES = sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED
+_RECURSION_ADVICE = (
+    "If a trigger updates its own table, run `PRAGMA recursive_triggers = OFF` once, as a migration"
+)
 _execute = sqlite3.Cursor.execute
+
+
+class Mode(Flag):
+    """The ways to run a command alone on a new connection, which few commands need."""
+
+    NEW_CONNECTION = auto()  # and nothing else
+    IN_MEMORY = auto()  # SQLite writes to no file before the commit
+    COUNT_BROKEN_KEYS = auto()  # foreign keys that were violated before do not fail the command
+    NO_FOREIGN_KEYS = auto()  # they are checked only at the end, and their actions do not run
+
+
+USUAL_MODE = Mode(0)
 
 
 class Trace:
@@ -47,17 +64,24 @@ class Trace:
 
     is_running = True
     thread = 0  # the identifier of the thread that runs the command
+    index = 0  # of the command's entry
+    mode = USUAL_MODE
+    required_mode = USUAL_MODE  # if this is set, the command must start again in that mode
+    steps = changed_rows = 0
+    interruption: BaseException | None = None  # the error of a command that was stopped
     refusal: str | None = None  # why the running statement was refused
     fault: BaseException | None = None  # the first error that this server may have caused
     rollback: BaseException | None = None  # the error that rolled the whole transaction back
     changed_schema = False
     changed_connection = False
-    deferred_foreign_keys = False
+    pragmas: frozenset[str] = frozenset()  # the settings that were changed
+    used_temporary_schema = False
     created_virtual_table = False
     undid_changes = False  # True if a statement failed, or a savepoint may have been rolled back
     statement = ""  # the SQL that was started last
     unchecked_tables: frozenset[str] = frozenset()  # the tables that may have got `MAX_ROWID`
-    asked_for_now: frozenset[str] = frozenset()  # the SQL functions that were called with 'now'
+    # The SQL functions that were called with 'now', each with the statement that called it.
+    asked_for_now: frozenset[tuple[str, str]] = frozenset()
 
 
 class _Writes(NamedTuple):
@@ -110,10 +134,10 @@ class Cursor(sqlite3.Cursor):
             self._fail(error)
         if self.description is not None:
             connection.open_cursors.add(self)
-        writes = connection.writes.get(sql)
-        if writes and (
-            self.rowcount != 1 or self.lastrowid == MAX_ROWID or not writes.is_plain_insert
-        ):
+        writes, count = connection.writes.get(sql), self.rowcount
+        if count > 0:
+            trace.changed_rows += count
+        if writes and (count != 1 or self.lastrowid == MAX_ROWID or not writes.is_plain_insert):
             trace.unchecked_tables |= writes.tables
         return self
 
@@ -126,6 +150,7 @@ class Cursor(sqlite3.Cursor):
             self._call(super().executemany, sql, map(adapt_row, parameters))
         finally:
             self._note_writes(sql)
+        self._trace.changed_rows += max(self.rowcount, 0)
         return self
 
     def _note_writes(self, sql: str) -> None:
@@ -175,7 +200,9 @@ class Cursor(sqlite3.Cursor):
         trace = self._trace
         trace.undid_changes = True
         original = self.connection.callbacks.take_original(error)
-        if _is_fault(error):
+        if trace.interruption is not None:
+            error = trace.interruption
+        elif _is_fault(error):
             trace.fault = trace.fault or error
         elif original is not None:
             error = original
@@ -183,6 +210,8 @@ class Cursor(sqlite3.Cursor):
             error, trace.refusal = sqlite3.NotSupportedError(trace.refusal), None
         else:
             mark_as_command_error(error)
+            if str(error) == "too many levels of trigger recursion":
+                error.args = (f"{error}. {_RECURSION_ADVICE}",)
         if trace.is_running and not self.connection.in_transaction:
             trace.rollback = trace.rollback or error
         raise error from error.__cause__
@@ -200,16 +229,6 @@ def _is_fault(error: BaseException) -> bool:
     # FTS reports CORRUPT_VTAB if commands let an index differ from its external content.
     is_local = code & 0xFF in _FAULT_CODES and code != sqlite3.SQLITE_CORRUPT_VTAB
     return is_local or isinstance(error, MemoryError)
-
-
-def split_script(script: str) -> Iterator[str]:
-    """Yield the statements of an SQL script."""
-    start = end = 0
-    while end := script.find(";", end) + 1:
-        if sqlite3.complete_statement(script[start:end]):
-            yield script[start:end]
-            start = end
-    yield script[start:]
 
 
 class _ThreadState(threading.local):
@@ -278,6 +297,7 @@ def _until_command_ends(name: str) -> Callable[..., Any]:
 class Connection(sqlite3.Connection):
     """`db.conn` of a command. The writer replaces a connection whose settings a command changed."""
 
+    rules = 0  # the version of the rules that the state uses
     trace: Trace
     callbacks: Callbacks
     open_cursors: WeakSet[Cursor]
@@ -289,10 +309,10 @@ class Connection(sqlite3.Connection):
         self.trace.is_running = False
         super().set_authorizer(self._authorize)
 
-    def start_command(self) -> Trace:
+    def start_command(self, index: int, mode: Mode) -> Trace:
         """Guard the connection until `end_command`, and return the record of what happens."""
         trace = self.__dict__["trace"] = Trace()
-        trace.thread = get_ident()
+        trace.thread, trace.index, trace.mode = get_ident(), index, mode
         this_thread.is_in_command = True
         return trace
 
@@ -317,19 +337,36 @@ class Connection(sqlite3.Connection):
             return sqlite3.SQLITE_OK
         if action == sqlite3.SQLITE_ANALYZE and first in OWN_TABLES:
             return sqlite3.SQLITE_IGNORE  # their statistics differ between servers
-        if refusal := authorizer.find_refusal(action, first, second, schema):
+        if refusal := authorizer.find_refusal(self.rules, action, first, second, schema):
             trace.refusal = refusal
             return sqlite3.SQLITE_DENY
+        if action == sqlite3.SQLITE_PRAGMA:
+            return self._authorize_pragma(first.lower(), second)
         if authorizer.changes_schema(action, first):
             trace.changed_schema = True
-        if authorizer.changes_connection(action, first, second):
+        if authorizer.creates_temporary_object(action, schema):
+            trace.changed_connection = trace.used_temporary_schema = True
+        if authorizer.changes_connection(action, first):
             trace.changed_connection = True
-            trace.deferred_foreign_keys |= first.lower() == "defer_foreign_keys"
             trace.created_virtual_table |= action == sqlite3.SQLITE_CREATE_VTABLE
         if action == sqlite3.SQLITE_SAVEPOINT and first == "ROLLBACK":
             trace.undid_changes = True
         if action in (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE):
             self._record_write(first, action == sqlite3.SQLITE_INSERT and trigger is None)
+        return sqlite3.SQLITE_OK
+
+    def _authorize_pragma(self, name: str, argument: str | None) -> int:
+        trace = self.trace
+        if authorizer.is_ignored(name, argument):
+            return sqlite3.SQLITE_IGNORE
+        if argument is not None and name in authorizer.COMMAND_PRAGMAS:
+            trace.changed_connection = True
+            trace.pragmas |= {name}
+        elif name == "foreign_keys" and authorizer.is_off(argument):
+            trace.changed_connection = True  # so that the statement does not stay cached
+            if Mode.NO_FOREIGN_KEYS not in trace.mode:  # SQLite ignores it inside a transaction
+                trace.required_mode |= Mode.NO_FOREIGN_KEYS | Mode.COUNT_BROKEN_KEYS
+                return sqlite3.SQLITE_DENY
         return sqlite3.SQLITE_OK
 
     def _record_write(self, table: str, is_plain_insert: bool) -> None:

@@ -16,6 +16,7 @@ from raft.types import Log
 from raftsqlite.fsm.checks import SchemaFacts
 from raftsqlite.fsm.connection import Connection, Trace
 from raftsqlite.fsm.schema import OWN_TABLES
+from raftsqlite.fsm.scripts import split_script
 from raftsqlite.fsm.tables import StateTable
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -79,6 +80,15 @@ class Database(StateDatabase):
             "log": log,
             "version": version,
         }
+
+    def executescript(self, sql: str) -> sqlite3.Cursor:
+        # The inherited method parses each statement again after every character.
+        cursor = self.conn.cursor()
+        if self._tracer:
+            self._tracer(sql, None)
+        for statement in filter(None, map(str.strip, split_script(sql))):
+            cursor.execute(statement)
+        return cursor
 
     def view_names(self) -> list[str]:
         # `db[name]` asks twice, and most databases have no view.

@@ -60,6 +60,8 @@ class DigestJob:
             objects = self._view.cursor.execute(
                 "SELECT type, name, sql, rootpage > 0 FROM sqlite_master ORDER BY type, name"
             ).fetchall()
+            if version := self._view.cursor.execute("PRAGMA user_version").fetchall()[0][0]:
+                objects.append(("pragma", "user_version", version))
             queries = self._plan_queries([row[1:] for row in objects if row[0] == "table"])
             # Text need not be valid UTF-8. Latin-1 decodes any bytes, and keeps them apart.
             self._view.connection.text_factory = lambda data: data.decode("latin-1")

@@ -23,7 +23,7 @@ from raftsqlite.locking import prevent_finalization
 
 BUSY_TIMEOUT = 30.0  # seconds to wait for a lock that another connection holds
 _FORK_TIMEOUT = 5.0  # seconds for which a fork waits until the connections are idle
-_CACHED_STATEMENTS = 512
+CACHED_STATEMENTS = 512
 
 
 @dataclass
@@ -73,7 +73,7 @@ class Handle:
                 isolation_level=None,
                 check_same_thread=False,
                 factory=factory,
-                cached_statements=_CACHED_STATEMENTS,
+                cached_statements=CACHED_STATEMENTS,
                 uri=True,
             )
             self.cursor = sqlite3.Cursor(self.connection)

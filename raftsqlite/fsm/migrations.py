@@ -1,25 +1,38 @@
-"""Refuses migrations that could never work, if possible before they can halt a cluster."""
+"""Checks the list of migrations, and runs them."""
 
 from __future__ import annotations
 
 import hashlib
 import inspect
 import re
-from collections.abc import Callable, Sequence
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from raft.errors import InvalidConfigError
-from raftsqlite.fsm.connection import split_script
+from raft.types import Log
+from raftsqlite.fsm import schema
+from raftsqlite.fsm.connection import Mode
 from raftsqlite.fsm.database import Database
+from raftsqlite.fsm.scripts import COMMENTS, split_script
+from raftsqlite.fsm.writer import Writer, pragmas_of
 
 Migration = str | Callable[[Database], object]
 
-_COMMENTS = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
-_TRANSACTION_CONTROL = re.compile(
-    r"\s*(begin|commit|end|rollback(?!\s+(transaction\s+)?to\b)|pragma\s+foreign_keys(?=\s*[=(]))\b",
-    re.IGNORECASE,
-)
+# Scripts from Django and `.dump` have these. A migration is atomic, and space comes back, anyway.
+_SKIPPED = re.compile(r"(begin(\s+\w+){0,2}|(commit|end)(\s+transaction)?|vacuum)\s*;?", re.I)
+_ROLLBACK = re.compile(r"\s*rollback(?!\s+(transaction\s+)?to\b)\b", re.IGNORECASE)
+_FINGERPRINT_COMMENTS = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)  # stored, so never change it
+_MODE = Mode.NO_FOREIGN_KEYS | Mode.COUNT_BROKEN_KEYS
+_MAX_ERROR_LENGTH = 300
 _NOT_RUN = "so its body would not run. Use an ordinary function, without async or yield"
+
+
+class MigrationError(Exception):
+    """Says which migration has failed with which error, which is also the cause."""
+
+    is_local = False  # True if this server's disk or memory is at fault
 
 
 def check_migrations(migrations: Sequence[Migration]) -> None:
@@ -55,26 +68,76 @@ def _check_names(migrations: Sequence[Migration]) -> None:
 
 def _check_script(number: int, script: str) -> None:
     for statement in split_script(script):
-        if found := _TRANSACTION_CONTROL.match(_COMMENTS.sub(" ", statement)):
+        if _ROLLBACK.match(COMMENTS.sub(" ", statement)):
             raise InvalidConfigError(
-                f"migration {number} contains {found[1]!r}. Remove that statement: a migration"
-                " already runs in a transaction, and its foreign keys are checked at its end"
+                f"migration {number} contains ROLLBACK. Remove that statement: a migration runs in"
+                " one transaction, which is rolled back only if it fails"
             )
 
 
 def fingerprint(migration: Migration) -> str:
     """Identify a script by its text without comments and layout, and a function by its name."""
     if isinstance(migration, str):
-        text = "".join(_COMMENTS.sub(" ", migration).split()).rstrip(";")
+        text = "".join(_FINGERPRINT_COMMENTS.sub(" ", migration).split()).rstrip(";")
         return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
     while isinstance(migration, partial):
         migration = migration.func
     return str(getattr(migration, "__name__", type(migration).__name__))
 
 
-def call_migration(function: Callable[[Database], object], db: Database) -> None:
-    """Call a migration. Raise `TypeError` if it only returned SQL, a coroutine or a generator."""
-    result = function(db)
+@contextmanager
+def migrating(
+    writer: Writer, log: Log, migrations: Sequence[Migration], *, is_rehearsal: bool = False
+) -> Iterator[sqlite3.Cursor]:
+    """Run `migrations` and then the block in one transaction, or raise `MigrationError`.
+
+    A rehearsal is rolled back. Foreign keys are checked after each migration, and not enforced
+    within it. Otherwise, rebuilding a table would run the ON DELETE actions of the tables that
+    refer to it.
+    """
+    first = writer.version
+    writer.budget.is_migrating = True
+    try:
+        with writer.transaction(*pragmas_of(_MODE), is_kept=not is_rehearsal) as cursor:
+            if rehearsal := schema.read_value(cursor, schema.REHEARSAL):
+                index, appended_at = map(int, rehearsal.split())
+                log = Log(index, log.term, log.type, appended_at=appended_at)
+            for migration in migrations:
+                _run(writer, log, migration)
+                writer.version += 1
+                row = schema.FINGERPRINTS + writer.version
+                schema.write_value(cursor, row, fingerprint(migration))
+            schema.write_value(cursor, schema.MIGRATIONS, writer.version)
+            first = first if is_rehearsal else writer.version
+            yield cursor
+    finally:
+        writer.version, writer.budget.is_migrating = first, False
+
+
+def _run(writer: Writer, log: Log, migration: Migration) -> None:
+    _, error, trace = writer.run(log, partial(_call, migration), _MODE)
+    if (cause := trace.fault or error) is None:
+        return
+    if isinstance(migration, str):
+        name = repr(" ".join(COMMENTS.sub(" ", migration).split())[:60])
+    else:
+        name = getattr(migration, "__qualname__", None) or fingerprint(migration)
+    text = f"{writer.version + 1} ({name}) failed with {cause!r:.{_MAX_ERROR_LENGTH}}"
+    if str(cause).startswith("FOREIGN KEY"):
+        text += " (a migration runs no ON DELETE or ON UPDATE action)"
+    failure = MigrationError(text)
+    failure.is_local = trace.fault is not None
+    raise failure from cause
+
+
+def _call(migration: Migration, db: Database) -> None:
+    """Run a migration. Raise `TypeError` if it only returned SQL, a coroutine or a generator."""
+    if isinstance(migration, str):
+        for statement in split_script(migration):
+            if not _SKIPPED.fullmatch(COMMENTS.sub(" ", statement).strip()):
+                db.conn.executescript(statement)
+        return
+    result = migration(db)
     if isinstance(result, str):
         raise TypeError("the migration returned a string: pass SQL to db.executescript() instead")
     if inspect.iscoroutine(result):

@@ -88,11 +88,9 @@ class StateTable(Table):
                 self._check_definition(before, options)
                 for _, sql in triggers:
                     self.db.execute(sql)
-        except TransactionError:
-            raise sqlite3.NotSupportedError(
-                f"a command cannot transform the table {self.name}, because that would run the ON"
-                " DELETE actions of the tables that refer to it. Call transform() in a migration"
-            ) from None
+        except TransactionError:  # the ON DELETE actions of other tables would run
+            self.db.execute("PRAGMA foreign_keys = OFF")  # makes the command start again
+            raise
         return self
 
     def _check_definition(self, before: Definition, options: dict[str, Any]) -> None:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 from raft.errors import ForkedProcessError, FSMHaltError
 from raft.runtime import THREADS
-from raft.types import Log
+from raft.types import NO_INDEX, Log
 from raftsqlite.fsm import checks, schema
-from raftsqlite.fsm.connection import Connection, Trace
+from raftsqlite.fsm.budget import Budget
+from raftsqlite.fsm.connection import USUAL_MODE, Connection, Mode, Trace
 from raftsqlite.fsm.database import Database
 from raftsqlite.fsm.folder import MOVE_ADVICE
 from raftsqlite.fsm.functions import EntryFunctions
@@ -25,21 +27,29 @@ _MAINTENANCE_INTERVAL = 0.05  # minimum seconds between looks at the files
 _SETTINGS = (
     "synchronous=NORMAL",  # the Raft log has the commands that a power cut takes
     "foreign_keys=ON",
-    "recursive_triggers=ON",  # the default of sqlite-utils
     "trusted_schema=ON",  # lets defaults and triggers call the functions of `functions.py`
     "wal_autocheckpoint=0",
     f"journal_size_limit={CHECKPOINT_BYTES}",
     "cache_size=-16384",  # KiB
 )
+_MODE_SETTINGS = {
+    Mode.IN_MEMORY: ("cache_spill=OFF", "temp_store=MEMORY"),
+    Mode.NO_FOREIGN_KEYS: ("foreign_keys=OFF",),
+}
 _RESET_COUNTERS = f"REPLACE INTO _raft_state VALUES (0, NULL) -- {TAG}"
 _SAVEPOINT, _RELEASE, _ROLLBACK_TO = f"SAVEPOINT {TAG}", f"RELEASE {TAG}", f"ROLLBACK TO {TAG}"
+
+
+def pragmas_of(mode: Mode) -> list[str]:
+    """Return the settings for a transaction whose commands run in `mode`."""
+    return [each for flag, settings in _MODE_SETTINGS.items() if flag in mode for each in settings]
 
 
 class Writer:
     """Writes to one generation of the state. Used by one thread at a time."""
 
-    def __init__(self, path: Path, db: Database) -> None:
-        self.path = path
+    def __init__(self, path: Path, db: Database, budget: Budget) -> None:
+        self.path, self.budget = path, budget
         self._db = db
         self._checkpointer = Checkpointer()
         self._next_maintenance_at = 0.0
@@ -55,17 +65,31 @@ class Writer:
         handle = Handle(self.path, writable=True, factory=Connection)
         try:
             with handle.lock:
-                for setting in (*_SETTINGS, *settings):
+                read = partial(schema.read_value, handle.cursor)
+                triggers = f"recursive_triggers={read(schema.RECURSIVE_TRIGGERS) != 0}"
+                for setting in (*_SETTINGS, triggers, *settings):
                     handle.cursor.execute(f"PRAGMA {setting} -- {TAG}").fetchall()
                 self.facts = checks.SchemaFacts.read(handle.cursor)
-                self.version: int = schema.read_value(handle.cursor, schema.MIGRATIONS) or 0
+                self.version: int = read(schema.MIGRATIONS) or 0
+                self.rules: int = read(schema.RULES) or 0
+                max_steps = read(schema.MAX_STEPS) or 0
         except BaseException:
             handle.close()
             raise
         self.handle, self.cursor = handle, handle.cursor
         self.connection = cast(Connection, handle.connection)
+        vars(self.connection)["rules"] = self.rules
+        self.budget.watch(self.connection, max_steps)
         self._functions = EntryFunctions(self.connection, self._db)
         self.needs_new_connection = bool(settings)
+
+    def reconnect(self, settings: tuple[str, ...] = ()) -> None:
+        """Replace the connection, and read the schema and the stored settings again."""
+        # Connect first, because closing the last connection would checkpoint and sync.
+        handle, functions = self.handle, self._functions
+        self._connect(settings)
+        handle.close()
+        functions.close()
 
     def close(self) -> None:
         """Close the connection."""
@@ -83,22 +107,18 @@ class Writer:
                 "a forked child cannot use its parent's SQLiteFSM, except to read"
             )
         if settings or self.needs_new_connection:
-            # Connect first, because closing the last connection would checkpoint and sync.
-            handle, functions = self.handle, self._functions
-            self._connect(settings)
-            handle.close()
-            functions.close()
+            self.reconnect(settings)
         with self.handle.lock:
             yield self.cursor
 
     @contextmanager
-    def transaction(self, *settings: str) -> Iterator[sqlite3.Cursor]:
-        """Commit the block, or roll it back if it raises."""
+    def transaction(self, *settings: str, is_kept: bool = True) -> Iterator[sqlite3.Cursor]:
+        """Commit the block. Roll it back instead if it raises, or is not to be kept."""
         with self.idle(*settings) as cursor:
             cursor.execute(f"BEGIN IMMEDIATE -- {TAG}")
             try:
                 yield cursor
-                cursor.execute(f"COMMIT -- {TAG}")
+                cursor.execute(f"{'COMMIT' if is_kept else 'ROLLBACK'} -- {TAG}")
             except BaseException:
                 self.needs_new_connection = True  # which also reads the schema again
                 if self.connection.in_transaction:
@@ -124,18 +144,21 @@ class Writer:
         self._next_maintenance_at = THREADS.monotonic() + _MAINTENANCE_INTERVAL
 
     def run(
-        self, log: Log, function: Callable[[Database], Any]
+        self, log: Log, function: Callable[[Database], Any], mode: Mode = USUAL_MODE
     ) -> tuple[Any, BaseException | None, Trace]:
         """Call user code in a savepoint, and undo its changes if it fails.
 
         Return its result, its error and its trace. The caller must abandon the transaction if the
-        trace has a `fault` or a `rollback`.
+        trace has a `fault`, a `rollback` or a `required_mode`.
         """
         cursor, connection = self.cursor, self.connection
+        broken_keys = None
+        if mode is not USUAL_MODE and Mode.COUNT_BROKEN_KEYS in mode and self.rules:
+            broken_keys = checks.count_broken_keys(cursor)
         # Otherwise `last_insert_rowid()` and `changes()` would show the previous command.
         cursor.execute(_RESET_COUNTERS)
         cursor.execute(_SAVEPOINT)
-        trace = connection.start_command()
+        trace = connection.start_command(log.index, mode)
         self._db._start_command(connection, log, self.version, self.facts)
         result, error = None, None
         try:
@@ -143,6 +166,9 @@ class Writer:
         except BaseException as raised:  # noqa: BLE001 - the caller decides whether to halt
             error = raised
         connection.end_command()
+        if trace.interruption is not None:  # whatever the command has made of that error
+            error = trace.rollback = trace.interruption
+        self.budget.stuck = NO_INDEX
         # A rollback does not reach what a virtual table keeps in the connection. The new connection
         # also has no cached ROLLBACK TO, which the authorizer would not see.
         if trace.undid_changes and self.facts.has_virtual_tables:
@@ -154,22 +180,32 @@ class Writer:
             trace.rollback = trace.rollback or error or sqlite3.ProgrammingError("rolled back")
         if trace.fault is not None or trace.rollback is not None:
             return None, error or trace.fault or trace.rollback, trace
-        return result, self._end_savepoint(trace, error), trace
+        return result, self._end_savepoint(trace, error, broken_keys), trace
 
-    def _end_savepoint(self, trace: Trace, error: BaseException | None) -> BaseException | None:
+    def _end_savepoint(
+        self, trace: Trace, error: BaseException | None, broken_keys: checks.BrokenKeys | None
+    ) -> BaseException | None:
         cursor = self.cursor
+        if error is None and trace.used_temporary_schema:
+            _drop_temporary_objects(cursor)
         facts = checks.SchemaFacts.read(cursor) if trace.changed_schema else self.facts
         if error is None and trace.asked_for_now:
-            error = checks.find_stored_now(facts, trace.asked_for_now)
+            error = checks.find_stored_now(facts, self.connection)
         if error is None and trace.unchecked_tables:
             # A table may have been renamed since it was written to.
             tables = facts.plain_tables if trace.changed_schema else trace.unchecked_tables
             error = checks.find_max_rowid(cursor, facts, tables)
+        is_unchecked = trace.mode is not USUAL_MODE and Mode.NO_FOREIGN_KEYS in trace.mode
         # Switching the pragma off makes SQLite forget the violations that it has deferred.
-        if error is None and trace.deferred_foreign_keys:
-            error = checks.find_broken_foreign_key(cursor)
+        if error is None and ("defer_foreign_keys" in trace.pragmas or is_unchecked):
+            error = checks.find_broken_foreign_key(cursor, broken_keys or checks.BrokenKeys())
+            if error is not None and broken_keys is None and self.rules:
+                trace.required_mode |= Mode.COUNT_BROKEN_KEYS
         if error is None:
             self.facts = facts
+            if "recursive_triggers" in trace.pragmas:
+                ((is_on,),) = cursor.execute(f"PRAGMA recursive_triggers -- {TAG}").fetchall()
+                schema.write_value(cursor, schema.RECURSIVE_TRIGGERS, is_on)
         elif self.facts.has_virtual_tables or trace.created_virtual_table:
             trace.rollback = error  # only a new connection undoes everything
             return error
@@ -177,3 +213,13 @@ class Writer:
             cursor.execute(_ROLLBACK_TO)
         cursor.execute(_RELEASE)
         return error
+
+
+def _drop_temporary_objects(cursor: sqlite3.Cursor) -> None:
+    """Empty the schema `temp`, which would hide other tables, and which a restart would lose."""
+    query = (  # a virtual table drops its own tables
+        "SELECT type, name FROM sqlite_temp_master WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'"
+        f" ORDER BY rootpage > 0, rowid DESC -- {TAG}"
+    )
+    for kind, name in cursor.execute(query).fetchall():
+        cursor.execute(f"DROP {kind} IF EXISTS temp.{schema.quote(name)} -- {TAG}")

@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 
 from examples.kv.tour import free_address
-from raft import Configuration, Raft, RaftError, Server
+from raft import Configuration, ExactlyOnce, Raft, RaftError, Server
 from raft.backup import open_backup
 from raft.cli import recover
 from raft.shared import Shared, SharedMachine
@@ -33,7 +33,7 @@ from raft.shared.inspection import list_schedules
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from raft.transport import TCPTransport
-from raftsqlite import SQLiteStore
+from raftsqlite import SQLiteFSM, SQLiteStore
 from tests.integration.cli.hosts import PATIENCE, QUICK, TIMEOUT, Ledger
 
 pytestmark = pytest.mark.timeout(120)
@@ -829,3 +829,20 @@ def test_a_run_that_waits_for_other_code_is_shown_and_cancelled(hosts, shared, w
 
         assert second.result(PATIENCE) == 2
         hosts.assert_healthy()
+
+
+@follows(_compare="compare", _describe="compare")
+def test_a_comparison_shows_that_only_the_results_have_differed(hosts):
+    names = ["n1", "n2", "n3"]
+
+    def make_fsm():
+        name = names.pop(0)
+        return ExactlyOnce(SQLiteFSM(hosts.root / name, lambda db, command: name))
+
+    hosts.make_fsm = make_fsm
+    hosts.form()
+
+    advice = message(hosts, hosts.leader(), "had another outcome")
+    assert "same state" in advice.run("compare")
+
+    hosts.succeed(hosts.leader(), "raft doctor")

@@ -8,9 +8,9 @@ def start(tmp_path):
     """Return a function that opens a machine in a new folder, and applies its migrations."""
     drivers = []
 
-    def start(*migrations):
+    def start(*migrations, has_new_rules=True):
         drivers.append(Driver(tmp_path / f"n{len(drivers)}", migrations or [SCHEMA]))
-        drivers[-1].migrate()
+        drivers[-1].migrate(has_new_rules=has_new_rules)
         return drivers[-1]
 
     yield start

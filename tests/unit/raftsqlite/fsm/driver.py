@@ -16,8 +16,8 @@ class Driver:
         self.folder, self.index, self.commands = folder, 0, {}
         self.create(migrations)
 
-    def create(self, migrations):
-        self.fsm = SQLiteFSM(self.folder, self._apply, migrations=migrations)
+    def create(self, migrations, **options):
+        self.fsm = SQLiteFSM(self.folder, self._apply, migrations=migrations, **options)
         self.fsm._node_link = NodeLink(lambda: "cluster", is_machine_fault)
 
     def _apply(self, db, _data):
@@ -29,8 +29,14 @@ class Driver:
         self.commands[self.index] = command
         return Log(self.index, 1, extensions=extensions, appended_at=APPENDED_AT)
 
-    def migrate(self):
+    @property
+    def control(self):
+        return self.fsm._sql_control
+
+    def migrate(self, *, has_new_rules=True):
         self.fsm.load_position()
+        if has_new_rules:
+            self.control.start_rules(Log(self.index + 1, 1))
         self.fsm.migrate(self.log(), self.fsm.version)
 
     def run(self, command):

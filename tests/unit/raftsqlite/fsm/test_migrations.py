@@ -29,12 +29,23 @@ def test_a_migration_whose_body_would_not_run_is_refused(tmp_path, start, functi
         start(lambda db: function(db))
 
 
-@pytest.mark.parametrize(
-    "line", ["BEGIN", "-- done\n commit", "/* ; */ END", "rollback", "PRAGMA foreign_keys=OFF"]
-)
-def test_a_script_that_manages_its_transaction_is_refused(tmp_path, line):
+def test_a_script_that_rolls_back_is_refused(tmp_path):
     with pytest.raises(InvalidConfigError, match="Remove"):
-        SQLiteFSM(tmp_path, print, migrations=[f"create table t (v); {line};"])
+        SQLiteFSM(tmp_path, print, migrations=["create table t (v); /* ; */ rollback;"])
+
+
+def test_a_script_with_its_own_transaction_stays_atomic(start):
+    script = """PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; insert into t values (1, 'a');
+        -- done
+        COMMIT; VACUUM; PRAGMA foreign_keys=ON;"""
+    assert start(SCHEMA, script).values() == ["a"]
+
+    machine = start(SCHEMA)
+    machine.fsm.close()
+    machine.create([SCHEMA, script + "select missing"])
+    with pytest.raises(FSMHaltError, match="no such column"):
+        machine.migrate()
+    assert machine.values() == []
 
 
 def test_a_script_may_have_triggers_and_savepoints(start):

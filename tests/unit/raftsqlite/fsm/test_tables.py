@@ -149,10 +149,15 @@ def test_transform_changes_the_columns_that_it_names(start):
     assert machine.run(lambda db: list(db["d"].columns_dict)) == ["Id", "V", "X"]
 
 
-def test_a_transform_that_would_cascade_is_referred_to_a_migration(start):
-    machine = start(SCHEMA, "create table child (t references t (id) on delete cascade)")
-    with pytest.raises(sqlite3.NotSupportedError, match="in a migration"):
-        machine.run(lambda db: db["t"].transform(rename={"v": "w"}))
+def test_a_transform_in_a_command_does_not_cascade(start):
+    machine = start(
+        "create table t (id integer primary key, v integer)",
+        "create table child (t references t (id) on delete cascade);"
+        " insert into t values (1, 1); insert into child values (1)",
+    )
+    machine.run(lambda db: db["t"].transform(rename={"v": "w"}) and None)
+
+    assert machine.run("select w from t join child on id = child.t") == [(1,)]
 
 
 @pytest.mark.parametrize(

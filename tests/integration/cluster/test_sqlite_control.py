@@ -1,0 +1,251 @@
+"""Three nodes agree on the migrations and the budget of a `SQLiteFSM`, and compare outcomes."""
+
+import io
+import itertools
+import sqlite3
+import threading
+from functools import partial
+
+import pytest
+
+from raft import LogType, RaftError
+from raft.encoding.sql_control import Action, parse_control_entry
+from raft.engine.fsm.versions import parse_version_entry
+from raft.sessions import ExactlyOnce
+from raft.testing.cluster import Cluster, wait_for
+from raftsqlite import SQLiteFSM
+from raftsqlite.fsm import budget
+
+USERS = "create table users (mail)"
+UNIQUE = "create unique index one_mail on users (mail)"
+ENDLESS = "with recursive n(i) as (select 1 union all select i from n) select count(*) from n"
+PATIENCE = 20
+
+
+def run_sql(db, command):
+    return db.execute(command.decode()).fetchall()
+
+
+class Servers(Cluster):
+    """Every start gets an empty folder, so each restart also replays the whole log."""
+
+    def __init__(self, root, count=3):
+        self._folders = (root / str(number) for number in itertools.count())
+        super().__init__(count, make_fsm=partial(self.machine, [USERS]))
+
+    def machine(self, migrations, apply=run_sql, **options):
+        return ExactlyOnce(SQLiteFSM(next(self._folders), apply, migrations=migrations, **options))
+
+    def deploy(self, migrations, to=None, **options):
+        for member in to or self.running():
+            member.make_fsm = partial(self.machine, migrations, **options)
+            self.restart(member)
+
+    def sql(self, text, member=None):
+        return (member or self["n1"]).node.call(text.encode(), PATIENCE)
+
+    def versions(self):
+        return {member.node.stats()["fsm_versions"] for member in self.running()}
+
+    def wait_for_version(self, version):
+        wait_for(lambda: self.versions() == {f"state machine: version {version}"}, PATIENCE)
+
+    def findings(self, words):
+        leaders = [member for member in self.running() if member.is_leader()]
+        return [text for each in leaders for text in each.node.explain() if words in text]
+
+    def wait_for_finding(self, words):
+        wait_for(lambda: self.findings(words), PATIENCE)
+        return self.findings(words)
+
+    def entries(self):
+        logs = self.leader().logs
+        return [logs.get_log(index) for index in range(1, logs.last_index() + 1)]
+
+    def assert_equal(self):
+        self.sql("select 1")
+        assert self.leader().node.compare_replicas(PATIENCE)[1:] == ((), ())
+
+
+@pytest.fixture
+def servers(tmp_path):
+    with Servers(tmp_path) as servers:
+        servers.wait_for_version(1)
+        yield servers
+
+
+def test_a_new_cluster_has_its_schema_and_the_new_rules_for_the_first_read(tmp_path):
+    with Servers(tmp_path) as servers:
+        member = servers.leader()
+        member.node.read_barrier(PATIENCE).result(PATIENCE)
+        with member.fsm.fsm.reading() as db:
+            assert db.table_names() == ["users"]
+        assert servers.sql("pragma user_version = 2") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cure", ["old code", "corrected code", "corrected data"])
+def test_a_failed_migration_leaves_the_cluster_running_until_it_is_cured(servers, cure):
+    servers.sql("insert into users values ('a'), ('a')")
+    servers.deploy([USERS, UNIQUE])
+    assert "UNIQUE constraint failed" in servers.wait_for_finding("Migration 2")[0]
+    servers.sql("insert into users values ('b'), ('b')")  # a replay must not refuse this
+
+    remove_duplicates = "delete from users where rowid not in (select min(rowid) from users)"
+    if cure == "old code":
+        servers.deploy([USERS])
+    elif cure == "corrected code":
+        servers.deploy([USERS, f"{remove_duplicates}; {UNIQUE}"])
+    else:
+        servers.sql(remove_duplicates)
+
+    servers.wait_for_version(1 if cure == "old code" else 2)
+    servers.assert_equal()
+    wait_for(lambda: not servers.findings("Migration"), PATIENCE)
+
+
+@pytest.mark.slow
+def test_no_command_comes_between_a_rehearsal_and_its_migration(servers):
+    stop, errors = threading.Event(), []
+
+    def write(use_leader):
+        while not stop.is_set():
+            try:
+                if use_leader:
+                    servers.leader().node.apply(b"insert into users (mail) values (1)").result(
+                        PATIENCE
+                    )
+                else:
+                    servers.sql("insert into users (mail) values (1)")
+            except RaftError as error:
+                errors.append(error)
+
+    servers.deploy([USERS, "alter table users add age"], [servers["n1"], servers["n2"]])
+    writers = [threading.Thread(target=write, args=[each]) for each in (False, True)]
+    try:
+        for each in writers:
+            each.start()
+        servers.deploy([USERS, "alter table users add age"], [servers["n3"]])
+        servers.wait_for_version(2)
+    finally:
+        stop.set()
+        for each in writers:
+            each.join()
+
+    entries = [each for each in servers.entries() if each.type is not LogType.NOOP]
+    at = next(
+        i for i, each in enumerate(entries) if getattr(parse_version_entry(each), "own", 0) == 2
+    )
+    assert parse_control_entry(entries[at - 1]) == (Action.REHEARSE, 2)
+    assert not [error for error in errors if "rehears" in str(error)]
+    servers.assert_equal()
+
+
+@pytest.mark.slow
+def test_a_migration_that_fails_on_one_voter_runs_nowhere(servers):
+    def add_age(db, column):
+        db.execute(f"alter table users add {column}")
+
+    servers.deploy([USERS, partial(add_age, column="age")], [servers["n1"], servers["n2"]])
+    servers.deploy([USERS, partial(add_age, column="mail")], [servers["n3"]])
+
+    servers.wait_for_finding("duplicate column name")
+    servers.wait_for_version(1)
+    servers.assert_equal()
+
+
+@pytest.mark.slow
+def test_different_migrations_under_one_number_run_nowhere(servers):
+    servers.deploy([USERS, "create table a (v)"], [servers["n1"], servers["n2"]])
+    servers.deploy([USERS, "create table b (v)"], [servers["n3"]])
+
+    servers.wait_for_finding("different migrations")
+    servers.wait_for_version(1)
+    servers.assert_equal()
+
+
+@pytest.mark.slow
+def test_commands_do_not_wait_for_a_voter_that_hangs_in_its_rehearsal(servers):
+    may_end = threading.Event()
+
+    def migrate(db, is_slow=False):
+        assert not is_slow or may_end.wait(PATIENCE)
+
+    servers.deploy([USERS, migrate], [servers["n1"], servers["n2"]])
+    try:
+        servers.deploy([USERS, partial(migrate, is_slow=True)], [servers["n3"]])
+        servers.wait_for_finding("n3 took too long")
+        assert servers.sql("select 1") == [(1,)]
+    finally:
+        may_end.set()
+    servers.wait_for_version(2)
+
+
+def test_a_restored_backup_is_migrated_before_the_next_command(tmp_path):
+    with Servers(tmp_path, 1) as servers:
+        servers.sql("insert into users values ('a')")
+        future = servers["n1"].node.snapshot()
+        future.result(PATIENCE)
+        meta, reader = future.open()
+        backup = reader.read()
+        servers.deploy([USERS, "alter table users add age default 7"])
+        servers.wait_for_version(2)
+
+        servers["n1"].node.restore(meta, io.BytesIO(backup), PATIENCE)
+
+        assert servers.sql("select * from users") == [("a", 7)]
+
+
+@pytest.mark.slow
+def test_a_budget_begins_at_an_entry_once_all_voters_have_it(servers):
+    heavy = (
+        "insert into users with recursive n(i) as (select 1 union all select i + 1 from n)"
+        " select count(*) from (select i from n limit 20000)"
+    )
+    servers.deploy([USERS], [servers["n1"], servers["n2"]], max_steps=100_000)
+    servers.wait_for_finding("different values of max_steps")
+    servers.sql(heavy)
+
+    servers.deploy([USERS], [servers["n3"]], max_steps=100_000)
+    wait_for(lambda: servers["n1"].node.stats()["sqlite_max_steps"] == "100000", PATIENCE)
+    with pytest.raises(sqlite3.OperationalError, match="max_steps"):
+        servers.sql(heavy)
+
+    servers.deploy([USERS])  # each server replays both commands without a budget of its own
+    assert servers.sql("select * from users") == [(20000,)]
+    servers.assert_equal()
+
+
+@pytest.mark.slow
+def test_an_aborted_command_fails_again_in_a_replay_without_a_budget(servers, monkeypatch):
+    monkeypatch.setattr(budget, "_STUCK_SECONDS", 0.2)
+    servers.sql("select 1")
+    for member in servers.running():
+        member.fsm.fsm._sql_control.budget.wanted = 100_000  # as after a restart with a budget
+        monkeypatch.setattr(member.fsm.fsm._sql_control, "budget_in_use", lambda: 100_000)
+
+    with pytest.raises(sqlite3.OperationalError, match="max_steps"):
+        servers.sql(ENDLESS)
+
+    servers.deploy([USERS], [servers["n3"]])
+    servers.assert_equal()
+
+
+@pytest.mark.slow
+def test_a_server_with_other_results_is_noticed_until_the_data_is_compared(servers):
+    servers.deploy([USERS], [servers.followers()[0]], apply=lambda db, command: 7)
+    servers.sql("select 1", servers.leader())
+
+    servers.wait_for_finding("had another outcome")
+    servers.assert_equal()
+    wait_for(lambda: not servers.findings("had another outcome"), PATIENCE)
+
+
+def test_different_versions_of_sqlite_are_reported(servers, monkeypatch):
+    other = servers.followers()[0].fsm.fsm._sql_control
+    report = other.report
+    monkeypatch.setattr(other, "report", lambda: report()._replace(sqlite_version=3_099_001))
+
+    (finding,) = servers.wait_for_finding("versions of SQLite")
+    assert "3.99.1" in finding
+    assert sqlite3.sqlite_version in finding
