@@ -1,5 +1,6 @@
 """A virtual table keeps state in the connection, which must not outlive a rollback."""
 
+import re
 import sqlite3
 from contextlib import suppress
 
@@ -67,8 +68,9 @@ def test_damage_inside_a_full_text_index_fails_the_command_and_the_digest(start)
     path = machine.folder / "state/state-1.db"
     path.write_bytes(path.read_bytes().replace(block, b"\xff" * len(block)))
     (result,) = machine.batch("select count(*) from f where f match 'word*'")
-    assert "malformed" in str(result.error)
-    with pytest.raises(sqlite3.DatabaseError, match="malformed"):
+    damage = "malformed|corruption found"  # the text depends on SQLite's version
+    assert re.search(damage, str(result.error))
+    with pytest.raises(sqlite3.DatabaseError, match=damage):
         machine.digest()
 
 
