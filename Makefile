@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
+.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -62,6 +62,9 @@ mutants: $(VENV)/.installed-dev  ## break the deciding rules one by one: do the 
 
 oracle: $(VENV)/.installed-dev  ## compare random durable functions, replayed at every step, with plain Python
 	$(RUN) -m tests.faults.oracle.run $(ARGS)
+
+sqlite-oracle: $(VENV)/.installed-dev  ## compare SQLiteFSM with plain SQLite, on a current version (needs micromamba)
+	PYTHON=$(RUN) .ci/sqlite-oracle --numprocesses $(JOBS) --dist worksteal $(ARGS)
 
 torture: $(VENV)/.installed-dev  ## real processes under faults for MINUTES; what clients saw is checked
 	$(RUN) -m tests.faults.torture.run --minutes $(MINUTES) $(ARGS)
