@@ -11,27 +11,14 @@ import sys
 import pytest
 
 from examples.kv.tour import free_address
-from raft import Raft, RaftClient
+from raft import RaftClient
 from raft.cli import sql as command
 from raft.errors import InvalidConfigError
-from raft.ipc.node_internals import internals_of
 from raft.sessions import ExactlyOnce
 from raftsqlite import SQLiteFSM, execute_sql, sql_machine
 from tests.integration.cli.hosts import PATIENCE, Ledger
 
 ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n) select {} from n"
-
-
-@pytest.fixture(autouse=True)
-def machine_kind(monkeypatch):
-    def stats(node, original=Raft.stats):
-        machine = internals_of(node).fsm_layers[-1]
-        if not isinstance(machine, SQLiteFSM):
-            return original(node)
-        kind = "plain" if machine._apply.__name__ == "apply_sql" else "custom"
-        return original(node) | {"sqlite_machine": kind}
-
-    monkeypatch.setattr(Raft, "stats", stats)
 
 
 @pytest.fixture
@@ -159,6 +146,38 @@ def test_a_mistake_is_explained_in_one_line(hosts, table, run, arguments, status
     (line,) = run(arguments, status).splitlines()
 
     assert told in line
+
+
+def test_a_dump_with_triggers_and_rows_before_their_parents_is_loaded(start, run):
+    start()
+    dump = """
+        PRAGMA foreign_keys=OFF; BEGIN TRANSACTION;
+        create table child (parent references parent, edits); insert into child values (1, 0);
+        create table parent (id integer primary key); insert into parent values (1);
+        create trigger touch after update on child begin update child set edits = edits + 1; end;
+        COMMIT;
+    """
+
+    run(f"'{dump}'")
+
+    assert run("'update child set parent = 1; select edits from child' --json") == '{"edits": 1}\n'
+    assert "FOREIGN KEY" in run("'delete from parent'", 1)
+
+
+def test_the_variable_sets_the_budget_of_steps(hosts, start, run, monkeypatch):
+    monkeypatch.setenv("RAFT_SQL_MAX_STEPS", " '100_000'\r")
+    start()
+
+    assert "max_steps" in run(f"'create table t as {ENDLESS.format('count(*)')}'", 1)
+    assert hosts.nodes["n1"].stats()["sqlite_max_steps"] == "100000"
+
+
+@pytest.mark.parametrize("text", ["many", "-1", "1e9", "5"])
+def test_a_bad_budget_is_refused_by_the_name_of_its_variable(tmp_path, monkeypatch, text):
+    monkeypatch.setenv("RAFT_SQL_MAX_STEPS", text)
+
+    with pytest.raises(InvalidConfigError, match=rf"RAFT_SQL_MAX_STEPS is '{text}'"):
+        sql_machine(tmp_path)
 
 
 def test_a_write_with_an_id_is_applied_once(table, run):
