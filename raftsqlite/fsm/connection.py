@@ -41,6 +41,8 @@ _FAULT_CODES = {
     sqlite3.SQLITE_PROTOCOL,
 }
 _OPEN_CURSOR_CODES = sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED
+# The words of SQLite 3.40, and of 3.54.
+_RECURSION_ERRORS = "too many levels of trigger recursion", "triggers nested too deep"
 _RECURSION_ADVICE = (
     "If a trigger updates its own table, run `PRAGMA recursive_triggers = OFF` once, as a migration"
 )
@@ -210,7 +212,7 @@ class Cursor(sqlite3.Cursor):
             error, trace.refusal = sqlite3.NotSupportedError(trace.refusal), None
         else:
             mark_as_command_error(error)
-            if str(error) == "too many levels of trigger recursion":
+            if str(error) in _RECURSION_ERRORS:
                 error.args = (f"{error}. {_RECURSION_ADVICE}",)
         if trace.is_running and not self.connection.in_transaction:
             trace.rollback = trace.rollback or error
