@@ -47,7 +47,7 @@ class EntryFunctions:
     def _random_blob(self, size: Any) -> bytes:
         if not isinstance(size, int):
             size = self._builtins.execute("SELECT CAST(? AS INTEGER)", (size,)).fetchone()[0] or 0
-        if size > _MAX_BLOB_BYTES:
+        if size > min(_MAX_BLOB_BYTES, self._connection.getlimit(sqlite3.SQLITE_LIMIT_LENGTH)):
             raise OverflowError  # which the statement reports as "string or blob too big"
         generate = self._db.random.randbytes
         remaining = range(max(size, 1), 0, -_RANDOM_CHUNK_BYTES)

@@ -215,6 +215,7 @@ def test_marks_in_texts_and_names_are_no_placeholders(run):
     [
         ENDLESS.format("zeroblob(100000)"),
         "select zeroblob(900000000)",
+        "select randomblob(50000000)",
         "update t set v = 1 returning zeroblob(900000000)",
         "select zeroblob(9000000); select zeroblob(9000000)",
     ],
