@@ -17,7 +17,7 @@ from raft import Raft
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import wait_for
-from raftsqlite import SQLiteFSM, reading
+from raftsqlite import SQLiteFSM, execute_sql, reading, sql_machine
 
 GUIDE = (Path(__file__).parents[3] / "docs/sqlite.md").read_text()
 PROGRAMS = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", GUIDE, re.DOTALL))
@@ -102,3 +102,11 @@ def test_the_appended_migration_keeps_the_rows(address: str) -> None:
         assert balances() == [65, 35]
         with reading("data/n1") as db:
             assert [row["command"] for row in db["history"].rows] == ['["ada", "bob", 5]']
+
+
+def test_a_user_is_added_with_plain_sql(address: str) -> None:
+    add_user = runpy.run_path("users.py")["add_user"]
+    with open_node("data/n1", ExactlyOnce(sql_machine("data/n1")), "n1", {"n1": address}) as node:
+        execute_sql(node, re.findall(r'raft sql "(create table .*)"', GUIDE), timeout=TIMEOUT)
+
+        assert [add_user(node, name) for name in ("ada", "bob")] == [1, 2]
