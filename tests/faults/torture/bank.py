@@ -25,6 +25,7 @@ OPENING_BALANCE = 100
 BALLAST_ROWS, BALLAST_BYTES = 500, 4000  # so that snapshots and restores take a while
 PHASES = ("snapshot", "restore")
 STARTED = "BANK started"
+FAILURE = "BANK migration fails"
 
 
 def create_tables(db: Any) -> None:
@@ -42,6 +43,24 @@ def create_tables(db: Any) -> None:
         db.execute("insert into accounts values (?, ?)", [name, OPENING_BALANCE])
     for _ in range(BALLAST_ROWS):
         db.execute("insert into ballast (data) values (randomblob(?))", [BALLAST_BYTES])
+
+
+def release(db: Any) -> None:
+    """A migration that fails one time in three, depending on the data and on the log entry."""
+    db.execute("insert into releases values (random(), current_timestamp)")
+    if (db["transfers"].count + db.random.randrange(3)) % 3 == 0:
+        raise ValueError(FAILURE)
+
+
+def broken_release(db: Any) -> None:
+    """The same migration before it was corrected."""
+    db.execute("update accounts set balance = 0")
+    raise ValueError(FAILURE)
+
+
+def broken_mark(folder: Path) -> Path:
+    """Return the file that names the version whose migration is broken in this server's program."""
+    return folder.with_suffix(".broken")
 
 
 def transfer(db: Any, command: bytes) -> list[int]:
@@ -86,8 +105,10 @@ class Bank(SQLiteFSM):
             return transfer(db, command)
 
         _log(STARTED)
-        release = "insert into releases values (random(), current_timestamp)"
-        super().__init__(folder, apply, migrations=[create_tables, *[release] * version])
+        migrations = [create_tables, *[release] * version]
+        if (mark := broken_mark(folder)).exists() and (broken := int(mark.read_text())) <= version:
+            migrations[broken] = broken_release
+        super().__init__(folder, apply, migrations=migrations)
         self._watched = partial(_watched, folder)
 
     def snapshot(self) -> Any:

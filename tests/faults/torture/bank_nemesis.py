@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.faults.torture.bank import trap_of
+from tests.faults.torture.bank import broken_mark, trap_of
 from tests.faults.torture.nemesis import Nemesis
 from tests.faults.torture.servers import POLL_SECONDS, Disk, ServerProcess
 
@@ -16,7 +16,7 @@ TRAP_SECONDS = 3.0  # how long to wait for a follower to be sent a snapshot
 
 
 class BankNemesis(Nemesis):
-    """Also kills servers during snapshots and restores, and loses or replaces their states."""
+    """Also kills servers in snapshots and restores, loses their states, and breaks migrations."""
 
     def _faults(self) -> tuple[tuple[int, Callable[[], None]], ...]:
         return (
@@ -27,7 +27,27 @@ class BankNemesis(Nemesis):
             (5, self.lose_state),
             (1, self.lose_all_states),
             (6, self.put_older_state_back),
+            (5, self.deploy_broken_migration),
         )
+
+    def deploy_broken_migration(self) -> None:
+        """Release a program whose migration fails on some or all servers, until a repair."""
+        servers = list(self._world.servers.values())
+        self._newest += 1
+        for server in self._chance.sample(servers, self._chance.randint(1, len(servers))):
+            if not broken_mark(server.folder).exists():
+                broken_mark(server.folder).write_text(str(self._newest))
+        for server in servers:
+            self._install(server, self._newest)
+        self._wait(self._longest)
+
+    def repair(self) -> None:
+        """Also deploy the corrected migration."""
+        for server in self._world.servers.values():
+            if broken_mark(server.folder).exists():
+                broken_mark(server.folder).unlink()
+                server.kill()
+        super().repair()
 
     def _start(self, server: ServerProcess) -> None:
         super()._start(server)

@@ -12,7 +12,8 @@ if one did take effect, it shows up as a read of a value that was never written.
   The workers are also killed and paused.
 - `--runs` makes those workers run durable functions instead.
 - `--sqlite` makes the servers run a bank on `SQLiteFSM`. They are also killed during snapshots and
-  restores, and their state folders are lost or replaced by older ones. `tellers` has the checks.
+  restores, their state folders are lost or replaced by older ones, and migrations fail. `tellers`
+  has the checks.
 - `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
   control protocol, commands, snapshots and state.
 - `--released [NAME]` runs every second server, and half of the workers, from the sources of that
@@ -144,11 +145,13 @@ def _check_bank(world: World, book: Book, faults: Counter[str]) -> list[str]:
     figures = book.counts | Counter(leaders=len(world.terms))
     for phase in bank.PHASES:
         figures[f"kills-in-{phase}s"] = sum(bank.interrupted(log, phase) for log in logs.values())
+    figures["failed-migrations"] = sum(log.count("stays at version") for log in logs.values())
     for what in ("lost", "replaced"):
         figures[f"states-{what}"] = faults.pop(f"states_{what}", 0)
     print(f"servers={len(logs)}", *(f"{name}={count}" for name, count in figures.items()))
     print(" ", *(f"{name}={count}" for name, count in sorted(faults.items())), flush=True)
     wrong = [f"{name} refused its state" for name in logs if "StateMismatchError" in logs[name]]
+    wrong += [f"{name} saw another outcome" for name in logs if "another outcome" in logs[name]]
     try:
         text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
     except TortureError as error:
