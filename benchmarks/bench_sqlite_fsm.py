@@ -2,10 +2,12 @@
 
     python -m benchmarks.bench_sqlite_fsm size --megabytes 2000
     python -m benchmarks.bench_sqlite_fsm inserts
+    python -m benchmarks.bench_sqlite_fsm results --commands 1000000 [--ids]
 
 `size` measures the costs that could grow with the database. It needs free disk space for about
 twenty times the given size. `inserts` compares the rate of one-row inserts with that of a dict in
-memory, in alternating rounds. Both exit with an error if a server has the wrong rows.
+memory, in alternating rounds. `results` follows the size of one node's constant database under
+commands with results of 2 kB. All exit with an error if a server has the wrong rows.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -40,9 +42,11 @@ from benchmarks.sqlite_member import (
     MACHINES,
 )
 from benchmarks.systems import describe_python
+from examples.kv.tour import free_address
+from raft import Config, ExactlyOnce, open_node
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
-from raftsqlite import reading
+from raftsqlite import Database, SQLiteFSM, reading
 
 _COMMAND_BYTES = 100
 _ITEM = b"x" * _COMMAND_BYTES
@@ -282,15 +286,54 @@ def measure_inserts(folder: Path, rounds: int, seconds: float) -> None:
             print(f"| {name} | {statistics.median(rates):,.0f} | {spread} |")
 
 
+def count_and_answer(db: Database, _: bytes) -> bytes:
+    """Change one row, and return 2 kB."""
+    db.execute("update counter set n = n + 1")
+    return bytes(2000)
+
+
+def measure_results(folder: Path, commands: int, has_ids: bool) -> None:
+    """Run the `results` benchmark. With operation ids, an hour passes in 15 seconds."""
+
+    def send(numbers: range) -> None:
+        for number in numbers:
+            node.call(b"count", TIMEOUT, operation_id=str(number) if has_ids else None)
+
+    def megabytes(pattern: str) -> str:
+        sizes = [0]
+        for path in folder.glob(pattern):
+            with suppress(FileNotFoundError):
+                sizes.append(path.stat().st_size)
+        return f"{max(sizes) / 1e6:.1f} MB"
+
+    speed, step = 240 if has_ids else 1, max(1, commands // 10)
+    config = Config("n1")
+    config.snapshot_interval /= speed
+    fsm = SQLiteFSM(folder, count_and_answer, migrations=["create table counter as select 0 n"])
+    wrapped = ExactlyOnce(fsm, lifetime=3600 / speed)
+    print("| commands | database | write-ahead log | largest snapshot |\n|---|---|---|---|")
+    with open_node(folder, wrapped, "n1", {"n1": free_address()}, config=config) as node:
+        for end in range(step, commands + 1, step):
+            with ThreadPoolExecutor(_CALLERS) as pool:
+                shares = (range(end - step + each, end, _CALLERS) for each in range(_CALLERS))
+                list(pool.map(send, shares))
+            patterns = ("state/*.db", "state/*-wal", "snapshots/*/state.bin")
+            report(f"{end:,}", " | ".join(map(megabytes, patterns)))
+            with fsm.reading() as db:
+                check("the counter", db.execute("select n from counter").fetchone(), (end,))
+
+
 def main() -> None:
     """Run the benchmark that the command line names."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("mode", choices=("size", "inserts"))
+    parser.add_argument("mode", choices=("size", "inserts", "results"))
     parser.add_argument("--megabytes", type=int, default=200, help="database size, for `size`")
     parser.add_argument("--rounds", type=int, default=5, help="for `inserts`")
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each insert load")
+    parser.add_argument("--commands", type=int, default=100_000, help="for `results`")
+    parser.add_argument("--ids", action="store_true", help="use operation ids, for `results`")
     parser.add_argument("--folder", type=Path, help="data directory (default: a temporary one)")
     options = parser.parse_args()
     if min(options.megabytes, options.rounds, options.seconds) <= 0:
@@ -301,6 +344,8 @@ def main() -> None:
         print(f"write and fdatasync of 4 KiB: p50 {measure_fsync(folder):.3f} ms\n")
         if options.mode == "size":
             measure_size(folder, options.megabytes)
+        elif options.mode == "results":
+            measure_results(folder, options.commands, options.ids)
         else:
             measure_inserts(folder, options.rounds, options.seconds)
 
