@@ -5,14 +5,138 @@ This runs in the `raft` command, on copies, so a bad file is refused before a no
 
 from __future__ import annotations
 
+import re
 import sqlite3
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from raft.errors import SnapshotError
-from raftsqlite.fsm import schema
-from raftsqlite.fsm.handles import Handle
-from raftsqlite.fsm.space import copy_state
+from raft.persistent import Position
+from raftsqlite.fsm import checks, schema
+from raftsqlite.fsm.handles import BUSY_TIMEOUT, Handle
+from raftsqlite.fsm.schema import quote
+from raftsqlite.fsm.space import copy_compactly, copy_state
+
+IMPORT_RULES = 1
+"""The version of the SQL rules under which an imported database begins."""
+
+_PROGRESS_STEPS = 10_000  # SQLite's steps between reports, and between checks for a signal
+_UNKNOWN = re.compile(r"(no such|unknown) (function|collation|module|tokenizer)")
+_REMOVE_ADVICE = "SQLiteFSM has only those that are built into SQLite. Remove it from a copy"
+_ADVICE = {
+    sqlite3.SQLITE_BUSY: "Try again when no program is writing to it",
+    sqlite3.SQLITE_FULL: "Set TMPDIR to a directory with room for a copy",
+    sqlite3.SQLITE_CORRUPT: "Salvage it with `.recover` in the sqlite3 shell",
+}
+_DEFAULT_ADVICE = (
+    "Check that you may read it, and that `pragma integrity_check` passes in the sqlite3 shell"
+)
+
+
+def make_state(
+    source: Path, path: Path, migrations: int, progress: Callable[[int, int], None]
+) -> None:
+    """Copy a plain database to the new file `path`, as a state that has had `migrations`.
+
+    `source` is only read, and may be in use. Raises `SnapshotError` if it cannot be a state.
+    """
+    try:
+        with _open_unchanged(source) as database:
+            _check_schema(database.cursor())
+            total = source.stat().st_size
+            database.set_progress_handler(lambda: _report(path, total, progress), _PROGRESS_STEPS)
+            copy_compactly(database, path)
+        with closing(Handle(path, writable=True)) as handle:
+            _add_own_tables(handle.cursor, migrations)
+    except (sqlite3.Error, ValueError) as error:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code == sqlite3.SQLITE_INTERRUPT:  # SQLite has swallowed the exception of a signal
+            raise KeyboardInterrupt from None
+        advice = (
+            _REMOVE_ADVICE if _UNKNOWN.search(str(error)) else _ADVICE.get(code, _DEFAULT_ADVICE)
+        )
+        reason = error if isinstance(error, _RefusalError) else f"{error}. {advice}"
+        raise SnapshotError(f"cannot import {source}, and nothing was changed: {reason}") from error
+
+
+class _RefusalError(ValueError):
+    """The reason why an intact database cannot be imported, and the remedy."""
+
+
+@contextmanager
+def _open_unchanged(path: Path) -> Iterator[sqlite3.Connection]:
+    """Open a database so that neither it nor its folder changes."""
+    path = path.resolve()
+    with path.open("rb") as file:
+        is_wal_mode = file.read(20)[18:] == b"\2\2"
+    # An ordinary reader would create a write-ahead log, and could not remove it again.
+    is_idle = is_wal_mode and not Path(f"{path}-wal").exists()
+    modified_at, uri = path.stat().st_mtime_ns, f"{path.as_uri()}?mode=ro&immutable={is_idle:d}"
+    with closing(sqlite3.connect(uri, BUSY_TIMEOUT, isolation_level=None, uri=True)) as database:
+        try:
+            yield database
+        finally:  # such a write may also have looked like damage
+            if is_idle and path.stat().st_mtime_ns != modified_at:
+                raise _RefusalError("a program wrote to it during the copy. Try again")
+
+
+def _report(path: Path, total: int, progress: Callable[[int, int], None]) -> None:
+    with suppress(FileNotFoundError):  # the check comes before the copy
+        progress(path.stat().st_size, total)
+
+
+def _check_schema(cursor: sqlite3.Cursor) -> None:
+    if schema.is_state(cursor):
+        raise _RefusalError(
+            "it is the state file of a SQLiteFSM. Use `raft backup` or `raft export` on its cluster"
+        )
+    for kind, name in cursor.execute("SELECT type, name FROM sqlite_master").fetchall():
+        if name.lower().startswith("_raft_"):
+            raise _RefusalError(
+                f"names that begin with _raft_ belong to SQLiteFSM. Rename the {kind} {name}"
+            )
+        if kind in ("table", "view"):
+            _check_statements(cursor, kind, name)
+    facts = checks.SchemaFacts.read(cursor)
+    if error := checks.find_max_rowid(cursor, facts, facts.plain_tables):
+        raise _RefusalError(error)
+
+
+def _check_statements(cursor: sqlite3.Cursor, kind: str, name: str) -> None:
+    """Compile each use of a table or view, with its indexes, defaults and triggers."""
+
+    def run(sql: str) -> list[tuple[str, ...]]:
+        try:
+            return cursor.execute(sql).fetchall()
+        except sqlite3.OperationalError as error:
+            if _UNKNOWN.search(str(error)):
+                raise _RefusalError(f"{error}, in the {kind} {name}. {_REMOVE_ADVICE}") from error
+            if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                raise
+            return []  # such as a write to a view, which plain SQLite refuses too
+
+    table = quote(name)
+    columns = [quote(column[1]) for column in run(f"PRAGMA table_info({table})")]
+    run(f"EXPLAIN SELECT * FROM {table}")
+    run(f"EXPLAIN INSERT INTO {table} DEFAULT VALUES")
+    run(f"EXPLAIN UPDATE {table} SET {', '.join(f'{each} = {each}' for each in columns)}")
+    run(f"EXPLAIN DELETE FROM {table}")
+
+
+def _add_own_tables(cursor: sqlite3.Cursor, migrations: int) -> None:
+    ((application_id,),) = cursor.execute("PRAGMA application_id").fetchall()
+    schema.add_own_tables(cursor)
+    for row, value in (
+        (schema.POSITION, Position().encode()),  # a node replaces it after the restore
+        (schema.MIGRATIONS, migrations),
+        (schema.RULES, IMPORT_RULES),
+        (schema.RECURSIVE_TRIGGERS, 0),
+        (schema.APPLICATION_ID, application_id),
+    ):
+        schema.write_value(cursor, row, value)
+    # The checkpoint at `close` would report no error.
+    cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
 def make_plain(path: Path) -> int:

@@ -1,4 +1,4 @@
-"""The `raft export` subcommand, and the ways in which commands get a state file of a `SQLiteFSM`.
+"""Gets the state file of a `SQLiteFSM` from a node, a backup or a plain file, and `raft export`.
 
 A snapshot of that machine has a version header, the tables of its wrappers, and then the file.
 """
@@ -10,6 +10,8 @@ import io
 import os
 import shutil
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
@@ -18,13 +20,16 @@ from raft.cli import pipes
 from raft.cli.admin import CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
 from raft.client import RaftClient
-from raft.engine.fsm.versions import read_versions
+from raft.engine.fsm.versions import Versions, read_versions, version_header
 from raft.errors import RaftError, SnapshotError
 from raft.ipc.backup_transfer import open_remote_state
 from raft.messages import SnapshotReader
 from raft.sessions import SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC, PrefixedStream, read_rows
+from raft.snapshots.crc64 import crc64
+from raft.snapshots.metadata import with_checksum
+from raft.types import Configuration, SnapshotMeta
 from raft.util.files import open_file, sync
-from raftsqlite.plain_files import make_plain
+from raftsqlite.plain_files import IMPORT_RULES, make_plain, make_state
 
 _BLOCK_BYTES = 1 << 20
 _STALE = "No majority has confirmed that, so the file may be stale: see `raft doctor`"
@@ -100,6 +105,40 @@ def copy_backup_state(name: str, path: Path, line: StatusLine) -> int:
         progress = line.track("reading the backup", "copying the database", "syncing the database")
         _extract_state(ProgressReader(reader, meta.size, progress), path, "the backup")
     return meta.index
+
+
+def copy_plain_state(name: str, path: Path, line: StatusLine, migrations: int) -> None:
+    """Write a plain database to the new file `path`, as a state that has had `migrations`."""
+    progress = line.track("checking the database", "copying the database", "syncing the copy")
+    make_state(Path(name), path.absolute(), migrations, progress)
+
+
+def is_database(name: str) -> bool:
+    """Return True if `name` is a regular file that begins like a SQLite database."""
+    with suppress(OSError):
+        if not pipes.is_input_stream(name) and Path(name).is_file():
+            with Path(name).open("rb") as file:
+                return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
+    return False
+
+
+@contextmanager
+def open_as_snapshot(
+    name: str, migrations: int, line: StatusLine
+) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
+    """Convert a plain database in a temporary folder, and open it like `open_backup`."""
+    header = version_header(Versions(own=migrations, rules=IMPORT_RULES))
+    with tempfile.TemporaryDirectory(prefix="raft-import-") as folder:
+        copy_plain_state(name, path := Path(folder, "state.db"), line, migrations)
+        with path.open("rb") as file:
+            path.unlink()  # so that a command that is killed leaves no copy
+            crc = crc64(header)
+            while block := file.read(_BLOCK_BYTES):
+                crc = crc64(block, crc)
+            meta = SnapshotMeta("import", 1, 1, Configuration(), 0)
+            meta = with_checksum(meta, crc, len(header) + file.tell())
+            file.seek(0)
+            yield meta, _unread(header, file)
 
 
 def _extract_state(reader: SnapshotReader, path: Path, origin: str) -> None:

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from raft.backup import resolve_trusted_symlinks, symlink_chain
+from raft.backup import SQLITE_MAGIC, resolve_trusted_symlinks, symlink_chain
 from raft.errors import RaftError
 from raft.util.files import check_owner, sync
 
@@ -76,6 +76,8 @@ def open_source(name: str) -> Iterator[str | BinaryIO]:
                 " backup to this command"
             )
         start = file.read(len(_ZIP_MAGIC))
+        if start == SQLITE_MAGIC[: len(_ZIP_MAGIC)]:  # a stream would lack the write-ahead log
+            raise RaftError("a SQLite database cannot be read from a pipe: specify its file name")
         if start != _ZIP_MAGIC:
             raise RaftError(
                 "the input is not a backup. If it is compressed, unpack it: `zcat FILE | ...`"

@@ -381,17 +381,24 @@ def upload_backup(
 ) -> int:
     """Replace the state of all servers by a backup file; return the index of its last entry."""
     with open_backup(path, verify=verify) as (meta, content):
-        reader = ProgressReader(content, meta.size, progress)
-        number, offset = ask("begin_restore", _pack_metadata(meta)), 0
-        try:
-            while data := reader.read(_CHUNK_BYTES):
-                ask("write_restore", number, offset, data)
-                offset += len(data)
-        except Exception:
-            with suppress(RaftError, TimeoutError):  # older releases lack this request
-                ask("drop_copy", number)
-            raise
-        return cast(int, ask("restore", number))
+        return upload_snapshot(ask, meta, content, progress)
+
+
+def upload_snapshot(
+    ask: SendRequest, meta: SnapshotMeta, content: SnapshotReader, progress: Progress | None
+) -> int:
+    """Like `upload_backup`, for the content of a snapshot."""
+    reader = ProgressReader(content, meta.size, progress)
+    number, offset = ask("begin_restore", _pack_metadata(meta)), 0
+    try:
+        while data := reader.read(_CHUNK_BYTES):
+            ask("write_restore", number, offset, data)
+            offset += len(data)
+    except Exception:
+        with suppress(RaftError, TimeoutError):  # older releases lack this request
+            ask("drop_copy", number)
+        raise
+    return cast(int, ask("restore", number))
 
 
 def describe_state(ask: SendRequest) -> SnapshotMeta | None:

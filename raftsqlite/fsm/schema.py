@@ -43,11 +43,16 @@ def create_state(path: Path) -> None:
     """Durably create an empty state at `path`."""
     os.close(open_file(path, os.O_RDWR | os.O_CREAT))  # for mode 0600, which the WAL inherits
     with closing(Handle(path, writable=True)) as handle, handle.lock:
-        handle.cursor.executescript(
-            f"PRAGMA synchronous=FULL; PRAGMA auto_vacuum={AUTO_VACUUM};"
-            f" BEGIN; PRAGMA application_id={_APPLICATION_ID};"
-            f" {'; '.join(OWN_TABLES.values())}; COMMIT; PRAGMA journal_mode=WAL"
-        )
+        handle.cursor.executescript(f"PRAGMA synchronous=FULL; PRAGMA auto_vacuum={AUTO_VACUUM}")
+        add_own_tables(handle.cursor)
+
+
+def add_own_tables(cursor: sqlite3.Cursor) -> None:
+    """Mark a database as a state, and give it the library's tables."""
+    cursor.executescript(
+        f"BEGIN; PRAGMA application_id={_APPLICATION_ID}; {'; '.join(OWN_TABLES.values())}; COMMIT;"
+        " PRAGMA journal_mode=WAL"
+    )
 
 
 def read_value(cursor: sqlite3.Cursor, row: int) -> Any:

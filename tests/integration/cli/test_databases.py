@@ -1,6 +1,7 @@
 """Plain SQLite files go into a cluster with `raft restore`, and come out with `raft export`."""
 
 import json
+import os
 import sqlite3
 import tarfile
 from contextlib import closing, suppress
@@ -11,11 +12,12 @@ import pytest
 from examples.kv.tour import free_address
 from raft.cli import databases
 from raft.cli.main import main
-from raft.errors import StoreError
+from raft.errors import SnapshotError, StoreError
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteFSM, reading
+from raftsqlite.plain_files import make_state
 
 RELEASED = Path(__file__).parents[2] / "released/0.2.0"
 MIGRATIONS = ["create table notes (text); insert into notes (rowid, text) values (5, 'first')"]
@@ -55,6 +57,177 @@ def query(path, sql):
 
 def files():
     return {path.name for path in Path().iterdir() if not path.name.startswith("n")}
+
+
+# ---- raft restore ----
+
+APP = """
+pragma application_id = -7; pragma user_version = 3;
+create table users (id integer primary key autoincrement, name, changes default 0);
+create trigger count after update on users begin
+    update users set changes = changes + 1 where id = new.id;
+end;
+create table notes (text, user references users); create index by_text on notes (lower(text));
+create view broken as select * from absent; create virtual table words using fts5(text);
+insert into users (name) values ('ada'); insert into words values ('green tea');
+insert into notes (rowid, text, user) values (5, 'first', 1), (9, 'orphan', 99);
+create trigger never after insert on notes when new.text = 'first' begin delete from users; end;
+"""
+CONTENTS = [
+    "select type, name, sql from sqlite_master",
+    *(f"select rowid, * from {name}" for name in ("users", "notes", "sqlite_sequence")),
+    "select rowid from words('tea')",
+    *(f"pragma {name}" for name in ("application_id", "user_version", "encoding", "page_size")),
+]
+
+
+def create(script, path="app.db"):
+    with closing(sqlite3.connect(path)) as db:
+        db.create_function("mine", 1, str, deterministic=True)
+        db.create_collation("mine", lambda first, second: 0)
+        db.executescript(script)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "",
+        "pragma journal_mode = wal;",
+        "pragma page_size = 65536; pragma encoding = utf16; pragma auto_vacuum = incremental;",
+    ],
+)
+def test_a_database_goes_in_and_comes_out_as_plain_sqlite_would_leave_it(hosts, start, settings):
+    node = start()
+    create(settings + APP)
+    original = Path("app.db").read_bytes()
+
+    assert hosts.run("n1", "raft restore app.db")[0] == 0
+
+    assert (files(), Path("app.db").read_bytes() == original) == ({"app.db"}, True)
+    for sql in ("update users set name = 'eve'", "insert into notes values ('third', 1)"):
+        node.call(sql.encode())
+        create(sql)
+    assert hosts.run("n1", "raft export out.db")[0] == 0
+    for sql in CONTENTS:
+        assert query("out.db", sql) == query("app.db", sql)
+
+
+def test_an_imported_database_counts_as_data_and_survives_a_restart(hosts, start):
+    start()
+    create(APP)
+    assert hosts.run("n1", "raft restore app.db")[0] == 0
+    assert "add --yes" in hosts.run("n1", "raft restore app.db")[1]
+    hosts.stop("n1")
+    hosts.start("n1")
+    assert hosts.nodes["n1"].call(b"update users set name = 'eve' returning id") == [(1,)]
+
+
+def test_a_database_in_use_is_imported_with_its_committed_writes(hosts, start):
+    node = start()
+    with closing(sqlite3.connect("app.db", isolation_level=None)) as db:
+        db.executescript("pragma journal_mode = wal; create table t (a); insert into t values (1)")
+        db.executescript("begin; insert into t values (2)")
+        assert hosts.run("n1", "raft restore app.db")[0] == 0
+        db.execute("commit")
+    assert node.call(b"select a from t") == [(1,)]
+
+
+def test_a_write_that_an_import_could_have_half_seen_fails_it(tmp_path):
+    def write(*_):
+        os.utime(source, (0, 0))
+
+    source = tmp_path / "app.db"
+    create(f"pragma journal_mode = wal; create table t as {NUMBERS}", source)
+    with pytest.raises(SnapshotError, match="wrote to it during the copy"):
+        make_state(source, tmp_path / "state.db", 0, write)
+
+
+NUMBERS = "with n(i) as (select 1 union select i + 1 from n where i < 20000) select i from n"
+
+
+@pytest.mark.slow
+def test_all_servers_run_the_migrations_that_an_imported_database_lacks(hosts, start):
+    start([*MIGRATIONS, "alter table notes add column is_done default 0"], count=3)
+    create(APP)
+    follower = hosts.followers()[0]
+    for option in ("", "--migrations 3"):
+        status, output = hosts.run(follower, f"raft restore app.db {option}")
+        assert (status, "from 0 to 2" in output) == (2, True)
+
+    hosts.succeed(follower, "raft restore app.db --migrations 1 --yes")
+
+    def notes(name):
+        with reading(name) as db:
+            return db.execute("select * from notes").fetchall()
+
+    for name in hosts.members:
+        wait_for(lambda name=name: notes(name) == [("first", 1, 0), ("orphan", 99, 0)])
+
+
+def test_an_import_over_data_needs_yes_names_what_is_lost_and_can_be_undone(hosts, start):
+    node = start(wrap=SharedMachine)
+    node.call(b"create table old (a)")
+    Shared(node).dict("flags").set("a", 1)
+    create(APP)
+
+    status, output = hosts.run("n1", "raft restore app.db")
+    assert (status, "add --yes" in output, "runs of raft.shared" in output) == (1, True, True)
+    kept = json.loads(hosts.run("n1", "raft restore app.db --yes --json")[1])["kept"]
+    assert Shared(node).dict("flags").get("a") is None
+
+    assert hosts.run("n1", f"raft restore {kept} --migrations 0")[0] == 2
+    assert hosts.run("n1", f"raft restore {kept}")[0] == 0
+    assert (node.call(b"select * from old"), Shared(node).dict("flags").get("a")) == ([], 1)
+
+
+BAD_SCHEMAS = {
+    "create table t (a collate mine)": "no such collation sequence: mine",
+    "create table t (a); create index i on t (a collate mine)": "collation sequence: mine",
+    "create table t (a); create index i on t (mine(a))": "function: mine",
+    "create table t (a check (mine(a)))": "function: mine",
+    "create table t (a, b as (mine(a)))": "function: mine",
+    "create table t (a default (mine(1)))": "function: mine",
+    "create view v as select mine(1)": "function: mine, in the view v",
+    "create table t (a); create trigger g after update of a on t begin select mine(1); end": "mine",
+    "pragma writable_schema = on; insert into sqlite_master values"
+    " ('table', 'v', 'v', 0, 'create virtual table v using vec0(a)')": "no such module: vec0",
+    "create table t (a); insert into t (rowid) values (9223372036854775807)": "Use a lower id",
+    "create table _RAFT_state (a)": "Rename the table _RAFT_state",
+}
+
+
+def test_a_database_that_cannot_be_a_state_is_refused_before_anything_changes(hosts, start):
+    def refuse(words):
+        status, output = hosts.run("n1", "raft restore app.db --yes")
+        assert (status, words in output, "nothing was changed" in output) == (1, True, True), output
+        assert files() == {"app.db"}
+        Path("app.db").unlink()
+
+    node = start()
+    node.call(b"create table old (a)")
+    for script, words in BAD_SCHEMAS.items():
+        create(script)
+        refuse(words)
+    create(f"create table t as {NUMBERS}", "numbers.db")
+    data = Path("numbers.db").read_bytes()
+    for spoiled in (data[:16], data[:50_000], data[:-4096] + b"\xee" * 4096):
+        Path("app.db").write_bytes(spoiled)
+        refuse("sqlite3 shell")
+    with reading("n1") as db, closing(sqlite3.connect("app.db")) as copy:
+        db.conn.backup(copy)
+    refuse("is the state file of a SQLiteFSM")
+    assert node.call(b"select * from old") == []
+
+
+def test_only_a_sqlite_fsm_imports_a_database_and_only_by_its_name(hosts):
+    hosts.form(1)
+    create(APP)
+    assert "only a SQLiteFSM" in hosts.run("n1", "raft restore app.db --yes")[1]
+    with Path("app.db").open("rb") as file:
+        os.set_inheritable(file.fileno(), True)
+        assert (
+            "specify its file name" in hosts.run("n1", f"raft restore /dev/fd/{file.fileno()}")[1]
+        )
 
 
 # ---- raft export ----
