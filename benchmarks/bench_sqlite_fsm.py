@@ -1,19 +1,23 @@
 """Measure `SQLiteFSM` under `ExactlyOnce` on three processes. Linux only.
 
     python -m benchmarks.bench_sqlite_fsm size --megabytes 2000
+    python -m benchmarks.bench_sqlite_fsm import --megabytes 2000
     python -m benchmarks.bench_sqlite_fsm inserts
     python -m benchmarks.bench_sqlite_fsm results --commands 1000000 [--ids]
 
 `size` measures the costs that could grow with the database. It needs free disk space for about
-twenty times the given size. `inserts` compares the rate of one-row inserts with that of a dict in
-memory, in alternating rounds. `results` follows the size of one node's constant database under
-commands with results of 2 kB. All exit with an error if a server has the wrong rows.
+twenty times the given size. `import` restores a plain SQLite file, and exports it again. `inserts`
+compares the rate of one-row inserts with that of a dict in memory, in alternating rounds. `results`
+follows the size of one node's constant database under commands with results of 2 kB.
+
+All exit with an error if a server has the wrong rows.
 """
 
 from __future__ import annotations
 
 import argparse
 import re
+import resource
 import shutil
 import sqlite3
 import statistics
@@ -39,7 +43,9 @@ from benchmarks.sqlite_member import (
     FILL_ROW_BYTES,
     FILL_ROWS,
     INSERT_ITEM,
+    INSERT_PADDING,
     MACHINES,
+    MIGRATIONS,
 )
 from benchmarks.systems import describe_python
 from examples.kv.tour import free_address
@@ -108,6 +114,31 @@ class SizeBenchmark:
         self._measure_writes("snapshot, without other writes", self._take_snapshot)
         self._measure_restarts()
         self._measure_restore()
+        self._report_memory()
+
+    def run_import(self, megabytes: int) -> None:
+        """Import a plain file and export it, and print the results as a Markdown table."""
+        source, target = (str(self._cluster.folder / name) for name in ("in.db", "out.db"))
+        self._items, self._padding = 0, megabytes * 10**6 // FILL_ROW_BYTES
+        with closing(sqlite3.connect(source)) as db:
+            db.executescript(";".join(MIGRATIONS))
+            db.execute(INSERT_PADDING, [self._padding, FILL_ROW_BYTES])
+            db.commit()
+        self._state_bytes = Path(source).stat().st_size
+        print("| measurement | result |\n|---|---|")
+        report("database", f"{self._state_bytes / 1e6:,.0f} MB, {self._padding:,} rows")
+        restore = ("restore", source, "--yes", f"--migrations={len(MIGRATIONS)}")
+        self._measure_writes("`raft restore in.db`", partial(self._run_raft, *restore))
+        self._measure_writes("`raft export out.db`", partial(self._run_raft, "export", target))
+        expected = self._check_contents()
+        for path in (source, target):
+            with closing(sqlite3.connect(path)) as db:
+                check(f"the contents of {path}", summarize_rows(db), expected)
+        self._report_memory()
+        peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024
+        report("peak memory of the command", f"{peak / 1e6:.0f} MB")
+
+    def _report_memory(self) -> None:
         self._record_memory()
         peaks = ", ".join(f"{peak / 1e6:.0f}" for peak in self._peak_memory.values())
         report("peak memory of each node", f"{peaks} MB")
@@ -226,19 +257,25 @@ class SizeBenchmark:
 
 def summarize(folder: Path) -> Contents:
     """Read a server's whole database."""
-    checksum = 0
     with reading(folder) as db:
-        for (value,) in db.execute("select value from padding order by id"):
-            checksum = zlib.crc32(value, checksum)
-        return Contents(db.table("items").count, db.table("padding").count, checksum)
+        return summarize_rows(db.conn)
 
 
-def measure_size(folder: Path, megabytes: int) -> None:
-    """Run the `size` benchmark."""
+def summarize_rows(db: sqlite3.Connection) -> Contents:
+    """Read a whole database."""
+    checksum = padding = 0
+    for (value,) in db.execute("select value from padding order by id"):
+        checksum, padding = zlib.crc32(value, checksum), padding + 1
+    return Contents(db.execute("select count(*) from items").fetchone()[0], padding, checksum)
+
+
+def measure_size(folder: Path, megabytes: int, is_import: bool) -> None:
+    """Run the `size` or the `import` benchmark."""
     with running(folder / "cluster", "sql", "--keep-log") as cluster:
         leader = cluster.leader()
         with RaftClient(f"unix://{cluster.folder / leader / SOCKET}") as client:
-            SizeBenchmark(cluster, client, leader).run(megabytes)
+            benchmark = SizeBenchmark(cluster, client, leader)
+            (benchmark.run_import if is_import else benchmark.run)(megabytes)
 
 
 def measure_cluster(folder: Path, machine: str, seconds: float) -> dict[str, float]:
@@ -328,8 +365,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("mode", choices=("size", "inserts", "results"))
-    parser.add_argument("--megabytes", type=int, default=200, help="database size, for `size`")
+    parser.add_argument("mode", choices=("size", "import", "inserts", "results"))
+    parser.add_argument("--megabytes", type=int, default=200, help="for `size` and `import`")
     parser.add_argument("--rounds", type=int, default=5, help="for `inserts`")
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each insert load")
     parser.add_argument("--commands", type=int, default=100_000, help="for `results`")
@@ -342,8 +379,8 @@ def main() -> None:
         folder = Path(name).resolve()
         print(f"{describe_python()}; SQLite {sqlite3.sqlite_version}")
         print(f"write and fdatasync of 4 KiB: p50 {measure_fsync(folder):.3f} ms\n")
-        if options.mode == "size":
-            measure_size(folder, options.megabytes)
+        if options.mode in ("size", "import"):
+            measure_size(folder, options.megabytes, options.mode == "import")
         elif options.mode == "results":
             measure_results(folder, options.commands, options.ids)
         else:

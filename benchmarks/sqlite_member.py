@@ -35,8 +35,8 @@ FILL = b"fill"  # the command that adds `FILL_ROWS` rows of random bytes
 FILL_ROWS, FILL_ROW_BYTES = 2000, 1000
 COPY_TIMEOUT = 1800.0  # seconds to wait for an operation that copies the whole state
 
-_MIGRATIONS = [CREATE_ITEMS, "create table padding (id integer primary key, value blob)"]
-_INSERT_PADDING = """
+MIGRATIONS = [CREATE_ITEMS, "create table padding (id integer primary key, value blob)"]
+INSERT_PADDING = """
     with recursive numbers(n) as (select 1 union all select n + 1 from numbers where n < ?)
     insert into padding (value) select randomblob(?) from numbers
 """
@@ -65,7 +65,7 @@ class DictFSM:
 def insert_with_sql(db: Database, command: bytes) -> Any:
     """Store the command in a new row, and return the row's id. `FILL` adds padding instead."""
     if command == FILL:
-        return db.execute(_INSERT_PADDING, [FILL_ROWS, FILL_ROW_BYTES]).lastrowid
+        return db.execute(INSERT_PADDING, [FILL_ROWS, FILL_ROW_BYTES]).lastrowid
     return db.execute(INSERT_ITEM, [command]).lastrowid
 
 
@@ -79,7 +79,7 @@ def make_fsm(machine: str, folder: Path) -> FSM:
     if machine == "dict":
         return DictFSM()
     apply = insert_with_sql if machine == "sql" else insert_with_table
-    return SQLiteFSM(folder, apply, migrations=_MIGRATIONS)
+    return SQLiteFSM(folder, apply, migrations=MIGRATIONS)
 
 
 def serve(node: Raft, fsm: FSM) -> None:
