@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import os
 import re
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from traceback import extract_tb
 
 from raft.errors import InvalidConfigError
 from raft.types import Log
@@ -123,6 +125,9 @@ def _run(writer: Writer, log: Log, migration: Migration) -> None:
     else:
         name = getattr(migration, "__qualname__", None) or fingerprint(migration)
     text = f"{writer.version + 1} ({name}) failed with {cause!r:.{_MAX_ERROR_LENGTH}}"
+    file = getattr(getattr(migration, "__code__", None), "co_filename", "")
+    if lines := [at for at in extract_tb(cause.__traceback__) if at.filename == file]:
+        text += f" in line {lines[-1].lineno} of {os.path.basename(file)}"
     if str(cause).startswith("FOREIGN KEY"):
         text += " (a migration runs no ON DELETE or ON UPDATE action)"
     failure = MigrationError(text)

@@ -91,7 +91,7 @@ def check_history(cursor: sqlite3.Cursor, fingerprints: Sequence[str], what: str
         raise too_old_error(
             what,
             f"{applied} migrations, but SQLiteFSM was given {supported}. To roll back, see"
-            " `raft help sqlite`",
+            " `raft help sqlite-reference`",
         )
     for number, given in enumerate(fingerprints[:applied], 1):
         stored = read_value(cursor, FINGERPRINTS + number) or given
