@@ -28,7 +28,7 @@ def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_library_fi
     assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
     assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
     assert re.findall(r"^  (\S+) ", listed, re.MULTILINE) == order
-    assert listed.splitlines()[2:4] == ["The library:", "  tutorial        Tutorial"]
+    assert listed.splitlines()[2:4] == ["The library:", "  tutorial          Tutorial"]
 
 
 @pytest.mark.parametrize(
