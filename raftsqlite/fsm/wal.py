@@ -30,21 +30,19 @@ class Checkpointer:
 
     def __init__(self) -> None:
         self._restart_at = _RESTART_BYTES
-        self._page_size = 0
         self._peak_bytes = 0  # the largest size of the database since the files were truncated
-        self._next_shrink_at = 0.0
+        self._next_shrink_at = 0.0  # set while a reader has kept the files from being truncated
 
-    def shrink_if_due(self, handle: Handle) -> None:
+    def shrink_if_due(self, handle: Handle, freed_pages: int) -> None:
         """Truncate the files if commits have freed enough, because no later command may come."""
-        cursor = handle.cursor
-        if not self._page_size:
-            ((self._page_size,),) = cursor.execute(f"PRAGMA page_size -- {TAG}").fetchall()
-            self._peak_bytes = handle.path.stat().st_size
-        size = cursor.execute(f"PRAGMA page_count -- {TAG}").fetchall()[0][0] * self._page_size
-        self._peak_bytes = max(self._peak_bytes, size)
+        if not freed_pages and not self._next_shrink_at:
+            return
+        (page_size,), (pages,) = _pragma(handle, "page_size") + _pragma(handle, "page_count")
+        size = pages * page_size
+        self._peak_bytes = max(self._peak_bytes, size + freed_pages * page_size)
         if self._peak_bytes - size >= _SHRINK_BYTES and THREADS.monotonic() >= self._next_shrink_at:
             if _restart(handle, "TRUNCATE"):
-                self._peak_bytes = size
+                self._peak_bytes, self._next_shrink_at = size, 0.0
             else:
                 self._next_shrink_at = THREADS.monotonic() + _SHRINK_RETRY_INTERVAL
 
@@ -66,7 +64,7 @@ class Checkpointer:
 
 def checkpoint(handle: Handle) -> range:
     """Checkpoint without waiting, and return the numbers of the frames that were not copied."""
-    ((is_busy, total, copied),) = handle.cursor.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+    ((is_busy, total, copied),) = _pragma(handle, "wal_checkpoint(PASSIVE)")
     if is_busy:  # another program is checkpointing, so the numbers are unknown
         return range(-1, 0)
     return range(copied + 1, total + 1)
@@ -75,12 +73,16 @@ def checkpoint(handle: Handle) -> range:
 def _restart(handle: Handle, mode: str) -> bool:
     # Poll, because SQLite's busy handler waits for one lock, which new readers keep sharing.
     deadline = THREADS.monotonic() + _RESTART_TIMEOUT
-    handle.cursor.execute("PRAGMA busy_timeout=0").fetchall()
+    _pragma(handle, "busy_timeout=0")
     try:
-        while handle.cursor.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()[0][0]:
+        while _pragma(handle, f"wal_checkpoint({mode})")[0][0]:
             if THREADS.monotonic() > deadline:
                 return False
             time.sleep(_POLL_INTERVAL)
         return True
     finally:
-        handle.cursor.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT * 1000:.0f}").fetchall()
+        _pragma(handle, f"busy_timeout={BUSY_TIMEOUT * 1000:.0f}")
+
+
+def _pragma(handle: Handle, text: str) -> list[tuple[int, ...]]:
+    return handle.cursor.execute(f"PRAGMA {text} -- {TAG}").fetchall()

@@ -37,6 +37,7 @@ _MODE_SETTINGS = {
     Mode.NO_FOREIGN_KEYS: ("foreign_keys=OFF",),
 }
 _RESET_COUNTERS = f"REPLACE INTO _raft_state VALUES (0, NULL) -- {TAG}"
+_COUNT_FREE_PAGES = f"PRAGMA freelist_count -- {TAG}"  # which the commit gives back
 _SAVEPOINT, _RELEASE, _ROLLBACK_TO = f"SAVEPOINT {TAG}", f"RELEASE {TAG}", f"ROLLBACK TO {TAG}"
 
 
@@ -118,13 +119,14 @@ class Writer:
             cursor.execute(f"BEGIN IMMEDIATE -- {TAG}")
             try:
                 yield cursor
+                ((freed_pages,),) = cursor.execute(_COUNT_FREE_PAGES).fetchall()
                 cursor.execute(f"{'COMMIT' if is_kept else 'ROLLBACK'} -- {TAG}")
             except BaseException:
                 self.needs_new_connection = True  # which also reads the schema again
                 if self.connection.in_transaction:
                     cursor.execute(f"ROLLBACK -- {TAG}")
                 raise
-            self._checkpointer.shrink_if_due(self.handle)
+            self._checkpointer.shrink_if_due(self.handle, freed_pages)
 
     def maintain(self) -> None:
         """Checkpoint if it is due. Raise `FSMHaltError` if the files were removed or replaced."""
