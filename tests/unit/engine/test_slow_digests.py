@@ -39,7 +39,7 @@ class FakeCore:
         index = INDEX if self.now >= self._ready_at[server_id] else INDEX - 1
         if server_id == "n1" and self.now >= self._replaced_at:
             index += 1
-        return SimpleNamespace(id=server_id, digest=(index, bytes([index]) * 16))
+        return SimpleNamespace(id=server_id, last_contact=0.0, digest=(index, bytes([index]) * 16))
 
     @property
     def header(self) -> SimpleNamespace:
