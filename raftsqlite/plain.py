@@ -40,6 +40,10 @@ _TOKEN = re.compile(
     re.DOTALL | re.ASCII,
 )
 _NAME_MARKS = (":", "@", "$")
+_CHILDREN = """
+    SELECT 1 FROM sqlite_master AS m, pragma_foreign_key_list(m.name) AS f
+    WHERE m.type = 'table' AND m.sql LIKE '%references%' AND f."table" = ? COLLATE NOCASE
+"""
 _CHANGING_VERBS = ("insert", "replace", "update", "delete")
 
 
@@ -241,15 +245,31 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
     16 MiB, counting 32 bytes more for each row and each value, raises `sqlite3.DataError`.
     """
     statements, runner = _decode(command), _Runner(db.conn)
-    results = []
+    results, skipped = [], _find_transaction_marks(statements)
     for number, statement in enumerate(statements, 1):
         try:
-            results.append(runner.run(statement))
+            results.append(runner.run(Statement("", []) if number in skipped else statement))
         except sqlite3.Error as error:
             # The writer recognizes a fault or a rollback by this object and its attributes.
             error.args = (f"{error} (in statement {number}: {statement.sql[:60]!r})",)
             raise
     return results
+
+
+def _find_transaction_marks(statements: list[Statement]) -> set[int]:
+    """Return the numbers of each BEGIN and its COMMIT, which an atomic command does not need.
+
+    One without the other stays an error, because a transaction cannot span several commands.
+    """
+    pairs: set[int] = set()
+    begin = 0
+    for number, verb in enumerate((find_verb(each.sql) for each in statements), 1):
+        if verb == "begin":
+            begin = number
+        elif begin and verb in ("commit", "end"):
+            pairs.update((begin, number))
+            begin = 0
+    return pairs
 
 
 def _decode(command: bytes) -> list[Statement]:
@@ -290,6 +310,10 @@ class _Runner:
     def run(self, statement: Statement) -> dict[str, object]:
         sql, verb = statement.sql, find_verb(statement.sql)
         _check_portable(statement, verb)
+        if verb == "drop" and self._drops_parent(sql):
+            # Scripts rebuild a table like this, and expect SQLite's default. With foreign keys on,
+            # DROP TABLE would delete the rows that refer to it.
+            self._connection.execute("PRAGMA foreign_keys = OFF")
         cursor, rows, changes, last_rowid = self._connection.cursor(), [], 0, None
         columns: list[str] = []
         may_return = verb in ("select", "values") or (
@@ -309,6 +333,13 @@ class _Runner:
                     if count and verb in ("insert", "replace"):
                         last_rowid = rowid
         return {"columns": columns, "rows": rows, "changes": changes, "last_rowid": last_rowid}
+
+    def _drops_parent(self, sql: str) -> bool:
+        """Return True for a DROP TABLE of a table that a foreign key refers to."""
+        tokens = [token for token in _tokens(sql) if token != ";"]
+        if "".join(tokens[1:2]).lower() != "table":
+            return False
+        return bool(self._connection.execute(_CHILDREN, [tokens[-1].strip("'\"`[]")]).fetchall())
 
     @contextmanager
     def _limit_values(self) -> Iterator[None]:

@@ -24,7 +24,7 @@ from raft.cli.output import dump_json, escape_formulas
 from raft.client import RaftClient
 from raft.errors import NotLeaderError, RaftError, StoreError
 from raft.types import one_line
-from raftsqlite.plain import Statement, Value, execute_sql, find_verb, parse_statements
+from raftsqlite.plain import Statement, Value, execute_sql, parse_statements
 
 _SAMPLE_ROWS = 200  # the first rows of a table, which determine the widths of its columns
 _MAX_COLUMN_WIDTH = 60  # a longer value is printed in full, and shifts the rest of its row
@@ -199,9 +199,6 @@ def _start_queries(connection: sqlite3.Connection, statements: list[Statement]) 
 def _write(
     client: RaftClient, statements: list[Statement], options: argparse.Namespace
 ) -> CommandResult:
-    verbs = [find_verb(each.sql) for each in statements]
-    if "begin" in verbs and verbs[-1] in ("commit", "end"):  # as in a dump; a command is atomic
-        del statements[-1], statements[verbs.index("begin")]
     results = execute_sql(
         client, statements, timeout=options.timeout, operation_id=options.operation_id
     )

@@ -14,7 +14,7 @@ from raftsqlite.fsm.schema import OWN_TABLES
 
 NO_TRANSACTIONS = (
     "a command cannot begin, commit or roll back a transaction, because it already runs in one."
-    " Raise an exception to undo the command, or use `with db.atomic():` to undo a part of it"
+    " Put all its statements into one command. To undo a part, use a savepoint or `db.atomic()`"
 )
 _UNTIL_UPGRADED = "until every voter runs a release after 0.2.0"
 
@@ -92,10 +92,9 @@ def find_refusal(
         problem = f"a command cannot use PRAGMA {first.lower()}{' = ...' if second else ''}"
         if _is_allowed(RULES_VERSION, first.lower(), second, schema):
             return f"{problem} {_UNTIL_UPGRADED}"
-        return (
-            f"{problem}, because it concerns one server's file, connection or build of SQLite."
-            " Remove the statement"
-        )
+        if first.lower() == "writable_schema":
+            return f"{problem}. Load a dump with the sqlite3 shell, and `raft restore` that file"
+        return f"{problem}, because it concerns one server's file, connection or build. Remove it"
     if action == sqlite3.SQLITE_FUNCTION and second in _LOCAL_FUNCTIONS:
         return f"a command cannot call {second}(), because its result differs between servers"
     if action == sqlite3.SQLITE_READ and first.lower() in _LOCAL_TABLES:

@@ -64,8 +64,8 @@ class EntryFunctions:
             if place not in places:
                 if word in ("localtime", "utc"):
                     trace.refusal = (
-                        f"a command cannot use the modifier '{word}', because it depends on the"
-                        " server's time zone. Store times in UTC, and convert them when you read"
+                        f"a command cannot use the modifier '{word}', not even in a default or a"
+                        " trigger, because it depends on the server's time zone. Store UTC"
                     )
                     raise ValueError(word)
             elif word == "now" or (_HAS_SUBSEC and word in ("subsec", "subsecond")):

@@ -259,3 +259,30 @@ def test_a_timeout_before_the_command_says_that_it_had_no_effect(cluster, run):
 
     with pytest.raises(EnqueueTimeoutError, match="within 3 s"):
         run("select 1", timeout=3)
+
+
+@pytest.mark.parametrize(
+    "wrapper", ["{}", "pragma foreign_keys = off; begin; {}; commit; select 1"]
+)
+@pytest.mark.parametrize("name", ["T", 'if exists main."t"'])
+def test_a_script_that_rebuilds_a_table_keeps_the_rows_that_refer_to_it(run, wrapper, name):
+    run("create table child (t references t on delete cascade)")
+    run("insert into t values (1, 'a'); insert into child values (1)")
+    rebuild = (
+        "create table new (id integer primary key); insert into new select id from t;"
+        f" drop table {name}; alter table new rename to t"
+    )
+
+    run(wrapper.format(rebuild))
+    with pytest.raises(sqlite3.IntegrityError, match="a row of child"):
+        run("drop table t")
+
+    assert run("select * from child")[0].rows == [(1,)]
+    run("create temp table x (a); delete from t; drop table x")
+    assert run("select * from child")[0].rows == []
+
+
+@pytest.mark.parametrize("script", ["begin", "commit", "begin; rollback", "commit; begin"])
+def test_a_transaction_cannot_span_commands(run, script):
+    with pytest.raises(sqlite3.NotSupportedError, match="one command"):
+        run(script)
