@@ -39,7 +39,6 @@ class Budget:
         self.wanted = wanted  # the program's budget, which is in use once the log says so
         self.in_use = 0
         self.stuck = NO_INDEX  # the running command, if it has long exceeded `wanted`
-        self.is_migrating = False
         self._is_aborted = is_aborted
         self._started_at = self._check_at = 0.0
 
@@ -52,7 +51,7 @@ class Budget:
         )
 
     def _must_stop(self, trace: Trace, steps: int) -> bool:
-        if not trace.is_running or self.is_migrating:
+        if not trace.is_running or Mode.MIGRATION in trace.mode:
             return False
         if not trace.steps:
             self._started_at = THREADS.monotonic()

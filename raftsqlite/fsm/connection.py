@@ -56,6 +56,7 @@ class Mode(Flag):
     IN_MEMORY = auto()  # SQLite writes to no file before the commit
     COUNT_BROKEN_KEYS = auto()  # foreign keys that were violated before do not fail the command
     NO_FOREIGN_KEYS = auto()  # they are checked only at the end, and their actions do not run
+    MIGRATION = auto()  # there is no budget, and the caller checks the foreign keys
 
 
 USUAL_MODE = Mode(0)

@@ -6,15 +6,15 @@ import hashlib
 import inspect
 import os
 import re
-import sqlite3
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from traceback import extract_tb
 
 from raft.errors import InvalidConfigError
 from raft.types import Log
 from raftsqlite.fsm import schema
+from raftsqlite.fsm.checks import BrokenKeys, count_broken_keys, find_broken_foreign_key
 from raftsqlite.fsm.connection import Mode
 from raftsqlite.fsm.database import Database
 from raftsqlite.fsm.scripts import COMMENTS, split_script
@@ -24,10 +24,10 @@ Migration = str | Callable[[Database], object]
 
 # Scripts from Django and `.dump` have these. A migration is atomic, and space comes back, anyway.
 _SKIPPED = re.compile(r"(begin(\s+\w+){0,2}|(commit|end)(\s+transaction)?|vacuum)\s*;?", re.I)
-_ROLLBACK = re.compile(r"\s*rollback(?!\s+(transaction\s+)?to\b)\b", re.IGNORECASE)
 _FINGERPRINT_COMMENTS = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)  # stored, so never change it
-_MODE = Mode.NO_FOREIGN_KEYS | Mode.COUNT_BROKEN_KEYS
+_MODE = Mode.NO_FOREIGN_KEYS | Mode.MIGRATION
 _MAX_ERROR_LENGTH = 300
+_NO_ACTIONS = " (a migration runs no ON DELETE or ON UPDATE action)"
 _NOT_RUN = "so its body would not run. Use an ordinary function, without async or yield"
 
 
@@ -47,9 +47,7 @@ def check_migrations(migrations: Sequence[Migration]) -> None:
         )
     _check_names(migrations)
     for number, migration in enumerate(migrations, 1):
-        if isinstance(migration, str):
-            _check_script(number, migration)
-        elif (
+        if (
             inspect.iscoroutinefunction(migration)
             or inspect.isgeneratorfunction(migration)
             or inspect.isasyncgenfunction(migration)
@@ -68,15 +66,6 @@ def _check_names(migrations: Sequence[Migration]) -> None:
             )
 
 
-def _check_script(number: int, script: str) -> None:
-    for statement in split_script(script):
-        if _ROLLBACK.match(COMMENTS.sub(" ", statement)):
-            raise InvalidConfigError(
-                f"migration {number} contains ROLLBACK. Remove that statement: a migration runs in"
-                " one transaction, which is rolled back only if it fails"
-            )
-
-
 def fingerprint(migration: Migration) -> str:
     """Identify a script by its text without comments and layout, and a function by its name."""
     if isinstance(migration, str):
@@ -87,33 +76,35 @@ def fingerprint(migration: Migration) -> str:
     return str(getattr(migration, "__name__", type(migration).__name__))
 
 
-@contextmanager
-def migrating(
-    writer: Writer, log: Log, migrations: Sequence[Migration], *, is_rehearsal: bool = False
-) -> Iterator[sqlite3.Cursor]:
-    """Run `migrations` and then the block in one transaction, or raise `MigrationError`.
+def run_migrations(
+    writer: Writer, log: Log, migrations: Sequence[Migration], position: str | None
+) -> None:
+    """Run all of `migrations` and store `position`, or raise `MigrationError`.
 
-    A rehearsal is rolled back. Foreign keys are checked after each migration, and not enforced
-    within it. Otherwise, rebuilding a table would run the ON DELETE actions of the tables that
-    refer to it.
+    Without a position, this is a rehearsal, which is rolled back. Foreign keys are checked at the
+    end, or under the rules of 0.2.0 after each migration. If they were enforced, rebuilding a table
+    would run ON DELETE actions.
     """
-    first = writer.version
-    writer.budget.is_migrating = True
-    try:
-        with writer.transaction(*pragmas_of(_MODE), is_kept=not is_rehearsal) as cursor:
-            if rehearsal := schema.read_value(cursor, schema.REHEARSAL):
-                index, appended_at = map(int, rehearsal.split())
-                log = Log(index, log.term, log.type, appended_at=appended_at)
-            for migration in migrations:
-                _run(writer, log, migration)
-                writer.version += 1
-                row = schema.FINGERPRINTS + writer.version
-                schema.write_value(cursor, row, fingerprint(migration))
-            schema.write_value(cursor, schema.MIGRATIONS, writer.version)
-            first = first if is_rehearsal else writer.version
-            yield cursor
-    finally:
-        writer.version, writer.budget.is_migrating = first, False
+    with ExitStack() as stack:
+        stack.callback(writer.reconnect)  # takes `writer.version` back after a rollback
+        is_kept = position is not None
+        cursor = stack.enter_context(writer.transaction(*pragmas_of(_MODE), is_kept=is_kept))
+        if rehearsal := schema.read_value(cursor, schema.REHEARSAL):
+            index, appended_at = map(int, rehearsal.split())
+            log = Log(index, log.term, log.type, appended_at=appended_at)
+        broken = count_broken_keys(cursor) if writer.rules else BrokenKeys()
+        for number, migration in enumerate(migrations, 1):
+            _run(writer, log, migration)
+            writer.version += 1
+            is_due = number == len(migrations) or not writer.rules
+            if is_due and (error := find_broken_foreign_key(cursor, broken)):
+                earlier = " or an earlier one" * (number > 1 and writer.rules > 0)
+                text = f"{writer.version}{earlier} failed with {error!r}"
+                raise MigrationError(text + _NO_ACTIONS * ("missing" in text)) from error
+            row = schema.FINGERPRINTS + writer.version
+            schema.write_value(cursor, row, fingerprint(migration))
+        schema.write_value(cursor, schema.MIGRATIONS, writer.version)
+        schema.write_value(cursor, schema.POSITION, position or "")
 
 
 def _run(writer: Writer, log: Log, migration: Migration) -> None:
@@ -128,8 +119,6 @@ def _run(writer: Writer, log: Log, migration: Migration) -> None:
     file = getattr(getattr(migration, "__code__", None), "co_filename", "")
     if lines := [at for at in extract_tb(cause.__traceback__) if at.filename == file]:
         text += f" in line {lines[-1].lineno} of {os.path.basename(file)}"
-    if str(cause).startswith("FOREIGN KEY"):
-        text += " (a migration runs no ON DELETE or ON UPDATE action)"
     failure = MigrationError(text)
     failure.is_local = trace.fault is not None
     raise failure from cause

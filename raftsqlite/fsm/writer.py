@@ -197,9 +197,11 @@ class Writer:
             # A table may have been renamed since it was written to.
             tables = facts.plain_tables if trace.changed_schema else trace.unchecked_tables
             error = checks.find_max_rowid(cursor, facts, tables)
-        is_unchecked = trace.mode is not USUAL_MODE and Mode.NO_FOREIGN_KEYS in trace.mode
-        # Switching the pragma off makes SQLite forget the violations that it has deferred.
-        if error is None and ("defer_foreign_keys" in trace.pragmas or is_unchecked):
+        if (
+            error is None
+            and (trace.pragmas or trace.mode is not USUAL_MODE)
+            and _may_have_broken_keys(trace)
+        ):
             error = checks.find_broken_foreign_key(cursor, broken_keys or checks.BrokenKeys())
             if error is not None and broken_keys is None and self.rules:
                 trace.required_mode |= Mode.COUNT_BROKEN_KEYS
@@ -215,6 +217,12 @@ class Writer:
             cursor.execute(_ROLLBACK_TO)
         cursor.execute(_RELEASE)
         return error
+
+
+def _may_have_broken_keys(trace: Trace) -> bool:
+    # Switching the pragma off makes SQLite forget the violations that it has deferred.
+    is_unchecked = "defer_foreign_keys" in trace.pragmas or Mode.NO_FOREIGN_KEYS in trace.mode
+    return is_unchecked and Mode.MIGRATION not in trace.mode
 
 
 def _drop_temporary_objects(cursor: sqlite3.Cursor) -> None:

@@ -82,7 +82,7 @@ def add_orphan(db):
 
 @pytest.mark.parametrize(
     ("broken", "words"),
-    [("create tabel x", "'create tabel x'.*syntax"), (add_orphan, "add_orphan.*FOREIGN KEY")],
+    [("create tabel x", "'create tabel x'.*syntax"), (add_orphan, "FOREIGN KEY.*row of child")],
 )
 def test_a_failed_migration_changes_nothing_and_can_be_fixed(machine, broken, words):
     machine.fsm.close()

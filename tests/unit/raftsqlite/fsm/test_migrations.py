@@ -29,9 +29,9 @@ def test_a_migration_whose_body_would_not_run_is_refused(tmp_path, start, functi
         start(lambda db: function(db))
 
 
-def test_a_script_that_rolls_back_is_refused(tmp_path):
-    with pytest.raises(InvalidConfigError, match="Remove"):
-        SQLiteFSM(tmp_path, print, migrations=["create table t (v); /* ; */ rollback;"])
+def test_a_script_that_rolls_back_fails(start):
+    with pytest.raises(FSMHaltError, match="roll back"):
+        start("create table t (v); rollback;")
 
 
 def test_a_script_with_its_own_transaction_stays_atomic(start):

@@ -141,6 +141,13 @@ def test_a_migration_that_relies_on_a_cascade_is_told_so(start):
         start(FAMILY, "delete from parent")
 
 
+def test_a_later_migration_may_repair_a_foreign_key_only_under_the_new_rules(start):
+    history = FAMILY, "delete from parent", "delete from child"
+    start(*history)
+    with pytest.raises(FSMHaltError, match="migration 2 failed"):
+        start(*history, has_new_rules=False)
+
+
 # ---- the reasons for the remaining refusals, shown on plain SQLite ----
 
 
