@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from raft.errors import SnapshotError
 from raft.persistent import Position
@@ -23,6 +24,10 @@ IMPORT_RULES = 1
 
 _PROGRESS_STEPS = 10_000  # SQLite's steps between reports, and between checks for a signal
 _UNKNOWN = re.compile(r"(no such|unknown) (function|collation|module|tokenizer)")
+# A modifier in a date function, as in datetime('now', 'localtime').
+_LOCAL_TIME = re.compile(
+    r"""(?:date|time|day|epoch)\s*\([^()]*,\s*(['"](?:localtime|utc)['"])""", re.IGNORECASE
+)
 _REMOVE_ADVICE = "SQLiteFSM has only those that are built into SQLite. Remove it from a copy"
 _ADVICE = {
     sqlite3.SQLITE_BUSY: "Try again when no program is writing to it",
@@ -34,21 +39,28 @@ _DEFAULT_ADVICE = (
 )
 
 
+class Settings(NamedTuple):
+    """The facts about a state that a plain file cannot hold."""
+
+    migrations: int
+    has_recursive_triggers: bool = False
+
+
 def make_state(
-    source: Path, path: Path, migrations: int, progress: Callable[[int, int], None]
-) -> None:
-    """Copy a plain database to the new file `path`, as a state that has had `migrations`.
+    source: Path, path: Path, settings: Settings, progress: Callable[[int, int], None]
+) -> list[str]:
+    """Copy a plain database to the new file `path`, and describe the writes that would fail on it.
 
     `source` is only read, and may be in use. Raises `SnapshotError` if it cannot be a state.
     """
     try:
         with _open_unchanged(source) as database:
-            _check_schema(database.cursor())
+            warnings = _check_schema(database.cursor())
             total = source.stat().st_size
             database.set_progress_handler(lambda: _report(path, total, progress), _PROGRESS_STEPS)
             copy_compactly(database, path)
         with closing(Handle(path, writable=True)) as handle:
-            _add_own_tables(handle.cursor, migrations)
+            _add_own_tables(handle.cursor, settings)
     except (sqlite3.Error, ValueError) as error:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         if code == sqlite3.SQLITE_INTERRUPT:  # SQLite has swallowed the exception of a signal
@@ -58,6 +70,7 @@ def make_state(
         )
         reason = error if isinstance(error, _RefusalError) else f"{error}. {advice}"
         raise SnapshotError(f"cannot import {source}, and nothing was changed: {reason}") from error
+    return warnings
 
 
 class _RefusalError(ValueError):
@@ -86,25 +99,34 @@ def _report(path: Path, total: int, progress: Callable[[int, int], None]) -> Non
         progress(path.stat().st_size, total)
 
 
-def _check_schema(cursor: sqlite3.Cursor) -> None:
+def _check_schema(cursor: sqlite3.Cursor) -> list[str]:
     if schema.is_state(cursor):
         raise _RefusalError(
             "it is the state file of a SQLiteFSM. Use `raft backup` or `raft export` on its cluster"
         )
-    for kind, name in cursor.execute("SELECT type, name FROM sqlite_master").fetchall():
+    warnings = []
+    cursor.execute("PRAGMA foreign_keys=ON")
+    for kind, name, sql in cursor.execute("SELECT type, name, sql FROM sqlite_master").fetchall():
         if name.lower().startswith("_raft_"):
             raise _RefusalError(
                 f"names that begin with _raft_ belong to SQLiteFSM. Rename the {kind} {name}"
             )
-        if kind in ("table", "view"):
-            _check_statements(cursor, kind, name)
+        if kind in ("table", "view") and (problem := _check_statements(cursor, kind, name)):
+            warnings.append(f"writes to the table {name} can fail: {problem}")
+        if kind in ("table", "trigger") and (modifier := _LOCAL_TIME.search(sql or "")):
+            warnings.append(f"the {kind} {name} uses {modifier[1]}, which commands refuse")
     facts = checks.SchemaFacts.read(cursor)
     if error := checks.find_max_rowid(cursor, facts, facts.plain_tables):
         raise _RefusalError(error)
+    return warnings
 
 
-def _check_statements(cursor: sqlite3.Cursor, kind: str, name: str) -> None:
-    """Compile each use of a table or view, with its indexes, defaults and triggers."""
+def _check_statements(cursor: sqlite3.Cursor, kind: str, name: str) -> str:
+    """Compile each use of a table or view, with its indexes, defaults, triggers and foreign keys.
+
+    Return the error of a foreign key that cannot be enforced, or "".
+    """
+    problems = [""]
 
     def run(sql: str) -> list[tuple[str, ...]]:
         try:
@@ -114,6 +136,8 @@ def _check_statements(cursor: sqlite3.Cursor, kind: str, name: str) -> None:
                 raise _RefusalError(f"{error}, in the {kind} {name}. {_REMOVE_ADVICE}") from error
             if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
                 raise
+            if kind == "table" and str(error).startswith(("foreign key mismatch", "no such table")):
+                problems.append(str(error))
             return []  # such as a write to a view, which plain SQLite refuses too
 
     table = quote(name)
@@ -122,16 +146,17 @@ def _check_statements(cursor: sqlite3.Cursor, kind: str, name: str) -> None:
     run(f"EXPLAIN INSERT INTO {table} DEFAULT VALUES")
     run(f"EXPLAIN UPDATE {table} SET {', '.join(f'{each} = {each}' for each in columns)}")
     run(f"EXPLAIN DELETE FROM {table}")
+    return problems[-1]
 
 
-def _add_own_tables(cursor: sqlite3.Cursor, migrations: int) -> None:
+def _add_own_tables(cursor: sqlite3.Cursor, settings: Settings) -> None:
     ((application_id,),) = cursor.execute("PRAGMA application_id").fetchall()
     schema.add_own_tables(cursor)
     for row, value in (
         (schema.POSITION, Position().encode()),  # a node replaces it after the restore
-        (schema.MIGRATIONS, migrations),
+        (schema.MIGRATIONS, settings.migrations),
         (schema.RULES, IMPORT_RULES),
-        (schema.RECURSIVE_TRIGGERS, 0),
+        (schema.RECURSIVE_TRIGGERS, settings.has_recursive_triggers),
         (schema.APPLICATION_ID, application_id),
     ):
         schema.write_value(cursor, row, value)
@@ -139,11 +164,11 @@ def _add_own_tables(cursor: sqlite3.Cursor, migrations: int) -> None:
     cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
-def make_plain(path: Path) -> int:
-    """Durably turn a copy of a state into a plain database. Return its number of migrations."""
+def make_plain(path: Path) -> Settings:
+    """Durably turn a copy of a state into a plain database. Return what an import would need."""
     try:
         with closing(Handle(path, writable=True)) as handle:
-            migrations = _drop_own_tables(handle.cursor)
+            settings = _drop_own_tables(handle.cursor)
             # A state of 0.2.0 has no auto-vacuum, so it keeps free pages, and old rows in them.
             if handle.cursor.execute("PRAGMA auto_vacuum").fetchall() == [(0,)]:
                 copy_state(handle.connection, compact := path.with_name(f"{path.name}.compact"))
@@ -155,17 +180,19 @@ def make_plain(path: Path) -> int:
             f"cannot write the plain database: {error}. Check the free disk space, or export"
             " another server or backup"
         ) from error
-    return migrations
+    return settings
 
 
-def _drop_own_tables(cursor: sqlite3.Cursor) -> int:
+def _drop_own_tables(cursor: sqlite3.Cursor) -> Settings:
     if not schema.is_state(cursor):
         raise SnapshotError("the state is not that of a SQLiteFSM. Use `raft backup` to save it")
     migrations: int = schema.read_value(cursor, schema.MIGRATIONS) or 0
     application_id = int(schema.read_value(cursor, schema.APPLICATION_ID) or 0)
+    triggers = cursor.execute("SELECT 1 FROM sqlite_master WHERE type = 'trigger'").fetchall()
+    is_recursive = bool(triggers) and schema.read_value(cursor, schema.RECURSIVE_TRIGGERS) != 0
     drops = "".join(f"DROP TABLE {name};" for name in schema.OWN_TABLES)
     cursor.executescript(
         "PRAGMA journal_mode=DELETE; PRAGMA secure_delete=ON;"
         f" BEGIN; {drops} PRAGMA application_id={application_id}; COMMIT"
     )
-    return migrations
+    return Settings(migrations, is_recursive)

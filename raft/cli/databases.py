@@ -29,7 +29,7 @@ from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import with_checksum
 from raft.types import Configuration, SnapshotMeta
 from raft.util.files import open_file, sync
-from raftsqlite.plain_files import IMPORT_RULES, make_plain, make_state
+from raftsqlite.plain_files import IMPORT_RULES, Settings, make_plain, make_state
 
 _BLOCK_BYTES = 1 << 20
 _STALE = "No majority has confirmed that, so the file may be stale: see `raft doctor`"
@@ -48,14 +48,18 @@ def export(client: RaftClient | None, options: argparse.Namespace) -> CommandRes
         else:
             index, is_current = copy_node_state(client, path, line)
         line.text = "removing the library's tables"
-        migrations = make_plain(path)
+        migrations, is_recursive = make_plain(path)
         _publish(path, target)
     text = f"{options.file} has the database up to entry {index}"
     if not is_current:
         text += f". {_STALE}"
-    if migrations:
-        text += f"\nto import it, run `raft restore` with --migrations {migrations}"
+    flags = (
+        f" --migrations {migrations}" * (migrations > 0) + " --recursive-triggers" * is_recursive
+    )
+    if flags:
+        text += f"\nto import it, run `raft restore` with{flags}"
     data = {"index": index, "migrations": migrations, "may_be_stale": not is_current}
+    data["recursive_triggers"] = is_recursive
     return CommandResult(text, data, has_warning=not is_current)
 
 
@@ -107,10 +111,10 @@ def copy_backup_state(name: str, path: Path, line: StatusLine) -> int:
     return meta.index
 
 
-def copy_plain_state(name: str, path: Path, line: StatusLine, migrations: int) -> None:
-    """Write a plain database to the new file `path`, as a state that has had `migrations`."""
+def copy_plain_state(name: str, path: Path, line: StatusLine, settings: Settings) -> list[str]:
+    """Write a plain database to the new file `path` as a state, and return any warnings."""
     progress = line.track("checking the database", "copying the database", "syncing the copy")
-    make_state(Path(name), path.absolute(), migrations, progress)
+    return make_state(Path(name), path.absolute(), settings, progress)
 
 
 def is_database(name: str) -> bool:
@@ -124,12 +128,12 @@ def is_database(name: str) -> bool:
 
 @contextmanager
 def open_as_snapshot(
-    name: str, migrations: int, line: StatusLine
-) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
-    """Convert a plain database in a temporary folder, and open it like `open_backup`."""
-    header = version_header(Versions(own=migrations, rules=IMPORT_RULES))
+    name: str, settings: Settings, line: StatusLine
+) -> Iterator[tuple[SnapshotMeta, SnapshotReader, list[str]]]:
+    """Convert a plain database in a temporary folder. Yield it as a snapshot, and any warnings."""
+    header = version_header(Versions(own=settings.migrations, rules=IMPORT_RULES))
     with tempfile.TemporaryDirectory(prefix="raft-import-") as folder:
-        copy_plain_state(name, path := Path(folder, "state.db"), line, migrations)
+        warnings = copy_plain_state(name, path := Path(folder, "state.db"), line, settings)
         with path.open("rb") as file:
             path.unlink()  # so that a command that is killed leaves no copy
             crc = crc64(header)
@@ -138,7 +142,7 @@ def open_as_snapshot(
             meta = SnapshotMeta("import", 1, 1, Configuration(), 0)
             meta = with_checksum(meta, crc, len(header) + file.tell())
             file.seek(0)
-            yield meta, _unread(header, file)
+            yield meta, _unread(header, file), warnings
 
 
 def _extract_state(reader: SnapshotReader, path: Path, origin: str) -> None:

@@ -17,6 +17,7 @@ from raft.errors import RaftError
 from raft.interfaces import fsm_layers
 from raft.runtime import THREADS
 from raft.service.application import Application, application_name
+from raftsqlite.plain_files import Settings
 
 
 def add_rehearse_arguments(parser: argparse.ArgumentParser) -> None:
@@ -78,7 +79,7 @@ def _copy_state(
     elif options.migrations is None:
         databases.copy_backup_state(options.backup, path, line)
     else:
-        databases.copy_plain_state(options.backup, path, line, options.migrations)
+        databases.copy_plain_state(options.backup, path, line, Settings(options.migrations))
 
 
 def _migrate(copy: raftsqlite.SQLiteFSM) -> tuple[int, float]:

@@ -17,7 +17,7 @@ from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteFSM, reading
-from raftsqlite.plain_files import make_state
+from raftsqlite.plain_files import Settings, make_state
 
 RELEASED = Path(__file__).parents[2] / "released/0.2.0"
 MIGRATIONS = ["create table notes (text); insert into notes (rowid, text) values (5, 'first')"]
@@ -132,6 +132,31 @@ def test_a_database_in_use_is_imported_with_its_committed_writes(hosts, start):
     assert node.call(b"select a from t") == [(1,)]
 
 
+def test_an_import_warns_of_a_schema_on_which_writes_will_fail(hosts, start):
+    start()
+    create(
+        "create table local (at default (datetime('now', 'localtime')));"
+        " create table orphan (a references absent); create table loose (a references local (at));"
+        " create table fine (zone check (zone in ('local', 'utc')), at default (date('now')))"
+    )
+
+    status, output = hosts.run("n1", "raft restore app.db")
+
+    assert status == 0
+    for words in ("local uses 'localtime'", "no such table: main.absent", "foreign key mismatch"):
+        assert words in output
+    assert "fine" not in output
+
+
+def test_the_advice_of_an_export_keeps_recursive_triggers(hosts, start):
+    node = start([*MIGRATIONS, "create trigger g after delete on notes begin select 1; end"])
+    flags = hosts.run("n1", "raft export out.db")[1].partition("`raft restore` with")[2]
+
+    assert hosts.run("n1", f"raft restore out.db --yes {flags}")[0] == 0
+
+    assert node.call(b"pragma recursive_triggers") == [(1,)]
+
+
 def test_a_write_that_an_import_could_have_half_seen_fails_it(tmp_path):
     def write(*_):
         os.utime(source, (0, 0))
@@ -139,7 +164,7 @@ def test_a_write_that_an_import_could_have_half_seen_fails_it(tmp_path):
     source = tmp_path / "app.db"
     create(f"pragma journal_mode = wal; create table t as {NUMBERS}", source)
     with pytest.raises(SnapshotError, match="wrote to it during the copy"):
-        make_state(source, tmp_path / "state.db", 0, write)
+        make_state(source, tmp_path / "state.db", Settings(0), write)
 
 
 NUMBERS = "with n(i) as (select 1 union select i + 1 from n where i < 20000) select i from n"
@@ -271,7 +296,7 @@ def test_a_backup_of_0_2_0_is_exported_without_a_node(tmp_path, monkeypatch, cap
 def test_an_export_replaces_no_file(hosts, start, monkeypatch, name, is_late):
     def appear(path):
         Path(name).write_text("mine")
-        return 0
+        return Settings(0)
 
     start(MIGRATIONS)
     monkeypatch.setattr(databases, "make_plain", appear) if is_late else appear(None)
