@@ -44,6 +44,7 @@ SOURCES = """
     cli/admin.py:status cli/admin.py:NO_SOCKET_MESSAGE cli/doctor.py cli/offline.py cli/recover.py
     engine/diagnostics/*.py engine/disk_loss/lost_writes.py engine/lifecycle/recovery*.py
     engine/roles/leadership/consent.py engine/roles/leadership/upgrades.py bootstrap.py folder.py
+    engine/roles/leadership/sql_coordinator.py
     service/folder_check.py service/operations.py:advise_on_socket
     service/operations.py:_advise_on_folder service/peer_probe.py shared/inspection.py
 """
@@ -846,3 +847,32 @@ def test_a_comparison_shows_that_only_the_results_have_differed(hosts):
     assert "same state" in advice.run("compare")
 
     hosts.succeed(hosts.leader(), "raft doctor")
+
+
+@follows(_describe_postponement="transfer")
+def test_a_transfer_retries_a_migration_after_the_data_was_corrected(hosts, monkeypatch):
+    def deploy(*migrations):
+        names = ["n1", "n2", "n3"]
+        hosts.make_fsm = lambda: ExactlyOnce(
+            SQLiteFSM(hosts.root / names.pop(0), add_row, migrations=migrations)
+        )
+
+    def add_row(db, command):
+        db["rows"].insert({"row": command})
+
+    def needs_two_rows(db):
+        assert db["rows"].count >= 2
+
+    monkeypatch.setattr("raft.engine.roles.leadership.sql_coordinator._RETRY_FACTOR", 10**6)
+    deploy()
+    hosts.form()
+    hosts.stop("n1", "n2", "n3")
+    deploy(needs_two_rows)
+    hosts.start("n1", "n2", "n3")
+    advice = message(hosts, hosts.leader(), "tries again in")
+    hosts.write()
+
+    advice.run("transfer")
+
+    hosts.read("n1", "state machine: version 1", "raft status")
+    hosts.succeed("n1", "raft doctor")

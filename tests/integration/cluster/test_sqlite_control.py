@@ -101,7 +101,7 @@ def test_a_failed_migration_leaves_the_cluster_running_until_it_is_cured(servers
 
     servers.wait_for_version(1 if cure == "old code" else 2)
     servers.assert_equal()
-    wait_for(lambda: not servers.findings("Migration"), PATIENCE)
+    wait_for(lambda: not (servers.findings("Migration") or servers.findings("rehearsal")), PATIENCE)
 
 
 @pytest.mark.slow
@@ -159,7 +159,7 @@ def test_different_migrations_under_one_number_run_nowhere(servers):
     servers.deploy([USERS, "create table a (v)"], [servers["n1"], servers["n2"]])
     servers.deploy([USERS, "create table b (v)"], [servers["n3"]])
 
-    servers.wait_for_finding("different migrations")
+    servers.wait_for_finding("differs between the voters")
     servers.wait_for_version(1)
     servers.assert_equal()
 
@@ -174,7 +174,7 @@ def test_commands_do_not_wait_for_a_voter_that_hangs_in_its_rehearsal(servers):
     servers.deploy([USERS, migrate], [servers["n1"], servers["n2"]])
     try:
         servers.deploy([USERS, partial(migrate, is_slow=True)], [servers["n3"]])
-        servers.wait_for_finding("n3 took too long")
+        servers.wait_for_finding("took too long on n3")
         assert servers.sql("select 1") == [(1,)]
     finally:
         may_end.set()

@@ -124,9 +124,20 @@ def test_a_verdict_of_an_earlier_rehearsal_does_not_count(rehearsing):
     assert appended(rehearsing)[2:] == [b"x"]
 
 
-def test_a_voter_that_vanishes_ends_the_rehearsal(rehearsing):
+def test_a_voter_that_vanishes_ends_the_rehearsal_only_until_it_returns(rehearsing):
+    rehearsing.runtime.advance(0.1)  # a failure after this long would be retried in 10 s
     rehearsing.silence("n3", seconds=0.05)
     assert appended(rehearsing)[2:] == [b"x"]
+
+    rehearsing.restart(upgraded("n3", 1))
+    rehearsing.runtime.advance(11 * rehearsing.core.config.election_timeout)
+    assert appended(rehearsing)[3] == (Action.REHEARSE, 1)
+
+
+def test_the_leader_says_when_it_retries_a_failed_migration(rehearsing):
+    rehearsing.restart(upgraded("n3", 1, rehearsed=rehearsing.index, verdict=FAILED))
+    (finding,) = rehearsing.core.sql_findings
+    assert re.search(r"version 1 failed on n3\. .* again in \d+ s", finding)
 
 
 def test_a_held_command_fails_safely_when_leadership_ends(rehearsing):

@@ -25,6 +25,7 @@ from raft.engine.roles.leadership.consent import Consent
 from raft.futures import IndexFuture
 from raft.messages import RPCHeader
 from raft.types import NO_INDEX, LogType, ServerID
+from raft.util.durations import format_duration
 
 _POLL_INTERVAL = 0.01  # seconds between checks while commands are held back
 # Once a majority has rehearsed, the others get this multiple of its time, plus a grace period.
@@ -44,6 +45,7 @@ class _Rehearsal:
     started_at: float
     majority_seconds: float | None = None  # the time until a majority had reported
     failed: frozenset[ServerID] = frozenset()  # the voters at which it failed or differed
+    problem: str = ""
     retry_at: float | None = None  # None until the attempt has ended without success
 
 
@@ -78,7 +80,6 @@ class SQLCoordinator:
         self._is_new_state = False  # True while a new or restored state awaits its migrations
         self._read_floor = NO_INDEX
         self._next_check_at = 0.0
-        self._finding = ""  # why the latest rehearsal was not enough, if no server says so itself
 
     # ---- holding commands back ----
 
@@ -144,7 +145,7 @@ class SQLCoordinator:
             if self._core.raft_log.last_index() < self._read_floor:
                 self._dispatch(Apply(LogType.NOOP, b"", b"", IndexFuture()))
             self.release()
-        self._checks.on_tick(self._finding)
+        self._checks.on_tick(self._describe_postponement())
         return is_agreed or self.is_holding() or self._active().rules > 0
 
     def _start_new_cluster(self, headers: dict[ServerID, RPCHeader | None]) -> None:
@@ -188,7 +189,7 @@ class SQLCoordinator:
     def _rehearse_if_due(self, version: int, reports: dict[ServerID, Report]) -> None:
         core, last, now = self._core, self._rehearsal, self._core.runtime.monotonic()
         if version <= self._active().own:
-            self._catch_up_index, self._finding = None, ""
+            self._catch_up_index = self._rehearsal = None
             return
         if last is not None and last.version == version and now < (last.retry_at or 0.0):
             # A server that has restarted may have the corrected migration.
@@ -210,23 +211,34 @@ class SQLCoordinator:
             rehearsal.majority_seconds = elapsed
         seconds = elapsed if rehearsal.majority_seconds is None else rehearsal.majority_seconds
         missing = ", ".join(i for i in reports if i not in verdicts)
-        name = f"The migration to version {rehearsal.version} is postponed, because"
+        delay = _RETRY_FACTOR * seconds
         if FAILED in verdicts.values():
             rehearsal.failed = frozenset(i for i in verdicts if verdicts[i] == FAILED)
-            self._finding = ""  # those servers report the error
+            rehearsal.problem = f"failed on {', '.join(sorted(rehearsal.failed))}"
         elif not missing and len(set(verdicts.values())) == 1:
-            self._rehearsal, self._finding = None, ""
+            self._rehearsal = None
             self._activate(Versions(own=rehearsal.version))
             return
         elif not missing:
             rehearsal.failed = frozenset(verdicts)
-            self._finding = f"{name} the voters have different migrations. Deploy one list to all."
+            rehearsal.problem = "differs between the voters. Deploy the same migrations to all"
         elif not all(each.rules for each in reports.values()):
-            self._finding = ""  # a voter is missing, which is reported anyway
+            rehearsal.problem, delay = "was interrupted, and needs all voters", 0.0
         elif elapsed > _SLOW_VOTER_FACTOR * seconds + self._grace:
             self._grace = 2 * max(self._grace, elapsed)
-            self._finding = f"{name} {missing} took too long to rehearse it. It will be retried."
+            rehearsal.problem = f"took too long on {missing}"
         else:
             return
         shortest = _MIN_RETRY_ELECTION_TIMEOUTS * core.config.election_timeout
-        rehearsal.retry_at = now + max(shortest, _RETRY_FACTOR * seconds)
+        rehearsal.retry_at = now + max(shortest, delay)
+
+    def _describe_postponement(self) -> str:
+        if (last := self._rehearsal) is None or last.retry_at is None:
+            return ""
+        text = f"The rehearsal of version {last.version} {last.problem}."
+        if (seconds := last.retry_at - self._core.runtime.monotonic()) <= 0:
+            return text
+        return (
+            f"{text} The leader tries again in {format_duration(seconds)}. To try now, run"
+            " `raft transfer`, or restart a lone server."
+        )
