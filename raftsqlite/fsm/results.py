@@ -17,6 +17,7 @@ from raftsqlite.fsm.schema import TAG
 _SCALARS = {type(None), bool, int, float, str, bytes}
 _MAX_ROW_BYTES = 1 << 20  # a row is closed when its results exceed this size
 _MAX_RESULT_BYTES = 1 << 28  # well below SQLite's limit for a row
+_SMALL_RESULT_BYTES = 16  # deleting such results early would cost more than it saves
 _MAX_WAITING = 10_000  # results that are tracked for one session
 _SWEEP_BYTES, _SWEEP_ROWS = 1 << 18, 256  # received results are deleted when they exceed either
 
@@ -61,8 +62,8 @@ class StoredResults:
     """The table `_raft_results`. A row holds many results, to save a statement for each command.
 
     A result is deleted soon after a later command of its session shows that the caller has it. The
-    others, such as those with an operation id, stay until a snapshot covers them. So do the results
-    that this object forgets in a restart or a rollback.
+    others, such as tiny ones and those with an operation id, stay until a snapshot covers them. So
+    do the results that this object forgets in a restart or a rollback.
     """
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
@@ -82,7 +83,8 @@ class StoredResults:
             if size > _MAX_ROW_BYTES or end == len(results):
                 row = results[first:end]
                 self._write(cursor, log.index, [(each.index, data) for each, data in row])
-                self._track(log.index, row)
+                if size > _SMALL_RESULT_BYTES * len(row) or self._waiting:
+                    self._track(log.index, row)
                 first, size = end, 0
         if self._received_bytes > _SWEEP_BYTES or len(self._received) > _SWEEP_ROWS:
             self._sweep(cursor)

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime
 
+import cbor2
 import pytest
 
 from raft.encoding.results import Raised, decode_result, pack_answer
@@ -107,3 +108,10 @@ def test_only_exceptions_are_made():
 def test_bytes_that_are_damaged_or_hold_the_interpreter_are_an_error(data):
     with pytest.raises(ProtocolError):
         decode_result(data)
+
+
+@pytest.mark.parametrize(
+    "result", [None, True, -1, 0, 23, 24, 255, 256, 65535, 65536, 2**32 - 1, 2**32]
+)
+def test_the_shortcut_for_none_and_ids_gives_the_bytes_of_cbor2(result):
+    assert pack_answer(result) == cbor2.dumps([0, result])
