@@ -40,6 +40,7 @@ _TOKEN = re.compile(
     re.DOTALL | re.ASCII,
 )
 _NAME_MARKS = (":", "@", "$")
+_KEYS_OFF = re.compile(r"pragma\s+foreign_keys\W+(off|no|false|0)\b", re.IGNORECASE)
 _CHILDREN = """
     SELECT 1 FROM sqlite_master AS m, pragma_foreign_key_list(m.name) AS f
     WHERE m.type = 'table' AND m.sql LIKE '%references%' AND f."table" = ? COLLATE NOCASE
@@ -57,9 +58,9 @@ class SQLResult(NamedTuple):
     changes: int
     """The number of rows that it inserted, updated or deleted, without those of triggers."""
     last_rowid: int | None
-    """`last_insert_rowid()` after an INSERT that changed a row, and otherwise None.
+    """`last_insert_rowid()` after an INSERT that added a row, and otherwise None.
 
-    An upsert that updates, or a table without rowids, does not set it. Use `RETURNING` for those.
+    For an upsert, or a table without rowids, SQLite cannot always tell. Use `RETURNING` for those.
     """
 
 
@@ -245,7 +246,11 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
     16 MiB, counting 32 bytes more for each row and each value, raises `sqlite3.DataError`.
     """
     statements, runner = _decode(command), _Runner(db.conn)
-    results, skipped = [], _find_transaction_marks(statements)
+    if len(statements) == 1 and _KEYS_OFF.match(statements[0].sql):
+        raise sqlite3.NotSupportedError(
+            "PRAGMA foreign_keys = OFF lasts for one command. Send it in one script with its writes"
+        )
+    results, skipped = [], _find_unnecessary(statements)
     for number, statement in enumerate(statements, 1):
         try:
             results.append(runner.run(Statement("", []) if number in skipped else statement))
@@ -256,20 +261,23 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
     return results
 
 
-def _find_transaction_marks(statements: list[Statement]) -> set[int]:
-    """Return the numbers of each BEGIN and its COMMIT, which an atomic command does not need.
+def _find_unnecessary(statements: list[Statement]) -> set[int]:
+    """Return the numbers of each VACUUM, and of each BEGIN and its COMMIT.
 
     One without the other stays an error, because a transaction cannot span several commands.
     """
-    pairs: set[int] = set()
+    numbers: set[int] = set()
     begin = 0
-    for number, verb in enumerate((find_verb(each.sql) for each in statements), 1):
+    for number, (sql, _) in enumerate(statements, 1):
+        verb = find_verb(sql)
         if verb == "begin":
             begin = number
         elif begin and verb in ("commit", "end"):
-            pairs.update((begin, number))
+            numbers.update((begin, number))
             begin = 0
-    return pairs
+        elif verb == "vacuum" and "into" not in map(str.lower, _tokens(sql)):
+            numbers.add(number)
+    return numbers
 
 
 def _decode(command: bytes) -> list[Statement]:
@@ -306,6 +314,7 @@ class _Runner:
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
         self._free_bytes = _MAX_RESULT_BYTES
+        self._rowid = 0  # of the latest insert
 
     def run(self, statement: Statement) -> dict[str, object]:
         sql, verb = statement.sql, find_verb(statement.sql)
@@ -330,8 +339,10 @@ class _Runner:
                         "SELECT changes(), last_insert_rowid()"
                     ).fetchone()
                     changes += count
-                    if count and verb in ("insert", "replace"):
-                        last_rowid = rowid
+                    # An upsert that updates leaves the rowid of the previous insert, or 0.
+                    is_stale = rowid == self._rowid and (not rowid or "conflict" in sql.lower())
+                    if count and verb in ("insert", "replace") and not is_stale:
+                        last_rowid = self._rowid = rowid
         return {"columns": columns, "rows": rows, "changes": changes, "last_rowid": last_rowid}
 
     def _drops_parent(self, sql: str) -> bool:

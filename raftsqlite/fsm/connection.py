@@ -370,6 +370,8 @@ class Connection(sqlite3.Connection):
             if Mode.NO_FOREIGN_KEYS not in trace.mode:  # SQLite ignores it inside a transaction
                 trace.required_mode |= Mode.NO_FOREIGN_KEYS | Mode.COUNT_BROKEN_KEYS
                 return sqlite3.SQLITE_DENY
+        elif name == "foreign_keys" and argument is not None:
+            trace.pragmas |= {name}
         return sqlite3.SQLITE_OK
 
     def _record_write(self, table: str, is_plain_insert: bool) -> None:

@@ -27,7 +27,7 @@ _SKIPPED = re.compile(r"(begin(\s+\w+){0,2}|(commit|end)(\s+transaction)?|vacuum
 _FINGERPRINT_COMMENTS = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)  # stored, so never change it
 _MODE = Mode.NO_FOREIGN_KEYS | Mode.MIGRATION
 _MAX_ERROR_LENGTH = 300
-_NO_ACTIONS = " (a migration runs no ON DELETE or ON UPDATE action)"
+_NO_ACTIONS = " (a migration runs no ON DELETE or ON UPDATE action, so change those rows too)"
 _NOT_RUN = "so its body would not run. Use an ordinary function, without async or yield"
 
 
@@ -96,7 +96,9 @@ def run_migrations(
         for number, migration in enumerate(migrations, 1):
             _run(writer, log, migration)
             writer.version += 1
-            is_due = number == len(migrations) or not writer.rules
+            # One that asks for foreign keys may rely on a cascade, which a later one could hide.
+            has_asked = "foreign_keys" in writer.connection.trace.pragmas
+            is_due = number == len(migrations) or has_asked or not writer.rules
             if is_due and (error := find_broken_foreign_key(cursor, broken)):
                 earlier = " or an earlier one" * (number > 1 and writer.rules > 0)
                 text = f"{writer.version}{earlier} failed with {error!r}"

@@ -181,6 +181,7 @@ def _open(folder: StateFolder, path: Path) -> tuple[Handle, int] | None:
     """Return a view of `path` and its version, or None if a restore has replaced the file."""
     handle = Handle(path, is_lent=True, factory=_ReadConnection)
     try:
+        handle.cursor.execute("PRAGMA foreign_keys=ON")  # so that readers see the real settings
         handle.pin()
         # A restore deletes the old write-ahead log, without which the old file is incomplete.
         if folder.current() != path:
@@ -188,6 +189,8 @@ def _open(folder: StateFolder, path: Path) -> tuple[Handle, int] | None:
             return None
         if schema.read_value(handle.cursor, schema.POSITION) is None:
             raise _no_state(folder)
+        if schema.read_value(handle.cursor, schema.RECURSIVE_TRIGGERS) != 0:
+            handle.cursor.execute("PRAGMA recursive_triggers=ON")
         return handle, schema.read_value(handle.cursor, schema.MIGRATIONS) or 0
     except BaseException:
         handle.close()

@@ -286,3 +286,20 @@ def test_a_script_that_rebuilds_a_table_keeps_the_rows_that_refer_to_it(run, wra
 def test_a_transaction_cannot_span_commands(run, script):
     with pytest.raises(sqlite3.NotSupportedError, match="one command"):
         run(script)
+
+
+def test_an_upsert_that_updates_has_no_last_rowid(run):
+    upsert = "insert into t (v) values ('a') on conflict do update set v = v"
+    assert [each.last_rowid for each in run([upsert, upsert])] == [1, None]
+    assert run(upsert)[0].last_rowid is None
+
+
+def test_vacuum_is_skipped_and_a_pragma_without_effect_is_refused(run, machine):
+    assert run("vacuum")[0].changes == 0
+    with pytest.raises(sqlite3.OperationalError):
+        run(f"vacuum into '{machine.folder}/copy.db'")
+    with pytest.raises(sqlite3.NotSupportedError, match="lasts for one command"):
+        run("PRAGMA foreign_keys = off;")
+    with machine.fsm.reading() as db:
+        for pragma in ("pragma foreign_keys", "pragma recursive_triggers"):
+            assert db.execute(pragma).fetchall() == run(pragma)[0].rows

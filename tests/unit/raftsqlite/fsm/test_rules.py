@@ -148,6 +148,12 @@ def test_a_later_migration_may_repair_a_foreign_key_only_under_the_new_rules(sta
         start(*history, has_new_rules=False)
 
 
+def test_a_later_migration_cannot_hide_a_cascade_that_was_asked_for(start):
+    delete = "pragma foreign_keys = on; delete from parent"
+    with pytest.raises(FSMHaltError, match="runs no ON DELETE"):
+        start(FAMILY, delete, "insert into parent (name) values ('gets the same id')")
+
+
 # ---- the reasons for the remaining refusals, shown on plain SQLite ----
 
 
