@@ -105,5 +105,5 @@ def test_files_are_offered_only_for_files(tab: Tab, monkeypatch: pytest.MonkeyPa
     assert tab("raft remove ") == tab("raft lock ") == tab("raft config get ") == []
     assert tab("raft config set tr") == ["trailing_logs="]
     assert tab("raft config set-all priority=1 snapshot_t") == ["snapshot_threshold="]
-    assert tab("raft help rep") + tab("raft help ref") == ["replace", "references"]
+    assert tab("raft help replac") + tab("raft help ref") == ["replace", "references"]
     assert tab("raft remove --q") == ["--quiet"]

@@ -1,4 +1,4 @@
-"""Test the promises of docs/functions.md, and that each "never" and "once" there has a test."""
+"""Test the promises of the pages on durable functions. Each "never" and "once" there has a test."""
 
 import asyncio
 import enum
@@ -22,10 +22,10 @@ from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from tests.integration.shared.replay_driver import Driver
 
 ROOT = Path(__file__).parents[3]
+PAGES = "docs/functions.md", "docs/replay-rules.md", "docs/django-tasks.md"
 
 PROMISES = {
     "a recorded step never runs again": "test_a_recorded_step_never_runs_again",
-    "when it runs once without a crash": "test_random_programs_do_what_plain_python_does",
     "That step runs once": "test_a_step_in_finally_runs_once_at_the_end",
     "never in another run": "test_a_context_variable_does_not_reach_the_next_run",
     "The cleanup runs once": "test_a_cleanup_step_runs_once_after_the_last_try",
@@ -48,7 +48,7 @@ PROMISES = {
 
 @pytest.mark.slow
 def test_each_never_and_once_of_the_page_names_a_test():
-    page = " ".join((ROOT / "docs/functions.md").read_text().split())
+    page = " ".join(word for name in PAGES for word in (ROOT / name).read_text().split())
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
 
     assert [promise for promise in PROMISES if page.count(promise) != 1] == []

@@ -11,7 +11,8 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft.endpoint import Endpoint
-from raft.shared import make_node
+from raft.shared import RunFailedError, make_node
+from raft.testing import check_replay
 
 ROOT = Path(__file__).parents[3]
 
@@ -60,9 +61,25 @@ def test_each_program_of_the_guide_runs(known, capsys):
 @pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_each_program_of_the_guide_to_functions_runs(known, capsys):
-    for program in blocks("docs/functions.md"):
+    for program in blocks("docs/functions.md") + blocks("docs/replay-rules.md"):
         exec(program, known)
     with known["shared"].work():
         assert known["all_reports"].start([1, 2]).result(20) == [2, 4]
 
     assert "sending 17\npayment for 17\n" in capsys.readouterr().out
+    known["test_an_approved_order_is_paid"]()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+def test_the_saga_of_the_guide_refunds_an_order_that_cannot_be_sent(known, capsys):
+    def send(order):
+        raise ConnectionError
+
+    for program in blocks("docs/functions.md"):
+        exec(program, known)
+    known["send"] = send
+
+    with pytest.raises(RunFailedError):
+        check_replay(known["buy"], 18, 500)
+    assert capsys.readouterr().out.count("refunding payment for 18\n") == 1
