@@ -3,6 +3,7 @@
 from raft.runtime import THREADS
 from raft.shared import Shared, step_key
 from raft.shared.durable.execution import Attempt
+from raft.shared.durable.source import read_application
 from raft.shared.fsm.commands import ClaimRun, RenewWorker
 from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.run_store import RunRecord
@@ -47,6 +48,7 @@ class Driver:
         """Define the function. The wrapper lets any function replace it, but hides annotations."""
         code = (lambda *args: function(*args)) if is_wrapped else function
         self._function = self.shared.durable(code, name="f", **options)
+        read_application([self._function])
 
     def start(self, function, *args, **options):
         self.deploy(function, **options)

@@ -1,5 +1,7 @@
 """Test loops over a set whose calls cannot be told apart, in a process with another hash seed."""
 
+import importlib
+import sys
 from collections import deque
 from functools import partial
 
@@ -155,18 +157,6 @@ def test_a_half_finished_loop_over_numbers_goes_on(resume):
             step(mail, User(number))
 
     assert (resume(function, 2).state, mailed) == ("done", [1, 2, 3])
-
-
-@pytest.mark.parametrize(("members", "warnings"), [(NAMES, 1), ([1, 2], 0)])
-def test_a_list_that_a_step_has_made_of_a_set_of_strings_warns(resume, caplog, members, warnings):
-    def function():
-        unique = set(members)
-        found = step(list, unique)
-        sleep(1)
-        return dict(zip(unique, found, strict=True))
-
-    assert resume(function).state == "done"
-    assert caplog.text.count("Pass sorted(...)") == warnings
 
 
 def mail_all(names):
@@ -341,34 +331,94 @@ def test_an_object_whose_state_goes_round_is_not_taken_for_a_repeated_item(resum
     assert "replay may differ" not in caplog.text
 
 
-def fetch(names):
-    return {"prices": list(getattr(names, "name", names))}
+def sorted_in_comprehension(names):
+    return [step(mail, User(name)) for name in sorted(name for name in set(names))]
 
 
-def fetch_in_closure(names):
-    def load():
-        return fetch(names)
-
-    return step(load)
+def sorted_in_argument(names):
+    for name in sorted(names):
+        step(mail, User(name), sorted(name.upper() for name in set(names)))
 
 
-@pytest.mark.parametrize(
-    ("call", "warnings"),
-    [
-        (lambda names: step(fetch, names), 1),
-        (lambda names: step(fetch, (each for each in names)), 1),
-        (lambda names: step(fetch, User(names)), 1),
-        (fetch_in_closure, 1),
-        (lambda names: step(fetch, sorted(names)), 0),
-    ],
-)
-@pytest.mark.parametrize("is_dict", [False, True])
-def test_a_list_from_a_set_warns_however_the_step_gets_it(resume, caplog, call, warnings, is_dict):
-    def function():
-        members = set(NAMES)
-        counts = dict.fromkeys(members)
-        call(counts if is_dict else members)
-        sleep(1)
+def sorted_in_place(names):
+    listed = list(set(names))
+    listed.sort()
+    for name in listed:
+        step(mail, User(name))
 
-    assert resume(function).state == "done"
-    assert caplog.text.count("Pass sorted(...)") == warnings
+
+@pytest.mark.parametrize("loop", [sorted_in_comprehension, sorted_in_argument, sorted_in_place])
+def test_a_sorted_loop_is_neither_stopped_nor_reported(resume, loop):
+    assert (resume(partial(loop, NAMES), 1).state, mailed) == ("done", NAMES)
+    check_replay(loop, list("abcd"))
+
+
+def test_check_replay_reports_a_loop_in_a_function_that_pytest_has_rewritten():
+    def function(names):
+        assert names
+        for name in set(names):
+            step(mail, User(name))
+
+    with pytest.raises(ReplayError, match="Loop over sorted"):
+        check_replay(function, list("abcd"))
+
+
+# ---- source files ----
+
+HELPER = """
+def mail_each(step, mail, users, names):
+    for number, name in enumerate(set(names)):
+        step(mail, users(name), number)
+"""
+SORTED_HELPER = HELPER.replace("set(names)", "sorted(set(names))")
+
+
+@pytest.fixture
+def application(tmp_path, monkeypatch):
+    """Return a started run whose function imports `mail_each` from a file, and that file."""
+    (tmp_path / "mailing.py").write_text(HELPER)
+    (tmp_path / "campaign.py").write_text(
+        "def send(*args):\n    from mailing import mail_each\n    mail_each(*args)\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    mailed.clear()
+    driver = Driver()
+    campaign = importlib.import_module("campaign")
+    driver.start(lambda: [campaign.send(step, mail, User, NAMES), sleep(1)])
+    yield driver, tmp_path / "mailing.py"
+    del sys.modules["campaign"], sys.modules["mailing"]
+
+
+def finish_under_another_seed(driver, monkeypatch):
+    monkeypatch.setattr(Name, "order", "dcba")
+    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+    return driver.finish()
+
+
+@pytest.mark.parametrize("text", ["", "# A comment.\n" + HELPER, SORTED_HELPER])
+def test_a_loop_in_a_helper_stops_although_its_file_was_replaced(application, monkeypatch, text):
+    driver, path = application
+    driver.attempt(stop_after=1)
+    path.write_text(text)
+
+    assert "Loop over sorted(...)" in finish_under_another_seed(driver, monkeypatch).why
+    assert (mailed, driver.findings[-1].location) == (["a"], f"{path}:3")
+
+
+def test_a_helper_that_was_imported_later_is_not_judged_by_its_old_text(application, monkeypatch):
+    driver, path = application
+    path.write_text(SORTED_HELPER)
+    driver.attempt(stop_after=1)
+
+    assert (finish_under_another_seed(driver, monkeypatch).state, mailed) == ("done", NAMES)
+
+
+def test_a_replay_opens_no_file(application, monkeypatch):
+    driver, _ = application
+    driver.attempt()
+    opened = []
+    monkeypatch.setattr("tokenize.open", opened.append)
+    monkeypatch.setattr("linecache.getlines", lambda path, *_: opened.append(path))
+
+    assert (finish_under_another_seed(driver, monkeypatch).state, opened) == ("done", [])

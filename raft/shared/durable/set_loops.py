@@ -1,18 +1,28 @@
-"""Finds the loops that visibly go through a set, whose order only another process would change."""
+"""Finds the loops that visibly go through a set, whose order only another process would change.
+
+A worker stops such a loop if another process began it, and `check_replay` reports it. The syntax
+comes from the text that `source` has kept, and the values come from the stack.
+"""
 
 from __future__ import annotations
 
 import ast
-import inspect
 from collections import ChainMap, deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import islice
+from traceback import walk_tb
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from raft.shared.durable.frames import user_frames
-from raft.shared.durable.lint import find_nodes, last_assignment, resolve, spans
+from raft.shared.durable.source import find_nodes, last_assignment, resolve, spans
 
+SET_LOOP_ADVICE = (
+    "this loop goes through a set, which has another order in each process. Loop over sorted(...)"
+    " instead"
+)
 _COMPREHENSIONS = ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp
 _LOOPS = ast.For, ast.While, *_COMPREHENSIONS
 # These functions and methods return their input's items in an order that depends on the input's.
@@ -29,44 +39,86 @@ _BATCHING_CALLS = _ORDER_KEEPING_CALLS | {"range", "len", "append"}
 _COLLECTIONS = set, frozenset, list, tuple, deque, dict
 
 
-def set_loop_location() -> str | None:
-    """Return the `file:line` of the innermost loop around the caller that goes through a set.
+@dataclass(frozen=True, slots=True)
+class SetLoop:
+    """One execution of a loop whose order depends on the hash seed of the process."""
+
+    frame: FrameType
+    location: str  # `file:line`
+    node: ast.AST = field(compare=False)
+    items: list[Any] = field(compare=False)  # the values that may be the loop's current item
+
+    def may_end_early(self) -> bool:
+        """Return True if the loop contains `break` or `return`."""
+        return _has_exit(self.node)
+
+    def has_raised(self, error: BaseException) -> bool:
+        """Return True if `error` has left the function from inside the loop."""
+        places = walk_tb(error.__traceback__)
+        return any(frame is self.frame and spans([self.node], line) for frame, line in places)
+
+
+def find_set_loops() -> Iterator[SetLoop]:
+    """Yield the loops around the caller that go through a set, innermost function first.
 
     Sets from the log have a fixed order, and so have sets of numbers. The order is also irrelevant
     if the function never reads the loop's variable.
     """
-    inner: dict[str, Any] = {}  # up to Python 3.11, a comprehension has a frame of its own
+    frames: list[FrameType] = []  # of one function, and of the comprehensions in it
     for frame in user_frames():
-        code = frame.f_code
+        frames.append(frame)
+        if not (code := frame.f_code).co_name.isidentifier():
+            continue
         for node in find_nodes(code, *_LOOPS):
-            body = node.body if isinstance(node, ast.For) else [node]
-            if spans(body, frame.f_lineno) and (inner or not _is_call_around(node, frame)):
-                names = ChainMap({**frame.f_locals, **inner}, frame.f_globals)
-                if _goes_through_set(node, code, names):
-                    return f"{code.co_filename}:{node.lineno}"
-        inner = {} if code.co_name.isidentifier() else {**frame.f_locals, **inner}
-    return None
+            if _is_executing(node, frames):
+                names = ChainMap(*(dict(each.f_locals) for each in frames), frame.f_globals)
+                for items in _items_from_sets(node, code, names):
+                    yield SetLoop(frame, f"{code.co_filename}:{node.lineno}", node, items)
+        frames = []
 
 
-def _is_call_around(loop: Any, frame: FrameType) -> bool:
-    """Return True if the frame's call begins before a comprehension on the same line."""
-    at = inspect.getframeinfo(frame, context=0).positions
-    return at is not None and (at.lineno or 0, at.col_offset or 0) < (loop.lineno, loop.col_offset)
+def _is_executing(loop: Any, frames: list[FrameType]) -> bool:
+    if not spans(loop.body if isinstance(loop, ast.For) else [loop], frames[-1].f_lineno):
+        return False
+    # A comprehension may share the line and yet be over, as in `step(f, sorted(x for x in s))`.
+    return not isinstance(loop, _COMPREHENSIONS) or any(
+        _is_part_of(loop, each.f_code, each.f_lasti) for each in frames
+    )
 
 
-def _goes_through_set(node: Any, code: CodeType, names: Mapping[str, Any]) -> bool:
+@lru_cache(maxsize=4096)
+def _is_part_of(node: Any, code: CodeType, offset: int) -> bool:
+    line, _, column, _ = next(islice(code.co_positions(), offset // 2, None))
+    start, end = (node.lineno, node.col_offset), (node.end_lineno, node.end_col_offset)
+    return column is None or start <= (line, column) < end
+
+
+def _items_from_sets(node: Any, code: CodeType, names: Mapping[str, Any]) -> Iterator[list[Any]]:
+    """For each set that a loop goes through, yield the values that may be its current item."""
+
+    def values_of(target: ast.AST) -> list[Any]:
+        values = map(names.get, _used_variables(code, target))
+        return [each for each in values if not _is_numeric(each)]
+
     for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
-        items = map(names.get, _used_variables(code, loop.target))
-        if not all(map(_is_numeric, items)) and _has_set_order(loop.iter, code, names):
-            return True
+        if (items := values_of(loop.target)) and _has_set_order(loop.iter, code, names):
+            yield items
     for owner, is_removed in _positional_reads(node):
         value: Any = resolve(owner, names)
         if type(value) not in (set, list, tuple, deque) or _is_numeric(value):
             continue
         has_choice = len(value) + is_removed > 1
         if has_choice and (type(value) is set or _has_set_order(owner, code, names)):
-            return True
-    return False
+            yield [*values_of(node), *value]
+
+
+@lru_cache(maxsize=4096)
+def _has_exit(node: ast.AST) -> bool:
+    """Return True if a node contains `break` or `return`, outside the functions that it defines."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return False
+    is_exit = isinstance(node, ast.Break | ast.Return)
+    return is_exit or any(map(_has_exit, ast.iter_child_nodes(node)))
 
 
 @lru_cache(maxsize=4096)
@@ -167,12 +219,9 @@ def _keeps_order(function: ast.expr, names: Mapping[str, Any]) -> bool:
         name = function.attr
     if name in _ORDER_KEEPING_CALLS or type(helper) is not FunctionType:
         return name in _ORDER_KEEPING_CALLS
-    calls = {
-        ast.unparse(each.func).rpartition(".")[2] for each in find_nodes(helper.__code__, ast.Call)
-    }
-    tests = find_nodes(
-        helper.__code__, ast.In, ast.NotIn
-    )  # the set may only filter another argument
+    code = helper.__code__
+    calls = {ast.unparse(each.func).rpartition(".")[2] for each in find_nodes(code, ast.Call)}
+    tests = find_nodes(code, ast.In, ast.NotIn)  # the set may only filter another argument
     return bool(calls) and calls <= _BATCHING_CALLS and not tests
 
 
