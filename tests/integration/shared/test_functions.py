@@ -13,7 +13,6 @@ from functools import partial
 import pytest
 from freezegun import freeze_time
 
-import raft.shared
 from raft.backup import restore_backup, save_backup
 from raft.contrib.http import answer_to
 from raft.errors import (
@@ -598,35 +597,6 @@ def test_a_step_in_finally_runs_once_at_the_end(shared, acts, act):
     finish(shared, sell)
 
     assert len(acts) == 1
-
-
-def test_a_finally_that_would_act_at_each_wait_is_refused():
-    def sell(seats):
-        try:
-            raft.shared.wait_for("paid")
-        finally:
-            seats.release()
-
-    with pytest.raises(StepError, match=r"Write step\(seats.release, ...\)"):
-        Shared().durable(sell)
-
-
-def test_such_a_finally_around_a_helper_or_in_one_fails_the_run_at_the_first_wait(shared, acts):
-    def approval():
-        return wait_for("approved")
-
-    def reserve(then):
-        try:
-            return then()
-        finally:
-            acts.append("released")
-
-    @shared.durable
-    def sell():
-        reserve(int)  # no wait is in this one
-        reserve(approval)
-
-    assert "Write step(acts.append, ...)" in str(failure(shared, sell))
 
 
 def test_a_function_that_catches_everything_still_waits(shared, acts, act):

@@ -4,12 +4,14 @@ import logging
 from asyncio import CancelledError
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
+from types import MethodType
 
 import pytest
 
 from raft.shared import RunFailedError, StepError, changed, receive, sleep, step, step_key, wait_for
 from raft.shared.durable.findings import failing_step
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
+from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 
 
@@ -264,20 +266,6 @@ def test_receive_returns_each_message_once_and_a_timeout_stays_a_timeout(driver)
     assert driver.finish().result == ["a", None, "b", "c"]
 
 
-def test_a_bare_except_that_acts_at_a_wait_fails_the_run(driver):
-    def function():
-        try:
-            sleep(1)
-            sleep(1)
-        except:
-            logging.getLogger("shop").exception("failed")
-            driver.acts.append("rollback")
-            raise
-
-    assert "Write step(driver.acts.append, ...)" in driver.execute(function).why
-    assert driver.acts == ["rollback"]
-
-
 def test_a_bare_except_may_log_and_call_helpers_with_steps(driver, act):
     def compensate():
         step(act, "refund")
@@ -292,23 +280,6 @@ def test_a_bare_except_may_log_and_call_helpers_with_steps(driver, act):
             raise
 
     assert (driver.execute(function).state, driver.acts, driver.findings) == ("done", [], [])
-
-
-def test_a_bare_except_only_warns_in_a_run_that_0_1_0_began(driver, act):
-    def function():
-        step(act, "first")
-        step(act, "second")
-        try:
-            sleep(1)
-        except:
-            driver.acts.clear()
-            raise
-
-    driver.start(function)
-    driver.attempt(stop_after=1)
-    driver.strip_marks()
-
-    assert (driver.finish().state, driver.kinds()) == ("done", ["cleanup"])
 
 
 # ---- only `except` handles an error ----
@@ -439,11 +410,11 @@ def test_a_step_in_a_handler_has_its_own_tries(driver, fail):
     assert driver.execute(function, tries=3).result == "fallback"
 
 
-def test_without_source_a_finally_step_records_the_error_as_in_0_1_0(driver, act, fail):
+def test_without_source_a_step_is_retried_before_its_finally(driver, act, fail):
     text = "def function():\n try: step(fail, 'ship', 1)\n finally: step(act, 'release')"
 
-    assert driver.execute(without_source(text, act=act, fail=fail)).state == "failed"
-    assert driver.acts == ["ship", "release"]
+    assert driver.execute(without_source(text, act=act, fail=fail)).state == "done"
+    assert driver.acts == ["ship", "ship", "release"]
 
 
 # ---- a verdict stands ----
@@ -546,26 +517,44 @@ APPROVED = "approved"
 
 
 def in_condition(act):
-    while wait_for("review")["verdict"] != APPROVED:
-        step(act, "mail")
+    def function():
+        while wait_for("review")["verdict"] != APPROVED:
+            step(act, "mail")
+
+    return function
 
 
 def with_break(act):
-    for name in ["review"]:
+    def function():
         rounds = 0
         while True:
-            review = wait_for(f"{name}", timeout=60)
+            review = wait_for("review", timeout=60)
             if review is None or review.get("verdict") in ("approved", "fine"):
                 break
             rounds += 1
             step(act, "mail", review)
 
+    return function
+
 
 def read_ahead(act):
-    review = wait_for("review")
-    while review["verdict"] != "approved":
-        step(act, "mail")
+    def function():
         review = wait_for("review")
+        while review["verdict"] != "approved":
+            step(act, "mail")
+            review = wait_for("review")
+
+    return function
+
+
+@pytest.mark.parametrize(("loop", "mails"), [(in_condition, 1), (with_break, 1), (read_ahead, 2)])
+def test_a_loop_that_only_another_answer_could_end_stops_once_it_has_gone_round(
+    driver, act, loop, mails
+):
+    driver.start(loop(act), is_wrapped=False).answer("review", {"verdict": "no"})
+
+    assert "Write receive('review')" in driver.finish().why
+    assert driver.acts == ["mail"] * mails
 
 
 def is_approved():
@@ -579,26 +568,9 @@ def through_helper(act):
         sleep(60)
 
 
-class Held:
-    def __enter__(self):
-        pass
-
-    def __exit__(self, *_):
-        return False
-
-
-@contextmanager
-def logged():
-    try:
-        yield
-    except Exception:
-        logging.getLogger("shop").debug("failed")
-        raise
-
-
-def in_blocks_that_let_errors_pass(act):
-    with Held(), logged():
-        in_condition(act)
+def in_with_block(act):
+    with ExitStack():
+        in_condition(act)()
 
 
 def without_exit(act):
@@ -607,22 +579,26 @@ def without_exit(act):
         step(act, "mail")
 
 
-@pytest.mark.parametrize(
-    "loop",
-    [
-        in_condition,
-        with_break,
-        read_ahead,
-        through_helper,
-        in_blocks_that_let_errors_pass,
-        without_exit,
-    ],
-)
-def test_a_loop_that_cannot_end_stops_before_it_acts_twice(driver, act, loop):
+each_unproven_loop = pytest.mark.parametrize("loop", [through_helper, in_with_block, without_exit])
+
+
+@each_unproven_loop
+def test_any_other_endless_loop_warns_once_and_ends_at_the_limit(
+    driver, act, loop, monkeypatch, caplog
+):
+    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 8)
     driver.start(lambda: loop(act)).answer("review", {"verdict": "no"})
 
-    assert "Write receive('review')" in driver.finish().why
-    assert driver.acts == ["mail"]
+    assert "at most 8 steps" in driver.finish().why
+    assert caplog.text.count("Write receive('review')") == 1
+
+
+@each_unproven_loop
+def test_check_replay_stops_such_a_loop_when_it_comes_back_to_a_read(driver, act, loop):
+    with pytest.raises(ReplayError, match=r"Write receive\('review'\)"):
+        check_replay(MethodType(loop, act), answers={"review": {"verdict": "no"}})
+
+    assert len(driver.acts) <= 2  # Python may compile the first test of a `while` separately
 
 
 def counted(act):
@@ -669,7 +645,7 @@ def entered_again(act):
     "loop", [counted, ended_by_a_step, ended_by_an_error, ended_by_a_modified_answer, entered_again]
 )
 def test_a_loop_that_ends_for_another_reason_only_warns(driver, act, loop):
-    driver.start(lambda: loop(act)).answer("review", {"verdict": "no"})
+    driver.start(MethodType(loop, act), is_wrapped=False).answer("review", {"verdict": "no"})
 
     assert (driver.finish().state, driver.acts, driver.kinds()) == ("done", [1, 1, 1], ["answer"])
     assert "receive('review')" in driver.findings[0].message

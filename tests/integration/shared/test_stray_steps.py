@@ -35,7 +35,18 @@ def in_helper():
 
 
 @pytest.mark.parametrize("function", [in_pool, in_threads])
-def test_a_step_that_is_the_target_of_a_thread_fails_its_run(function):
+def test_a_step_that_is_the_target_of_a_thread_is_logged_and_not_executed(function, caplog):
+    info = Driver().execute(function)
+
+    assert (info.state, list(info.steps)) == ("done", [])
+    assert caplog.text.count("call was not executed") == 2
+
+
+def test_reading_the_future_of_such_a_step_fails_the_run():
+    def function():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(step, int).result()
+
     info = Driver().execute(function)
 
     assert (info.state, type(info.result)) == ("failed", StepError)
