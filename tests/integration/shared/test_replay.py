@@ -475,6 +475,58 @@ def test_the_limit_of_steps_cannot_be_swallowed(driver, monkeypatch):
     assert "at most 3 steps" in driver.execute(function).why
 
 
+@pytest.fixture
+def three_steps(monkeypatch):
+    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 3)
+
+
+def poll_forever():
+    while True:
+        step(int)
+        sleep(1)
+
+
+@pytest.mark.usefixtures("three_steps")
+@pytest.mark.parametrize("guard", [in_finally, in_generator, in_exit_stack])
+def test_cleanup_runs_once_at_the_limit_of_steps(driver, fail, guard):
+    def clean_up():
+        step(fail, "destroy", 1)
+        sleep(1)
+
+    info = driver.execute(lambda: guard(poll_forever, clean_up))
+
+    assert "at most 3 steps, including sleeps" in info.why
+    assert (info.state, driver.acts) == ("failed", ["destroy", "destroy"])  # one try has failed
+    driver.run.repeat()
+    assert (driver.finish().state, len(driver.acts)) == ("failed", 2)
+
+
+@pytest.mark.usefixtures("three_steps")
+def test_cleanup_has_a_limit_of_its_own(driver, monkeypatch):
+    monkeypatch.setattr("raft.shared.durable.execution._CLEANUP_STEPS", 2)
+
+    info = driver.execute(lambda: in_finally(poll_forever, poll_forever))
+
+    assert (info.state, len(info.steps)) == ("failed", 5)
+
+
+@pytest.mark.usefixtures("three_steps")
+@pytest.mark.parametrize("handler", [int, lambda: step(int), lambda: int("another error")])
+def test_a_handler_cannot_hide_or_retry_the_limit_of_steps(driver, handler):
+    def function():
+        try:
+            for _ in range(4):
+                step(int)
+        except StepError:
+            handler()
+
+    driver.start(function)
+    info = driver.attempt()
+
+    assert (info.state, len(info.steps)) == ("failed", 3)
+    assert "at most 3 steps" in info.why
+
+
 @pytest.mark.parametrize(("steps", "state"), [(15, "done"), (25, "failed")])
 def test_marks_have_their_own_share_of_the_size_limit(driver, monkeypatch, steps, state):
     monkeypatch.setattr("raft.shared.durable.execution.MAX_RUN_BYTES", 10_000)
