@@ -15,6 +15,7 @@ from raft.shared.client.validation import Value, check_count, check_delay, check
 from raft.shared.durable.async_steps import run_async_step
 from raft.shared.durable.context import CurrentRun, ExecutionContext, current_context
 from raft.shared.durable.finalizers import is_collecting_garbage
+from raft.shared.durable.frames import caller_location
 from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import FinalErrors, StepOptions
 from raft.shared.durable.stray_calls import check_direct_call, check_key_in_fork, report_stray_call
@@ -200,14 +201,15 @@ def step_key() -> str:
         )
     if context.is_forked:
         check_key_in_fork(context)
-    if context.has_counted_key and context.key_prefix.endswith("-1"):
+    is_counted = context.has_counted_key and context.key_prefix.endswith("-1")
+    if is_counted and context.is_new_warning("counted key", caller_location()):
         _log.warning(
             "a retried step has inner steps, whose keys count the calls. If this try skips finished"
             " items, the others get their keys. Add the item's id to the outer step's key instead"
             " key=%s",
             context.key_prefix,
         )
-    if context.has_reused_key:
+    if context.has_reused_key and context.is_new_warning("reused key", caller_location()):
         _log.warning(
             "before the run was rewound, this step key belonged to a call with other arguments, so"
             " a service may drop this call. Use the item's id as its idempotency key key=%s",

@@ -72,6 +72,48 @@ def test_an_inserted_call_of_the_same_step_makes_the_run_wait_for_other_code(dri
     assert driver.acts == ["charge"]
 
 
+def test_a_changed_constant_that_would_repeat_a_call_gets_advice_that_names_changed(
+    driver, act, caplog
+):
+    def remind(term):
+        for week in range(4):
+            step(act, term - 7 * week)
+            receive("week")
+
+    driver.start(lambda: remind(28)).send("week")
+    driver.finish()
+    driver.deploy(lambda: remind(35))
+    driver.run.send("week")
+
+    for _ in range(2):
+        assert 'a changed constant under `if changed("name")`' in driver.finish().why
+    assert driver.acts == [28, 21]
+    assert caplog.text.count("waiting for a worker with matching code") == 1
+
+
+def test_a_warning_is_logged_once_for_each_run_and_line(driver, act, caplog):
+    clock = count()
+
+    def function():
+        for _ in range(5):
+            step(act, next(clock))
+            sleep(1)
+
+    driver.execute(function)
+    assert caplog.text.count("recorded with other arguments") == 1
+    driver.run = driver._function.start()
+    driver.finish()
+    assert caplog.text.count("recorded with other arguments") == 2
+
+
+def test_the_warning_about_inner_keys_is_not_repeated_at_each_retry(driver, fail, caplog):
+    def outer():
+        step(fail, "inner", 3)
+
+    assert driver.execute(lambda: step(outer)).state == "done"
+    assert caplog.text.count("a retried step has inner steps") == 1
+
+
 def senders_of_two_modules(act):
     source = "def send(): return act(__name__)"
     modules = [{"__name__": name, "act": act} for name in ("mail", "sms")]

@@ -38,7 +38,7 @@ def test_a_step_that_gets_the_key_of_another_item_logs_a_warning(
     rewind(driver)
     assert caplog.text.count(WARNING) == warnings
     rewind(driver)  # the service still knows the key from the first execution
-    assert caplog.text.count(WARNING) == 2 * warnings
+    assert caplog.text.count(WARNING) == warnings
 
 
 @pytest.mark.parametrize(("amount", "is_stopped"), [(-5, False), (500, True)])
