@@ -27,9 +27,8 @@ from raft.shared.durable.data_objects import (
     is_url_class,
 )
 from raft.shared.durable.models import CLASS_KEY, EXTRA_KEY, UNSET_KEY, MisfitError, model_of
-from raft.shared.durable.recorded_sets import RecordedFrozenSet, RecordedSet
 from raft.shared.durable.results import MAX_PAYLOAD_BYTES
-from raft.shared.durable.sorted_sets import SortedSet
+from raft.shared.durable.sorted_sets import RecordedFrozenSet, RecordedSet, SortedSet
 
 KIND = "$"
 IDENTITY_KEY = "$same"  # a number that all nodes of one instance share, if it has several

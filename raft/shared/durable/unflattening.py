@@ -19,8 +19,7 @@ from raft.shared.durable.flattening import (
     fields_of,
 )
 from raft.shared.durable.models import CLASS_KEY, EXTRA_KEY, UNSET_KEY, MisfitError, Model, model_of
-from raft.shared.durable.recorded_sets import with_recorded_order
-from raft.shared.durable.sorted_sets import SortedSet
+from raft.shared.durable.sorted_sets import SortedSet, with_recorded_order
 
 _CONTAINERS: dict[str, type] = {"tuple": tuple, "set": set, "frozenset": frozenset}
 

@@ -14,7 +14,7 @@ import pytest
 
 from raft.errors import InvalidConfigError, OperationIDError
 from raft.shared import RunFailedError, Shared, SharedMachine, StepError, receive, sleep, step
-from raft.shared.durable import blocking, suspects, workers
+from raft.shared.durable import blocking, workers
 from raft.shared.durable.context import current_context
 from raft.shared.durable.task_starts import TaskStarts, task_starts
 from raft.shared.fsm.commands import ClaimRun, RemoveWorker, RenewWorker
@@ -178,7 +178,7 @@ def crash(shared, function, runs, times):
 
 @pytest.fixture
 def quick_suspects(monkeypatch):
-    monkeypatch.setattr(suspects, "_DELAY_RANGE", (0.02, 0.02))
+    monkeypatch.setattr(workers, "_GIVE_BACK_DELAYS", (0.02, 0.02))
     monkeypatch.setattr(workers, "_SUSPECT_DELAY", 0.0)
 
 
