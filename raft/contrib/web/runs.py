@@ -10,7 +10,7 @@ from raft.contrib.web.cluster import ClusterView
 from raft.contrib.web.filters import format_count, truncate_line
 from raft.contrib.web.primitives import LocalReader
 from raft.shared.durable.findings import failing_step
-from raft.shared.durable.handles import RunInfo, describe_run, list_records
+from raft.shared.durable.handles import RunInfo, describe_run, dropped_change_warning, list_records
 from raft.shared.durable.results import RunNotFoundError
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX
 from raft.shared.fsm.run_commands import MESSAGE_SIGNAL_PREFIX, RESULT_SIGNAL_PREFIX, RUN_IDS_PREFIX
@@ -130,6 +130,8 @@ def _build_run_views(
             status_text = "There is no leader, so no step can start. " + (
                 "" if run.state == READY else status_text
             )
+        if warning := dropped_change_warning(run):
+            status_text += f" Warning: {truncate_line(warning, 300)}."
         views.append(
             RunView(
                 describe_run(run),

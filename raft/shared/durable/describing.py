@@ -78,14 +78,21 @@ def _is_small_scalar(value: Any) -> bool:
 class Describer:
     """Describes the values of one record. Objects that occur twice keep their identity."""
 
-    def __init__(self, find_address: Callable[[object], bytes | None] = lambda _: None) -> None:
-        """`find_address` identifies objects that a replay has already, and returns None if not."""
+    def __init__(
+        self, find_address: Callable[[object], bytes | None] = lambda _: None, max_bytes: int = 0
+    ) -> None:
+        """`find_address` identifies objects that a replay has already, and returns None if not.
+
+        `max_bytes` replaces the usual size limits of the record and of each value.
+        """
+        self.has_overflowed = self.has_stand_ins = False
+        self._max_value_bytes = max_bytes or _MAX_VALUE_BYTES
         self._find_address = find_address
         self._class_numbers: dict[type, int] = {}
         self._class_table: list[Any] = []
         # The number of each object by its id. Keeping the object prevents reuse of the id.
         self._objects: dict[int, tuple[int, object]] = {}
-        self._size, self._limit, self._depth = 0, _MAX_TOTAL_BYTES, 0
+        self._size, self._limit, self._depth = 0, max_bytes or _MAX_TOTAL_BYTES, 0
 
     def pack(self, descriptions: Any) -> bytes:
         """Encode descriptions together with the classes that they refer to."""
@@ -98,7 +105,7 @@ class Describer:
         """
         size, limit, count = self._size, self._limit, len(self._objects)
         if not issubclass(type(value), BaseException):
-            self._limit = min(limit, size + _MAX_VALUE_BYTES)
+            self._limit = min(limit, size + self._max_value_bytes)
         try:
             return self._describe(value)
         except Exception:  # noqa: BLE001 - too large, or a user-defined method has raised
@@ -112,6 +119,7 @@ class Describer:
     def _count(self, size: int) -> None:
         self._size += size
         if self._size > self._limit:
+            self.has_overflowed = True
             raise _TooLargeError
 
     def _describe(self, value: Any) -> Any:
@@ -145,7 +153,7 @@ class Describer:
         if issubclass(cls, BaseException):
             return self._describe_error(value)
         if issubclass(cls, Enum):
-            parts = self._describe(value.value), self._describe_unrecorded(value)
+            parts = self._describe(value.value), self._describe_facts(value)
             return ["enum", self._classes(cls), *parts]
         if issubclass(cls, type):
             is_safe = value in BUILT_IN_BASES.values() or issubclass(value, BaseException)
@@ -243,10 +251,14 @@ class Describer:
         """Describe a value that may be a secret, by its class alone."""
         if value is None:
             return None
-        text = f"<{type(value).__name__}>"
+        text, self.has_stand_ins = f"<{type(value).__name__}>", True
         return ["unrecorded", self._classes(type(value)), text, text, None, {}, None]
 
     def _describe_unrecorded(self, value: Any) -> Any:
+        self.has_stand_ins = True
+        return self._describe_facts(value)
+
+    def _describe_facts(self, value: Any) -> Any:
         """Describe what a stand-in can answer: the fields of `stand_ins.KnownFacts`."""
         cls = type(value)
         if issubclass(cls, StandIn):

@@ -22,8 +22,9 @@ from raft.shared.durable.blocking import is_in_worker, waiting_for_run
 from raft.shared.durable.claims import FAILED_RUN_RETENTION
 from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import Attempt
+from raft.shared.durable.findings import dropped_change_advice
 from raft.shared.durable.models import MisfitError
-from raft.shared.durable.records import unpack_failure
+from raft.shared.durable.records import DROPPED_MARK, marked_steps, unpack_failure
 from raft.shared.durable.results import (
     MAX_PAYLOAD_BYTES,
     RunFailedError,
@@ -96,7 +97,8 @@ class RunInfo:
     state: str
     """`ready`, `running`, `waiting`, `done` or `failed`."""
     why: str
-    """One line that says what the run is doing or waiting for, or why it failed."""
+    """One line that says what the run is doing or waiting for, or why it failed. It also names
+    the first step whose change to an argument was too large to record."""
     since: datetime
     started: datetime
     began: datetime | None
@@ -125,7 +127,7 @@ def describe_run(run: RunRecord) -> RunInfo:
         function=run.function,
         id=run.id,
         state=run.state,
-        why=_status_line(run),
+        why="; ".join(filter(None, (_status_line(run), dropped_change_warning(run)))),
         since=_version_to_datetime(run.version),
         started=_version_to_datetime(run.number),
         began=_version_to_datetime(run.began) if run.began else None,
@@ -168,6 +170,11 @@ def _wrong_signal_hint(run: RunRecord) -> str:
         if ANSWER_SIGNAL_PREFIX + name in run.answers:
             return ", but has an answer of that name, which only wait_for() reads"
     return ""
+
+
+def dropped_change_warning(run: RunRecord) -> str:
+    """Return a warning if a step's change to an argument was too large to record, or else ""."""
+    return next(map(dropped_change_advice, marked_steps(run.steps, DROPPED_MARK)), "")
 
 
 def _status_line(run: RunRecord) -> str:

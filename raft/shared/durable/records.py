@@ -26,6 +26,9 @@ _log = get_logger(__name__)
 _UNMARKED_RESULT, _MARKED_RESULT = b"\x82", b"\x83"
 _CANCEL_STEP = "cancel requested"  # the server appends this record, without a mark
 
+# A step's changes to its arguments were large, and are recorded, or were too large for that.
+LARGE_MARK, DROPPED_MARK = "large change", "dropped change"
+
 _ERROR_ADVICE = (
     "It belongs to the error of a step. Catch that error inside the step, and return or raise what"
     " the function needs as plain data"
@@ -51,6 +54,15 @@ def read_mark(packed: bytes) -> dict[str, Any]:
     mark = last if packed.startswith(_MARKED_RESULT) else last.get(MARK_ATTRIBUTE)
     # A worker of 0.1.0 that encodes a replayed error again may have turned the mark into text.
     return mark if isinstance(mark, dict) else {}
+
+
+def marked_steps(steps: Iterable[Sequence[Any]], key: str) -> dict[str, dict[str, Any]]:
+    """Return the marks in `RunRecord.steps` that have `key`, by the step's position and name."""
+    return {
+        f"{position} {name}": mark
+        for position, (name, _, packed) in enumerate(steps, 1)
+        if key.encode() in packed and key in (mark := read_mark(packed))
+    }
 
 
 def is_marked_result(packed: bytes) -> bool:

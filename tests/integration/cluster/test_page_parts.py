@@ -19,7 +19,7 @@ from werkzeug.test import Client
 from raft.client import RaftClient
 from raft.contrib.web import make_page
 from raft.endpoint import Endpoint
-from raft.shared import Run, Shared, SharedMachine
+from raft.shared import Run, Shared, SharedMachine, step
 from raft.shared.fsm.queries import KEY_QUERIES
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER
@@ -143,6 +143,17 @@ def test_each_run_says_why_it_is_not_further_and_offers_what_can_work(
     assert re.search(r"1 charge [\d-]+ [\d:]+ \S+ [\d.]+ m?s 'payment of 900 for order 20'", failed)
     assert "Last error Traceback" in failed
     assert "Result 'payment of 900 for order 17'" in read(visitor, runs["finish"])
+
+
+@pytest.mark.slow
+def test_a_run_shows_that_a_change_was_too_large_to_record(
+    visitor: FlaskClient, shared: Shared
+) -> None:
+    run = shared.durable(lambda: step([].append, bytes(1 << 21)), name="fill").start()
+    with shared.work(1):
+        run.result(ANSWER)
+
+    assert "Warning: step '1 append' has made a change" in read(visitor, run)
 
 
 @pytest.mark.slow

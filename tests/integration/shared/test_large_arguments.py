@@ -1,0 +1,104 @@
+"""Large changes that steps make to their arguments, and the cost of long arguments in a replay."""
+
+from contextlib import suppress
+
+import pytest
+
+from raft.shared import sleep, step
+from raft.shared.durable import execution
+from raft.testing import ReplayError, check_replay
+from tests.integration.shared.replay_driver import Driver
+
+
+def make_rows(count):
+    return [{"id": n, "email": f"user{n}@example.org"} for n in range(count)]
+
+
+def extend(state):
+    state["rows"].extend(make_rows(5000))
+
+
+def assign(state):
+    state["rows"] = make_rows(5000)
+
+
+def extend_and_fail(state):
+    extend(state)
+    raise ConnectionError
+
+
+def fill(cache, size):
+    cache.extend(bytes([n]) * 1000 for n in range(size // 5000) for _ in range(5))
+
+
+def use_cache(size):
+    cache = []
+    step(fill, cache, size)
+    sleep(1)
+    return step(len, cache)
+
+
+@pytest.mark.parametrize("read_into", [extend, assign, extend_and_fail])
+def test_a_replay_repeats_a_change_of_5000_rows(read_into):
+    def function():
+        state = {"rows": []}
+        with suppress(ConnectionError):
+            step(read_into, state)
+        sleep(1)
+        return state["rows"] == make_rows(5000)
+
+    info = (driver := Driver()).execute(function)
+
+    assert (info.result, info.why, driver.findings) == (True, "", [])
+
+
+def test_a_change_that_is_too_large_is_shown_and_does_not_stop_the_run():
+    info = (driver := Driver()).execute(use_cache, 1_200_000)
+
+    assert (info.state, info.result, driver.kinds()) == ("done", 0, ["dropped"])
+    assert "step '1 fill' has made a change to an argument that is too large to record" in info.why
+
+
+def test_check_replay_fails_on_a_change_that_is_too_large_even_if_nothing_reads_it():
+    def function():
+        step(fill, [], 1_200_000)
+
+    with pytest.raises(ReplayError, match="too large to record"):
+        check_replay(function)
+
+
+def test_the_large_changes_of_a_run_share_one_allowance():
+    def function():
+        for _ in range(60):
+            step(fill, [], 300_000)
+
+    info = (driver := Driver()).execute(function)
+
+    assert (info.state, driver.record.estimated_size() < 1 << 20) == ("done", True)
+    assert "step '4 fill'" in info.why
+
+
+def test_large_changes_leave_a_run_the_room_that_it_had(monkeypatch):
+    monkeypatch.setattr(execution, "MAX_RUN_BYTES", 4 << 20)
+
+    def function():
+        step(fill, [], 900_000)
+        for _ in range(68):
+            step(fill, [], 60_000)
+            step(bytes, 60_000)
+        return step(int)
+
+    assert Driver().execute(function).state == "done"
+
+
+def test_a_large_cache_is_left_empty_and_not_filled_with_stand_ins():
+    def connect(pool):
+        pool.extend([object(), bytes(200)] for _ in range(1000))
+
+    def function():
+        pool = []
+        step(connect, pool)
+        sleep(1)
+        return len(pool)
+
+    assert Driver().execute(function).result == 0
