@@ -1,6 +1,9 @@
 """Large changes that steps make to their arguments, and the cost of long arguments in a replay."""
 
 from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 
 import pytest
 
@@ -102,3 +105,69 @@ def test_a_large_cache_is_left_empty_and_not_filled_with_stand_ins():
         return len(pool)
 
     assert Driver().execute(function).result == 0
+
+
+# ---- long arguments ----
+
+
+class Client:
+    name = "mail"
+
+
+@dataclass
+class Batch:
+    rows: list
+
+
+def send(*_, **__) -> date:
+    return date(2026, 1, 2)
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [list, tuple, Batch, lambda rows: dict(enumerate(rows)), lambda rows: [Client(), rows]],
+)
+def test_a_replay_reads_only_the_ends_of_a_long_argument(wrap):
+    reads = []
+
+    class Counted(Decimal):
+        def __str__(self):
+            reads.append(self)
+            return super().__str__()
+
+    def function():
+        rows = make_rows(300)
+        rows[150]["price"] = Counted(1)
+        for batch in range(3):
+            step(send, batch, rows=wrap(rows))
+            sleep(1)
+
+    info = (driver := Driver()).execute(function)
+
+    assert (info.state, len(reads), driver.findings) == ("done", 3, [])
+
+
+def test_calls_that_differ_only_in_the_middle_of_a_list_are_told_apart():
+    orders = iter(["ab", "ba", "ba"])
+
+    def middle(rows):
+        return rows[150]
+
+    def function():
+        found = {each: step(middle, [0] * 150 + [each] + [0] * 150) for each in next(orders)}
+        sleep(1)
+        return found
+
+    assert Driver().execute(function).result == {"a": "a", "b": "b"}
+
+
+def test_a_replay_repeats_a_change_in_the_middle_of_a_long_list():
+    def mark(rows):
+        rows[150]["sent"] = True
+
+    def function():
+        step(mark, rows := make_rows(300))
+        sleep(1)
+        return rows[150]
+
+    assert Driver().execute(function).result["sent"]
