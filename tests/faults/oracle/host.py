@@ -25,8 +25,8 @@ from raft.types import Log, LogType
 from tests.faults.oracle import world
 from tests.faults.oracle.protocol import Turn, TurnResult
 
-IS_RELEASE = importlib.util.find_spec("raft.shared.durable") is None  # the layout of 0.1.0
-if IS_RELEASE:
+IS_0_1_0 = importlib.util.find_spec("raft.shared.durable") is None
+if IS_0_1_0:
     from raft.shared.attempts import Attempt
     from raft.shared.register import RunRecord
     from raft.shared.table import Table as SharedFSM
@@ -47,8 +47,8 @@ class Node:
     def __init__(self) -> None:
         self.fsm = SharedFSM()
         self.log: list[tuple[bytes | int, Any]] = []  # commands or clock jumps, with their results
-        self.keyspace = self.fsm.items if IS_RELEASE else self.fsm.keyspace
-        self.runs = (self.fsm.runs.register if IS_RELEASE else self.fsm.runs.store).runs
+        self.keyspace = self.fsm.items if IS_0_1_0 else self.fsm.keyspace
+        self.runs = (self.fsm.runs.register if IS_0_1_0 else self.fsm.runs.store).runs
 
     def call(self, command: bytes | int, timeout: float | None = None) -> Any:
         result, index = None, len(self.log) + 1
@@ -145,7 +145,7 @@ class Host:
             return THREADS.elapsed() if node.send("note", *fields) else None
 
         now = THREADS.elapsed() + 3600  # so that a slow machine causes no renewal of the lease
-        if IS_RELEASE:
+        if IS_0_1_0:
             node.send("report", *Attempt(record, function, now, note, is_stopping).make())
         else:
             parts = self._shared._parts

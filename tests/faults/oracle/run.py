@@ -6,8 +6,8 @@ Each seed gives a program. It runs once as plain Python, and then durably in eac
 - `moved`: a replay at every step, in two processes that have different hash seeds.
 - `random`: replays and processes at random. The `changed` blocks are deployed during the run.
 
-With `--released`, release 0.1.0 first runs the program with a replay at every step. If it gets the
-program right, then so must these modes:
+With `--released [NAME]`, that release (0.1.0 by default) first runs the program with a replay at
+every step. If it gets the program right, then so must these modes:
 
 - `replayed`: the same with this checkout.
 - `upgraded`: the release begins the run, and this checkout finishes it.
@@ -15,7 +15,8 @@ program right, then so must these modes:
 
 A run is `same` if its effects, their step keys and its outcome are those of plain Python. It is
 `stopped` if it ends with advice before any effect differs, and the program has a reason to stop.
-Any other run is `wrong`. Its program is shrunk and printed, and the exit status is 1.
+Any other run is `wrong`, such as one that repeats an effect or ends as `done` with another result.
+Its program is shrunk and printed, and the exit status is 1.
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ from tests.released.nodes import ROOT, unpack_sources
 
 MODES = "calm", "moved", "random"
 RELEASED_MODES = "replayed", "upgraded", "mixed"
-_RELEASE = ROOT / "tests" / "released" / "0.1.0" / "sources.tar.xz"
-_RELEASE_VERSION = 3  # of the shared parts
+RELEASES = {"0.1.0": 3, "0.2.0": 4}
+"""The newest version of the shared parts in each release."""
 _MAX_TURNS = 1500
 _MAX_EFFECTS = 600
 
@@ -95,25 +96,28 @@ class Plan(NamedTuple):
 class Oracle:
     """Executes programs durably, and compares them with plain Python."""
 
-    def __init__(self, stack: ExitStack, *, has_release: bool) -> None:
+    def __init__(self, stack: ExitStack, release: str | None) -> None:
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="oracle-")))
-        self.has_release = has_release
+        self.release = release
         self._paths: dict[str, str] = {}  # by source
         self._first = Process(stack, ROOT, 1)
-        if has_release:
-            self._release = Process(stack, unpack_sources(_RELEASE, self._folder), 1)
+        if release:
+            archive = ROOT / "tests" / "released" / release / "sources.tar.xz"
+            self._released = Process(stack, unpack_sources(archive, self._folder), 1)
         else:
             self._second = Process(stack, ROOT, 2)
 
     def modes(self, program: Program) -> tuple[str, ...]:
         """Return the modes in which a program must be right."""
-        if not self.has_release:
+        if not self.release:
             return MODES
-        # The release cannot continue a loop that this code has begun in sorted order.
-        return RELEASED_MODES[:-1] if features(program) & RECORDED_SET_LOOPS else RELEASED_MODES
+        if self.release == "0.1.0" and features(program) & RECORDED_SET_LOOPS:
+            return RELEASED_MODES[:-1]  # it cannot continue a loop that began in sorted order
+        return RELEASED_MODES
 
     def _plans(self, mode: str, seed: int) -> Iterator[Plan]:
         chance, first = random.Random(seed), self._first
+        version = RELEASES.get(self.release, 0)
         switch = chance.randint(1, 8)  # the turn at which new code is deployed
         for turn in itertools.count():
             if mode in ("calm", "replayed"):
@@ -124,11 +128,11 @@ class Oracle:
                 process, records = chance.choice([first, self._second]), chance.choice([1, 2, inf])
                 yield Plan(process, records, is_edited=turn >= switch, is_new_process=True)
             elif mode == "mixed":
-                yield Plan(first if (turn + seed) % 2 else self._release, 1, _RELEASE_VERSION)
+                yield Plan(first if (turn + seed) % 2 else self._released, 1, version)
             elif mode == "upgraded" and turn >= switch:
-                yield Plan(first, chance.choice([1, inf]), chance.choice([0, _RELEASE_VERSION]))
+                yield Plan(first, chance.choice([1, inf]), chance.choice([0, version]))
             else:
-                yield Plan(self._release, 1, _RELEASE_VERSION)
+                yield Plan(self._released, 1, version)
 
     def _write(self, source: str) -> str:
         if source not in self._paths:
@@ -182,10 +186,10 @@ class Oracle:
 
 
 @contextmanager
-def open_oracle(*, has_release: bool = False) -> Iterator[Oracle]:
+def open_oracle(release: str | None = None) -> Iterator[Oracle]:
     """Start an oracle's processes, and end them afterwards."""
     with ExitStack() as stack:
-        yield Oracle(stack, has_release=has_release)
+        yield Oracle(stack, release)
 
 
 def _normalize(effects: list[Effect]) -> tuple[list[Any], Counter[Any]]:
@@ -228,8 +232,8 @@ def check(oracle: Oracle, seeds: Iterable[int], max_reports: int) -> tuple[Count
     counts: Counter[str] = Counter()
     reports: dict[frozenset[str], str] = {}
     for seed in seeds:
-        program = generate(seed, has_new_kinds=not oracle.has_release)
-        if oracle.has_release and oracle.judge(program, "release", seed).name != "same":
+        program = generate(seed, has_new_kinds=oracle.release != "0.1.0")
+        if oracle.release and oracle.judge(program, "release", seed).name != "same":
             counts["not right in the release"] += 1
             continue
         verdicts = {oracle.judge(program, mode, seed).name: mode for mode in oracle.modes(program)}
@@ -247,7 +251,7 @@ def check(oracle: Oracle, seeds: Iterable[int], max_reports: int) -> tuple[Count
 
 def _run_job(options: argparse.Namespace, job: int) -> tuple[Counter[str], list[str]]:
     seeds = range(options.seed + job, options.seed + options.programs, options.jobs)
-    with open_oracle(has_release=options.released) as oracle:
+    with open_oracle(options.released) as oracle:
         return check(oracle, seeds, options.reports)
 
 
@@ -256,7 +260,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make oracle", description=__doc__.splitlines()[0])
     parser.add_argument("--programs", type=int, default=2000)
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed")
-    parser.add_argument("--released", action="store_true", help="share the runs with release 0.1.0")
+    parser.add_argument(
+        "--released",
+        nargs="?",
+        const="0.1.0",
+        choices=RELEASES,
+        help="share the runs with a release",
+    )
     parser.add_argument(
         "--reports", type=int, default=10, help="wrong runs to shrink, for each job"
     )

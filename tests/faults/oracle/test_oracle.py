@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(amount(120, full=900))
 
 @pytest.fixture(scope="module")
 def with_release():
-    with open_oracle(has_release=True) as oracle:
+    with open_oracle("0.1.0") as oracle:
         yield oracle
 
 
@@ -62,6 +62,14 @@ def test_programs_that_the_release_gets_right_stay_right_and_survive_an_upgrade(
 
     assert not counts["wrong"], reports[0]
     assert counts["same"] >= len(SEEDS) / 8
+
+
+def test_programs_that_0_2_0_gets_right_stay_right_and_survive_an_upgrade():
+    with open_oracle("0.2.0") as oracle:
+        counts, reports = check(oracle, SEEDS[::3], max_reports=1)
+
+    assert not counts["wrong"], reports[0]
+    assert counts["same"] >= len(SEEDS) / 6
 
 
 def test_the_oracle_finds_that_the_release_loses_a_changed_argument(with_release):
@@ -101,6 +109,9 @@ def test_a_handled_error_is_not_retried(with_release, handler):
         ([A], STOPPED, True, "stopped"),
         ([A], STOPPED, False, "wrong"),
         ([B], STOPPED, True, "wrong"),
+        ([A, A], STOPPED, True, "wrong"),
+        ([A, B, B], STOPPED, True, "wrong"),
+        ([A, B, B], DONE, True, "wrong"),
         ([A], DONE, True, "wrong"),
         ([A, A, B], DONE, True, "wrong"),
         ([A, B._replace(key=A.key)], DONE, True, "wrong"),
