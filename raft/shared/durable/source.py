@@ -14,7 +14,7 @@ import tokenize
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from glob import escape, glob
-from os.path import dirname
+from os.path import dirname, join
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -56,16 +56,16 @@ def read_application(functions: Iterable[Callable[..., Any]]) -> None:
     modules = [(str(each.get("__name__")).partition(".")[0], each) for each in loaded]
     packages = {str(each.__module__).partition(".")[0] for each in functions}
     packages |= {package for package, names in modules if is_api(names.get("step"))}
-    paths, folders = set[object](), set()
+    paths, patterns = set[object](), set()
     for package, names in modules:
         path, spec = str(names.get("__file__") or ""), names.get("__spec__")
         is_new = path and package != "raft" and _specs.get(path, ...) is not spec
         if is_new and (package in packages or not is_library(path)):
             _specs[path], values = spec, list(names.values())
-            folders.add(escape(dirname(path)))
+            patterns.add(join(escape(dirname(path)), "*.py"))
             paths |= {each.__code__.co_filename for each in values if type(each) is FunctionType}
             paths |= {vars(each).get("__file__") for each in values if type(each) is ModuleType}
-    for each in paths.union(*(glob(f"{folder}/*.py") for folder in folders)):
+    for each in paths.union(*map(glob, patterns)):
         if str(each).endswith(".py"):
             _read(str(each))
 
@@ -76,10 +76,10 @@ def is_api(value: object) -> bool:
 
 
 @lru_cache(maxsize=64)
-def _compile(text: str) -> tuple[list[Any], list[CodeType]]:
+def _compile(path: str, text: str) -> tuple[list[Any], list[CodeType]]:
     try:
-        tree = ast.parse(text)
-        codes = [compile(tree, "", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
+        tree = ast.parse(text, path)
+        codes = [compile(tree, path, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
     except (SyntaxError, ValueError, RecursionError):
         return [], []
     for code in codes:  # the list grows meanwhile
@@ -95,7 +95,7 @@ def _outline(code: CodeType) -> object:
 def find_nodes(code: CodeType, *kinds: type[ast.AST]) -> list[Any]:
     """Return a function's nodes of these kinds, outermost first, or none without its source."""
     for text in _texts.get(code.co_filename, ()):
-        functions, codes = _compile(text)
+        functions, codes = _compile(code.co_filename, text)
         twins = [_outline(each) for each in codes if each.co_firstlineno == code.co_firstlineno]
         for each in functions:
             first = [*each.decorator_list, each][0].lineno
