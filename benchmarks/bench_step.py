@@ -6,7 +6,7 @@ Each version runs in a process of its own, with a single node and a worker. So t
 the worker and the node together, without the sockets and followers that would dilute a difference.
 The two processes take short turns, and the result is the median ratio of adjacent turns.
 
-The exit status is 1 if a new step costs more than `--limit` times as much as in the release.
+The exit status is 1 if a case exceeds its ratio in `LIMITS`.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ from raft.transport import InmemTransport
 
 ROOT = Path(__file__).resolve().parents[1]
 STEPS = 20  # of each run
-RUNS = {"numbers": 3, "order": 3, "replays": 1}  # in one turn
+RUNS = {"numbers": 3, "order": 3, "replays": 1, "rows": 1}  # in one turn
 ORDER = {"id": 17, "customer": "ada@example.com", "lines": [{"sku": "tea", "cents": 900}] * 3}
 CASES = {
     "numbers": "a step with two numbers as arguments",
     "order": "a step with a nested dict as argument",
     "replays": "a step and a sleep, with the replays that follow",
+    "rows": "a step with 10,000 rows as argument and a sleep, with the reading and the replays",
 }
-LIMITED_CASES = "numbers", "order"
+LIMITS = {"numbers": 1.1, "order": 1.1, "replays": 1.1, "rows": 3.0}  # of the ratios
 
 
 def charge(*_: Any) -> str:
@@ -44,11 +45,19 @@ def charge(*_: Any) -> str:
     return "payment 17"
 
 
+def read(page: int) -> list[dict[str, Any]]:
+    """Return 1,000 rows, which fit into the result of one step."""
+    return [{"id": page * 1000 + n, "email": f"u{n}@example.org"} for n in range(1000)]
+
+
 def task(case: str, order: dict[str, Any]) -> None:
     """Run the steps of one case."""
+    argument: object = order if case == "order" else 17
+    if case == "rows":
+        argument = [row for page in range(10) for row in step(read, page)]
     for number in range(STEPS):
-        step(charge, order if case == "order" else 17, number)
-        if case == "replays":
+        step(charge, argument, number)
+        if case in ("replays", "rows"):
             sleep(0)
 
 
@@ -83,7 +92,7 @@ def _measure(process: subprocess.Popen[str], case: str) -> float:
     return float(process.stdout.readline())
 
 
-def compare(rounds: int) -> dict[str, float]:
+def compare(rounds: int, cases: list[str]) -> dict[str, float]:
     """Print and return the ratio of this checkout's CPU time to the release's, for each case."""
     ratios = {}
     with ExitStack() as stack:
@@ -92,7 +101,7 @@ def compare(rounds: int) -> dict[str, float]:
             archive.extractall(folder, filter="data")
             release = folder / archive.getnames()[0]
         old, new = _start(stack, release, folder / "old"), _start(stack, ROOT, folder / "new")
-        for case, title in CASES.items():
+        for case in cases:
             times: dict[object, list[float]] = {old: [], new: []}
             for number in range(rounds + 1):
                 for process in (old, new) if number % 2 else (new, old):
@@ -101,7 +110,7 @@ def compare(rounds: int) -> dict[str, float]:
             samples = [b / a for a, b in zip(before, after, strict=True)]
             low, ratios[case], high = statistics.quantiles(samples)
             print(
-                f"{title}: {1e6 * statistics.median(after):.0f} us, against"
+                f"{CASES[case]}: {1e6 * statistics.median(after):.0f} us, against"
                 f" {1e6 * statistics.median(before):.0f} us with 0.1.0;"
                 f" ratio {ratios[case]:.3f} (quartiles {low:.2f} and {high:.2f})",
                 flush=True,
@@ -113,7 +122,9 @@ def main() -> int:
     """Run the benchmark as the command line says, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=100, help="turns of each version and case")
-    parser.add_argument("--limit", type=float, default=1.1, help="the highest acceptable ratio")
+    parser.add_argument(
+        "--cases", nargs="+", choices=CASES, default=list(CASES), help="all by default"
+    )
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.serve:
@@ -121,8 +132,8 @@ def main() -> int:
         return 0
     if options.rounds < 2:
         parser.error("--rounds must be at least 2")
-    ratios = compare(options.rounds)
-    return int(any(ratios[case] > options.limit for case in LIMITED_CASES))
+    ratios = compare(options.rounds, options.cases)
+    return int(any(ratio > LIMITS[case] for case, ratio in ratios.items()))
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from decimal import Decimal
 import pytest
 
 from raft.shared import sleep, step
-from raft.shared.durable import execution
+from raft.shared.durable import arguments, execution
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 
@@ -171,3 +171,39 @@ def test_a_replay_repeats_a_change_in_the_middle_of_a_long_list():
         return rows[150]
 
     assert Driver().execute(function).result["sent"]
+
+
+@pytest.mark.parametrize(
+    "arrange",
+    [
+        lambda rows: [rows],
+        lambda rows: [rows, rows[3], list(rows)],
+        lambda rows: [rows[3], rows],
+        lambda rows: [rows + rows[:1]],
+        lambda rows: [[*rows, {"id": 1}], make_rows(70)],
+        lambda rows: [[*rows, {"id": 1, "name": ""}]],
+        lambda rows: [rows, make_rows(59), [[1]]],
+        lambda rows: [rows, make_rows(58), [[1]]],
+    ],
+)
+@pytest.mark.parametrize(
+    "change",
+    [
+        len,
+        list.reverse,
+        lambda rows: rows[5].update(id=5.0),
+        lambda rows: rows[5].update(id=rows[5].pop("id")),
+        lambda rows: rows[-1].update(first=rows[0]),
+    ],
+)
+def test_the_fast_path_for_rows_changes_no_record(monkeypatch, arrange, change):
+    def record():
+        examined = arguments.StepArguments(None, arrange(rows := make_rows(40)), {})
+        change(rows)
+        return examined.digest, examined.changes()
+
+    monkeypatch.setattr(arguments, "_MAX_OBJECTS", 100)
+    fast = record()
+    monkeypatch.setattr(arguments, "_read_table", lambda *_: None)
+
+    assert fast == record()
