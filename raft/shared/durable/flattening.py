@@ -27,7 +27,7 @@ from raft.shared.durable.data_objects import (
     is_url_class,
 )
 from raft.shared.durable.models import CLASS_KEY, EXTRA_KEY, UNSET_KEY, MisfitError, model_of
-from raft.shared.durable.results import MAX_PAYLOAD_BYTES
+from raft.shared.durable.results import MAX_PAYLOAD_BYTES, conversion_advice
 from raft.shared.durable.sorted_sets import RecordedFrozenSet, RecordedSet, SortedSet
 
 KIND = "$"
@@ -163,7 +163,7 @@ def _flatten_leaf(value: Any, path: str) -> Any:
         )
     base = built_in_base(cls)
     base = {OrderedDict: dict, deque: list}.get(base, base)
-    advice = (
+    advice = conversion_advice(cls) or (
         f"Convert it with {base.__name__}(...)"
         if base is not None
         else "Use plain data, a dataclass or a Pydantic model, or the id of the object"

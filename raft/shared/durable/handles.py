@@ -21,6 +21,7 @@ from raft.shared.client.validation import Value, check_count, check_delay, nanos
 from raft.shared.durable.blocking import is_in_worker, waiting_for_run
 from raft.shared.durable.claims import FAILED_RUN_RETENTION
 from raft.shared.durable.context import current_context
+from raft.shared.durable.exact_results import exact_form, with_exact_leaves
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.findings import dropped_change_advice
 from raft.shared.durable.models import MisfitError
@@ -332,7 +333,11 @@ class Run(Generic[T]):
             raise RunFailedError(f"run {self.number} has failed: {cause!r}") from cause
         if owner := typed_result_owner(packed):
             return cast(T, self._rebuild_result(packed, owner, attempt))
-        return cast(T, attempt.decode(packed) if isinstance(attempt, Attempt) else outcome)
+        value = attempt.decode(packed) if isinstance(attempt, Attempt) else outcome
+        if form := exact_form(packed):
+            function = self._parts.functions.get(form[0])
+            value = with_exact_leaves(value, packed, getattr(function, "_function", None))
+        return cast(T, value)
 
     def _rebuild_result(self, packed: bytes, name: str, attempt: object) -> object:
         """Rebuild a typed result from the annotation of the durable function called `name`."""

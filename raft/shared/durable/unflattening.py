@@ -113,7 +113,7 @@ class Unflattener:
             c for c in hint.choices if (is_url_class(c.cls) if is_url else issubclass(c.cls, Enum))
         ]
         self._check_class(node, choices, hint, path)
-        found = {each.cls: _find_named(each.cls, text) for each in choices}
+        found = {each.cls: find_named(each.cls, text) for each in choices}
         found = {cls: value for cls, value in found.items() if value is not MISSING}
         if len(found) > 1:
             names = " and ".join(cls.__name__ for cls in found)
@@ -155,7 +155,8 @@ def _rebuild_leaf(node: dict[str, Any], path: str) -> Any:
         raise MisfitError(f"{path} cannot be read by this process: {error!r}") from None
 
 
-def _find_named(cls: Any, text: str) -> Any:
+def find_named(cls: Any, text: str) -> Any:
+    """Return the member of an enum, or the URL, that is recorded as `text`, or else `MISSING`."""
     try:
         if issubclass(cls, Flag):
             return reduce(operator.or_, (cls[each] for each in text.split("|") if each), cls(0))

@@ -279,7 +279,7 @@ def test_a_value_that_would_come_back_changed_is_refused_with_advice(annotation,
         (Item, {"sku": "tea"}, {"sku": "tea"}),
         (Item, {"$": "object", "sku": "tea"}, {"$": "object", "sku": "tea"}),
         (Point, Point(1, 2), [1, 2]),
-        (Status, Status.PAID, "paid"),
+        (str, Status.PAID, "paid"),
         ("Undefined", "typed", "typed"),
     ],
 )
