@@ -103,7 +103,7 @@ class Scheduler:
         key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
         report = StartScheduledRun(function.name, schedule.text, key, data, nanoseconds(due))
         if self._parts.has_version_4():
-            options = schedule.zone.key, function.priority, function.overlap
+            options = str(schedule.zone), function.priority, function.overlap
             return ReportDueTime(*report, nanoseconds(following), *options, self._worker_id)
         # Version 3 would start the run at once, so the worker has to hold the report back.
         return report if function.overlap or not self._is_in_progress(report) else None

@@ -38,7 +38,7 @@ class Schedule:
         if 0.0 < self._every < _MIN_INTERVAL:
             raise InvalidConfigError(f"every must be at least {_MIN_INTERVAL} seconds, not {every}")
         self.zone = find_zone(zone)
-        self.text = f"{cron} {self.zone.key}" if cron else f"every {self._every}"
+        self.text = f"{cron} {self.zone}" if cron else f"every {self._every}"
         """Identifies this schedule in the log, so that a changed schedule counts as a new one."""
         self._fields = _parse_cron(cron) if cron else []
         # cronsim handles daylight saving time only for five fields, so the seconds are added here.
@@ -52,7 +52,7 @@ class Schedule:
         """Return the schedule as `key=value` pairs for the log, with each cron field named."""
         pairs = zip(FIELD_NAMES[-len(self._fields) :], self._fields, strict=False)
         when = " ".join(f"{name}={field}" for name, field in pairs) or f"every={self._every}"
-        return f"{when} zone={self.zone.key}"
+        return f"{when} zone={self.zone}"
 
     def _log_six_fields(self, cron: str) -> None:
         """Log the meaning of the fields, as a warning if the last one may be meant as seconds."""
@@ -155,7 +155,7 @@ def _list_seconds(field: str) -> list[int]:
     return sorted({each.minute for each in islice(times, 60)})
 
 
-def find_zone(zone: str | tzinfo) -> ZoneInfo:
+def find_zone(zone: str | tzinfo) -> tzinfo:
     """Return the time zone with this IANA name, or raise `InvalidConfigError`.
 
     `zone` may also be `datetime.UTC`, or a zone object that has such a name.
@@ -163,6 +163,8 @@ def find_zone(zone: str | tzinfo) -> ZoneInfo:
     try:
         return ZoneInfo(str(zone) if isinstance(zone, tzinfo) else zone)
     except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+        if str(zone) == "UTC":  # the default, which needs no database
+            return UTC
         raise InvalidConfigError(
             f'there is no time zone {zone!r:.100}: use a name such as "Europe/Berlin". If the'
             " system has no time zone database, run: pip install tzdata"
