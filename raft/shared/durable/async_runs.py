@@ -20,7 +20,7 @@ from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run, RunInfo
 from raft.shared.durable.result_poller import ResultPoller
-from raft.shared.durable.starting import Starter
+from raft.shared.durable.starting import ChainingAdvice, Starter
 from raft.shared.fsm.commands import OMITTED, Omitted
 
 P = ParamSpec("P")
@@ -85,7 +85,7 @@ class AsyncRun(Generic[T]):
         return await _call(self._run._parts, partial(self._run.repeat, after))
 
 
-class AsyncStarter(Generic[P, T]):
+class AsyncStarter(ChainingAdvice, Generic[P, T]):
     """Starts runs from a coroutine. If the task is cancelled, the run may still start."""
 
     def __init__(self, starter: Starter[P, T]) -> None:

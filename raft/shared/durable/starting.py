@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import digest_value
@@ -53,8 +53,24 @@ class StartableFunction(Protocol):
     ) -> tuple[bytes, bytes]: ...
 
 
+class ChainingAdvice:
+    """Says what to write in place of a second `using`, or of an `aio` in the wrong place."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # a type checker should still report these attributes
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in ("using", "aio"):
+                return object.__getattribute__(self, name)
+            raise AttributeError(
+                f".{name} cannot follow here. Pass all options to one using(), as in function."
+                "using(id=..., delay=...).start(), or await function.aio.using(...).start()"
+            )
+
+
 @dataclass(frozen=True, slots=True)
-class Starter(Generic[P, T]):
+class Starter(ChainingAdvice, Generic[P, T]):
     """A durable function together with options for starting it. Returned by `Function.using`."""
 
     _function: StartableFunction
