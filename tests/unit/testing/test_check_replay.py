@@ -1,6 +1,7 @@
 """Test `check_replay`, which needs no node."""
 
 import asyncio
+import collections
 import inspect
 import itertools
 import os
@@ -8,6 +9,7 @@ import random
 import sys
 import tempfile
 import threading
+import tracemalloc
 from functools import partial
 
 import pytest
@@ -373,3 +375,40 @@ def test_steps_that_take_turns_on_other_threads_are_not_reported():
         return asyncio.run(in_turns())
 
     assert check_replay(function) == ["a", "b"]
+
+
+def read_rows(count):
+    return [{"id": n, "email": f"user{n}@example.org"} for n in range(count)]
+
+
+@pytest.mark.slow
+def test_a_loop_over_500_rows_is_traced_without_copying_them_at_each_line():
+    def group():
+        by_id, seen, text = collections.defaultdict(list), set(), ""
+        for row in step(read_rows, 500):
+            by_id[row["id"] % 100].append(row["id"])
+            seen.add(row["email"])
+            text += str(row)
+
+    tracemalloc.start()
+    try:
+        check_replay(group)
+        assert tracemalloc.get_traced_memory()[1] < 50 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.slow
+def test_a_long_loop_gets_few_replays_which_still_find_a_difference_in_its_middle():
+    executions = []
+
+    def send_all(odd_row):
+        executions.append(None)
+        for row in step(read_rows, 500):
+            step(len, [len(executions)] if row["id"] == odd_row else row)
+
+    check_replay(send_all, None)
+
+    assert len(executions) < 80
+    with pytest.raises(ReplayError, match="differs at"):
+        check_replay(send_all, 260)
