@@ -78,7 +78,7 @@ def without_mark(packed: bytes) -> bytes:
 def began_without_marks(steps: Iterable[Sequence[Any]]) -> bool:
     """Return True if a worker of 0.1.0 recorded the first result in `RunRecord.steps`."""
     first = next((packed for name, _, packed in steps if packed and name != _CANCEL_STEP), None)
-    return first is not None and not read_mark(first)
+    return first is not None and not (is_marked_result(first) or read_mark(first))
 
 
 def pack_step_error(error: BaseException) -> bytes:
