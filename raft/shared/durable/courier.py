@@ -2,7 +2,8 @@
 
 With version 4, one thread sends all that has arrived since its last command as one `ExchangeWork`.
 Otherwise each run's thread sends its own commands, those of version 3. So does a worker's only run,
-which has nothing to share a write with, and saves two thread switches.
+which has nothing to share a write with, and saves thread switches. For the same reason, the polling
+thread claims the first run of an idle worker.
 """
 
 from __future__ import annotations
@@ -87,7 +88,15 @@ class Courier:
             self._post(_Report(report, attempt))
         else:
             self._claim_one(report, [attempt])
-            self.wake()
+            if self._is_run_ready or self._pool.is_drained.is_set():
+                self.wake()
+            elif self._pool.has_free_thread():
+                self._start_polling()
+
+    def _start_polling(self) -> None:
+        if not self._is_polling:  # a race with another thread only causes one more poll
+            self._is_polling = True
+            self._poll_wakeup.open()
 
     def _is_batching(self) -> bool:
         return self.has_version_4 and self._pool.has_several_runs()
@@ -106,9 +115,17 @@ class Courier:
     def poll(self, wait_for_run: Callable[[], bool]) -> None:
         """Call `wait_for_run` whenever a thread is free and no run is known to be ready."""
         while self._poll_wakeup.wait() and not self._pool.is_drained.is_set():
-            self._is_run_ready |= wait_for_run()
+            if (is_ready := wait_for_run()) and self._pool.is_idle():
+                self._claim_one(None, [])
+                is_ready = False
+                if self._pool.has_free_thread():
+                    self._poll_wakeup.open()
+                    continue
+            self._is_run_ready |= is_ready
             self._is_polling = False
-            self._wakeup.open()
+            # Otherwise the courier has nothing to do until a report wakes it.
+            if is_ready or self._pool.has_free_thread() or self._pool.is_drained.is_set():
+                self._wakeup.open()
 
     # ---- on the courier's thread ----
 
@@ -116,9 +133,8 @@ class Courier:
         """Send commands until the pool is drained."""
         while not self._pool.is_drained.is_set():
             has_room = self._pool.has_free_thread()
-            if has_room and not (self._is_run_ready or self._is_polling):
-                self._is_polling = True
-                self._poll_wakeup.open()
+            if has_room and not self._is_run_ready:
+                self._start_polling()
             self._wait_for_batch()
             if self._outbox or (has_room and self._is_run_ready and self.has_version_4):
                 self._exchange()

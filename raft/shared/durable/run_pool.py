@@ -55,6 +55,10 @@ class RunPool:
         """Return True if `reserve` would now get a thread."""
         return self._free_threads() > 0
 
+    def is_idle(self) -> bool:
+        """Return True if the worker owns no run, and is claiming none."""
+        return not (self._owned or self._reserved)
+
     def has_several_runs(self) -> bool:
         """Return True if the worker owns more than one run, or is claiming another."""
         return len(self._owned) + max(self._reserved, 0) > 1
