@@ -126,10 +126,12 @@ def unpack_record(
     If the function later uses a part of the error that could not be recorded, that use calls
     `on_verdict` and raises `StepError`. `on_search` is called for each class that may be wrong.
     """
-    is_error = not packed.startswith((_UNMARKED_RESULT, _MARKED_RESULT))
-    if is_error and (description := read_mark(packed).get("error")) is not None:
+    if packed.startswith((_UNMARKED_RESULT, _MARKED_RESULT)):
+        value = load_value(packed)[1]
+    elif (description := read_mark(packed).get("error")) is not None:
         raise _rebuild_error(packed, description, on_verdict, on_search)
-    value = unpack_result(packed)
+    else:
+        value = unpack_result(packed)
     return with_sorted_sets(value, packed) if sort_sets else value
 
 
