@@ -1,5 +1,6 @@
 """Test that a guess about code fails `check_replay`, is logged by a worker, and stops no run."""
 
+import contextvars
 import functools
 import importlib
 import logging
@@ -8,7 +9,7 @@ import threading
 
 import pytest
 
-from raft.shared import sleep, step, wait_for
+from raft.shared import Function, sleep, step, wait_for
 from raft.shared.durable.lint import remarks_on
 from raft.shared.durable.source import read_application
 from raft.shared.durable.workers import Worker
@@ -16,6 +17,8 @@ from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 
 log = logging.getLogger("shop")
+CHILD = object.__new__(Function)  # only its class matters
+TENANT = contextvars.ContextVar("tenant")
 
 
 def release():
@@ -83,6 +86,26 @@ def logs_in_finally():
     sleep(1)
 
 
+def log_end():
+    """Only logs."""
+    log.info("ended")
+
+
+def logs_in_helper():
+    try:
+        sleep(1)
+    finally:
+        log_end()
+
+
+def resets_a_variable():
+    token = TENANT.set("ada")
+    try:
+        sleep(1)
+    finally:
+        TENANT.reset(token)
+
+
 def polls():
     while not wait_for("review", timeout=60):
         step(release)
@@ -90,6 +113,7 @@ def polls():
 
 ACTING = [acts_in_finally, acts_in_bare_except, acts_in_helper]
 HARMLESS = [sorts_in_finally, calls_steps_in_finally, logs_in_finally]
+HARMLESS += [logs_in_helper, resets_a_variable]
 
 
 @pytest.mark.parametrize("function", ACTING + HARMLESS)
@@ -149,3 +173,14 @@ def test_a_definition_succeeds_whatever_has_replaced_its_file(text, tmp_path, mo
     driver.start(module.approve, is_wrapped=False).answer("go", 1)
 
     assert driver.finish().result == 1
+
+
+def test_starting_a_run_in_cleanup_code_counts_as_a_step():
+    def parent():
+        try:
+            sleep(1)
+        finally:
+            CHILD.start().result()
+
+    read_application([parent])
+    assert list(remarks_on(parent)) == []
