@@ -27,16 +27,16 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-async def _call(parts: SharedConnection, work: Callable[[], T]) -> T:
+async def _call(connection: SharedConnection, work: Callable[[], T]) -> T:
     if isinstance(current_context.get(), Attempt):
         return work()  # a durable function must record its calls in the order of its code
-    return await parts.per_process(CallPool, CallPool).call(work, parts.timeout)
+    return await connection.per_process(CallPool, CallPool).call(work, connection.timeout)
 
 
 async def wait_for_result(run: Run[T], timeout: float | None) -> T:
     """Wait for a run's result without a thread of its own. The wait is not recorded."""
     seconds = inf if timeout is None else check_delay("timeout", timeout)
-    poller = run._parts.per_process(ResultPoller, partial(ResultPoller, run._parts))
+    poller = run._connection.per_process(ResultPoller, partial(ResultPoller, run._connection))
     with waiting_for_run(run.number):
         packed = await poller.wait(run.number, seconds)
     return run._unpack_outcome(packed)
@@ -62,27 +62,27 @@ class AsyncRun(Generic[T]):
 
     async def look(self) -> RunInfo:
         """Return the run's status. See `Run.look`."""
-        return await _call(self._run._parts, self._run.look)
+        return await _call(self._run._connection, self._run.look)
 
     async def answer(self, name: str, value: Value = True) -> bool:
         """Answer the run's `wait_for(name)`. See `Run.answer`."""
-        return await _call(self._run._parts, self._run._prepare_answer(name, value))
+        return await _call(self._run._connection, self._run._prepare_answer(name, value))
 
     async def send(self, name: str, value: Value = True, *, id: str | int = "") -> bool:
         """Add a message for the run's `receive(name)`. See `Run.send`."""
-        return await _call(self._run._parts, self._run._prepare_send(name, value, id))
+        return await _call(self._run._connection, self._run._prepare_send(name, value, id))
 
     async def cancel(self, *, cleanup: bool = False) -> bool:
         """Cancel the run. See `Run.cancel`."""
-        return await _call(self._run._parts, partial(self._run.cancel, cleanup=cleanup))
+        return await _call(self._run._connection, partial(self._run.cancel, cleanup=cleanup))
 
     async def delete(self, *, free_id: bool = False) -> bool:
         """Delete a run that has ended. See `Run.delete`."""
-        return await _call(self._run._parts, partial(self._run.delete, free_id=free_id))
+        return await _call(self._run._connection, partial(self._run.delete, free_id=free_id))
 
     async def repeat(self, after: int | str | None = None) -> bool:
         """Resume a run that has failed. See `Run.repeat`."""
-        return await _call(self._run._parts, partial(self._run.repeat, after))
+        return await _call(self._run._connection, partial(self._run.repeat, after))
 
 
 class AsyncStarter(ChainingAdvice, Generic[P, T]):
@@ -90,12 +90,12 @@ class AsyncStarter(ChainingAdvice, Generic[P, T]):
 
     def __init__(self, starter: Starter[P, T]) -> None:
         self._starter = starter
-        self._parts = starter._function._parts
+        self._connection = starter._function._connection
 
     async def start(self, /, *args: P.args, **named: P.kwargs) -> AsyncRun[T]:
         """Start a run. See `Function.start`."""
         call = self._starter._pack_call(args, named)
-        return AsyncRun(await _call(self._parts, partial(self._starter._start_packed, call)))
+        return AsyncRun(await _call(self._connection, partial(self._starter._start_packed, call)))
 
     async def start_many(
         self,
@@ -106,7 +106,7 @@ class AsyncStarter(ChainingAdvice, Generic[P, T]):
     ) -> list[AsyncRun[T]]:
         """Start a run for each tuple of arguments. See `Function.start_many`."""
         packed = self._starter._pack_calls(calls, ids, keys)
-        runs = await _call(self._parts, partial(self._starter._start_all, packed))
+        runs = await _call(self._connection, partial(self._starter._start_all, packed))
         return [AsyncRun(run) for run in runs]
 
 
@@ -148,4 +148,4 @@ class AsyncFunction(AsyncStarter[P, T]):
 
     async def run(self, id: str | int) -> AsyncRun[T]:
         """Return the run that was started with `id`, or raise `RunNotFoundError`."""
-        return AsyncRun(await _call(self._parts, partial(self._function.run, id)))
+        return AsyncRun(await _call(self._connection, partial(self._function.run, id)))

@@ -37,12 +37,12 @@ class Claim:
         self,
         run: RunRecord,
         claimed_at: float,
-        parts: StepRecorder,
+        connection: StepRecorder,
         on_error: Callable[[Exception], None],
     ) -> None:
         self.confirmed_at = claimed_at
         """The `THREADS.elapsed` time at which the latest accepted command was sent."""
-        self._parts = parts
+        self._connection = connection
         self._on_error = on_error
         self.take(run)
 
@@ -76,11 +76,11 @@ class Claim:
         while True:
             sent_at = THREADS.elapsed()
             try:
-                if is_owner := self._parts.apply_run_command(command):
+                if is_owner := self._connection.apply_run_command(command):
                     self.confirmed_at = sent_at
                 return is_owner
             except (RaftError, TimeoutError) as error:
-                if self._parts.is_permanent_error(error):
+                if self._connection.is_permanent_error(error):
                     return False
                 self._on_error(error)
 

@@ -56,8 +56,10 @@ class _Report(NamedTuple):
 class Courier:
     """A worker's link to the cluster. `run` and `poll` each need a thread; the rest is for any."""
 
-    def __init__(self, parts: SharedConnection, number: int, pool: RunPool, worker: AttemptOwner):
-        self._parts, self._number, self._pool, self._worker = parts, number, pool, worker
+    def __init__(
+        self, connection: SharedConnection, number: int, pool: RunPool, worker: AttemptOwner
+    ):
+        self._connection, self._number, self._pool, self._worker = connection, number, pool, worker
         self.has_version_4 = False
         self._outbox: deque[_Step | _Report] = deque()
         self._answered: deque[_Step] = deque()  # steps whose threads have not been woken yet
@@ -76,11 +78,11 @@ class Courier:
             self._wake_next_step()
             if step.is_owner is not None:
                 return step.is_owner
-        return self._parts.apply_run_command(command)
+        return self._connection.apply_run_command(command)
 
     def is_permanent_error(self, error: Exception) -> bool:
         """Return True if no retry of a failed command can succeed."""
-        return self._parts.is_permanent_error(error)
+        return self._connection.is_permanent_error(error)
 
     def report(self, attempt: Attempt, report: ReportRun | None) -> None:
         """Report the outcome of an attempt, if it has one, and free its thread for another run."""
@@ -175,7 +177,7 @@ class Courier:
         commands = [each.command for each in steps], [each.command for each in reports]
         try:
             # No timeout: a claim whose response is abandoned would still use up a try.
-            are_owners, rows, is_ready = self._parts.apply_run_command(
+            are_owners, rows, is_ready = self._connection.apply_run_command(
                 ExchangeWork(self._number, *commands, most), within=inf
             )
         except Exception as error:  # noqa: BLE001 - each item gets its own error, if it has one
@@ -230,9 +232,11 @@ class Courier:
             row: Any = True
             try:
                 if most:
-                    row = self._parts.apply_run_command(ClaimRun(self._number, report), within=inf)
+                    row = self._connection.apply_run_command(
+                        ClaimRun(self._number, report), within=inf
+                    )
                 elif report is not None:
-                    self._parts.apply_run_command(report)
+                    self._connection.apply_run_command(report)
             except (RaftError, TimeoutError) as error:
                 self._worker._handle_cluster_error(error)
                 if report is not None and not self.is_permanent_error(error):

@@ -206,16 +206,18 @@ def _decode_for_display(packed: bytes) -> Value:
     return outcome.error if isinstance(outcome, Raised) else outcome
 
 
-def list_runs(parts: SharedConnection, function: str, state: str, limit: int) -> list[RunInfo]:
+def list_runs(connection: SharedConnection, function: str, state: str, limit: int) -> list[RunInfo]:
     """Return up to `limit` runs, latest state change first, without arguments or results."""
-    return [describe_run(each) for each in list_records(parts, function, state, limit)]
+    return [describe_run(each) for each in list_records(connection, function, state, limit)]
 
 
-def list_records(parts: SharedConnection, function: str, state: str, limit: int) -> list[RunRecord]:
+def list_records(
+    connection: SharedConnection, function: str, state: str, limit: int
+) -> list[RunRecord]:
     """Return the same runs as `list_runs`, but as raw `RunRecord` tuples."""
     if state not in ("", *STATES):
         raise InvalidConfigError(f"state must be one of {', '.join(STATES)}, not {state!r:.100}")
-    rows = parts.query_runs("runs", function, state, check_count("most", limit, 1))
+    rows = connection.query_runs("runs", function, state, check_count("most", limit, 1))
     return [RunRecord(*row) for row in rows]
 
 
@@ -245,7 +247,7 @@ class Run(Generic[T]):
     def __init__(
         self, parts: SharedConnection, number: int, *, function: str = "", id: str = ""
     ) -> None:
-        self._parts = parts
+        self._connection = parts  # the argument's name is released
         self.number = number
         # Known if the run was found by its id, which may outlive the run's record.
         self._function_name, self._id = function, id
@@ -264,7 +266,7 @@ class Run(Generic[T]):
         return describe_run(self._read_record())
 
     def _read_record(self) -> RunRecord:
-        row = self._parts.query_runs("run", self.number)
+        row = self._connection.query_runs("run", self.number)
         if row is None:
             raise self._not_found()
         return RunRecord(*row)
@@ -335,13 +337,13 @@ class Run(Generic[T]):
             return cast(T, self._rebuild_result(packed, owner, attempt))
         value = attempt.decode(packed) if isinstance(attempt, Attempt) else outcome
         if form := exact_form(packed):
-            function = self._parts.functions.get(form[0])
+            function = self._connection.functions.get(form[0])
             value = with_exact_leaves(value, packed, getattr(function, "_function", None))
         return cast(T, value)
 
     def _rebuild_result(self, packed: bytes, name: str, attempt: object) -> object:
         """Rebuild a typed result from the annotation of the durable function called `name`."""
-        function = self._parts.functions.get(name)
+        function = self._connection.functions.get(name)
         if isinstance(attempt, Attempt):
             if function is None:  # plain data here could be an object in another worker's replay
                 attempt.report_mismatch(f"the result of run {self.number} needs {name} imported")
@@ -371,7 +373,7 @@ class Run(Generic[T]):
         seconds = min(deadline - THREADS.elapsed(), _MAX_LOCAL_POLL_SECONDS)
         if seconds <= 0.0 or async_bridge.in_event_loop() or is_in_worker():
             return None
-        packed = self._parts.long_poll(seconds, "end", self.number, is_consistent=False)
+        packed = self._connection.long_poll(seconds, "end", self.number, is_consistent=False)
         return packed if is_success(packed) else None
 
     def _poll_result(self, deadline: float) -> bytes | None:
@@ -380,7 +382,7 @@ class Run(Generic[T]):
         while True:
             timed_out, packed = (
                 THREADS.elapsed() >= deadline,
-                self._parts.query_runs("result", self.number),
+                self._connection.query_runs("result", self.number),
             )
             if packed is not None or timed_out:
                 return cast(bytes | None, packed)
@@ -391,7 +393,7 @@ class Run(Generic[T]):
                 )
             remaining = max(0.0, min(deadline - THREADS.elapsed(), _MAX_POLL_SECONDS))
             with waiting_for_run(self.number):
-                packed = self._parts.long_poll(remaining, "end", self.number)
+                packed = self._connection.long_poll(remaining, "end", self.number)
             if packed is not None:
                 return cast(bytes, packed)
 
@@ -413,18 +415,18 @@ class Run(Generic[T]):
         fields = self.number, ANSWER_SIGNAL_PREFIX + name, packed
         is_late = self._has_stopped_waiting(name)
         try:
-            is_stored = self._parts.apply_run_command(SignalRun(*fields))
+            is_stored = self._connection.apply_run_command(SignalRun(*fields))
         except SharedFullError:
-            if not self._parts.has_version_4():
+            if not self._connection.has_version_4():
                 raise
-            is_stored = self._parts.apply_run_command(SignalWaitingRun(*fields))
+            is_stored = self._connection.apply_run_command(SignalWaitingRun(*fields))
         return is_stored and not is_late
 
     def _has_stopped_waiting(self, name: str) -> bool:
         # A query instead of a new command, so that an ordinary answer does not activate version 4.
         arguments = self.number, ANSWER_SIGNAL_PREFIX + name, f"wait_for {name}"
         try:
-            return bool(self._parts.query_runs("late", *arguments, is_consistent=False))
+            return bool(self._connection.query_runs("late", *arguments, is_consistent=False))
         except (ValueError, ResultTimeoutError):  # a node of 0.1.0 lacks the query
             return False
 
@@ -465,9 +467,9 @@ class Run(Generic[T]):
         return partial(self._send, name, packed, key)
 
     def _send(self, name: str, packed: bytes, id: str | int) -> bool:
-        self._parts.require_version_4("send()")
+        self._connection.require_version_4("send()")
         key = hashlib.sha256(dump_value([name, id])).digest()[:16] if id else b""
-        is_stored = self._parts.apply_run_command(SendMessage(self.number, name, packed, key))
+        is_stored = self._connection.apply_run_command(SendMessage(self.number, name, packed, key))
         if is_stored is None:
             raise SharedFullError(
                 f"run {self.number} is full: a run holds at most {MAX_STEPS:,} messages and"
@@ -488,10 +490,10 @@ class Run(Generic[T]):
         result = pack_error(RaftError(CANCELLED_MESSAGE))
         fields = self.number, result, CANCELLED_MESSAGE, nanoseconds(FAILED_RUN_RETENTION)
         if cleanup:
-            self._parts.require_version_4("cancel(cleanup=True)")
-            return self._parts.apply_run_command(InterruptRun(*fields))
-        command = StopRun(*fields) if self._parts.has_version_4() else CancelRun(*fields)
-        return self._parts.apply_run_command(command)
+            self._connection.require_version_4("cancel(cleanup=True)")
+            return self._connection.apply_run_command(InterruptRun(*fields))
+        command = StopRun(*fields) if self._connection.has_version_4() else CancelRun(*fields)
+        return self._connection.apply_run_command(command)
 
     def delete(self, *, free_id: bool = False) -> bool:
         """Delete a run that has ended, with its arguments, steps and result.
@@ -502,13 +504,13 @@ class Run(Generic[T]):
         Returns False if there is nothing to delete, or if the run has not ended. A cancelled run
         ends when its last step does. Raises `NotAppliedError` if a server is too old for this.
         """
-        self._parts.require_version_4("delete()")
-        if self._parts.apply_run_command(DeleteRun(self.number, bool(free_id))):
+        self._connection.require_version_4("delete()")
+        if self._connection.apply_run_command(DeleteRun(self.number, bool(free_id))):
             return True
-        if not (free_id and self._id) or self._parts.query_runs("result", self.number) != b"":
+        if not (free_id and self._id) or self._connection.query_runs("result", self.number) != b"":
             return False
         ids = RUN_IDS_PREFIX + self._function_name  # the run is gone, but its id may remain
-        return bool(self._parts.apply(DeleteKeys(ids, [self._id], if_version=self.number)))
+        return bool(self._connection.apply(DeleteKeys(ids, [self._id], if_version=self.number)))
 
     def repeat(self, after: int | str | None = None) -> bool:
         """Immediately resume a run that has failed, or is waiting for a retry or matching code.
@@ -523,9 +525,9 @@ class Run(Generic[T]):
         if after is not None:
             run = self._read_record()
             command = RetryRun(self.number, position := _resolve_step_position(run, after))
-            if position < len(run.steps) and self._parts.has_version_4():
+            if position < len(run.steps) and self._connection.has_version_4():
                 command = RewindRun(self.number, position, pack_calls(run))
-        is_repeated = self._parts.apply_run_command(command)
+        is_repeated = self._connection.apply_run_command(command)
         if is_repeated and current_context.get() is not None:
             self._is_repeated_by_run = True
         return is_repeated

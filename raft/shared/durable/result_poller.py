@@ -57,8 +57,8 @@ class _Waiter:
 class ResultPoller:
     """Serves the waits of one connection, from any event loop. It has a thread while tasks wait."""
 
-    def __init__(self, parts: SharedConnection) -> None:
-        self._parts = parts
+    def __init__(self, connection: SharedConnection) -> None:
+        self._connection = connection
         self._lock = threading.RLock()  # the garbage collector may end a wait on any thread
         self._waiters: dict[_Waiter, None] = {}
         self._has_thread = False
@@ -133,7 +133,7 @@ class ResultPoller:
                     self._finish(waiter, packed)
 
     def _query(self, numbers: list[int], *, is_consistent: bool) -> dict[int, bytes | None]:
-        query = partial(self._parts.query_runs, is_consistent=is_consistent)
+        query = partial(self._connection.query_runs, is_consistent=is_consistent)
         try:
             return dict(query("results", numbers))
         except InvalidConfigError:
@@ -146,7 +146,7 @@ class ResultPoller:
         if not (numbers := list({each.number for each in waiters if each in self._waiters})):
             return True
         try:
-            news = self._parts.long_poll(_POLL_TIMEOUT, "ends", numbers, is_consistent=False)
+            news = self._connection.long_poll(_POLL_TIMEOUT, "ends", numbers, is_consistent=False)
         except InvalidConfigError:
             raise
         except ValueError:  # the node runs 0.1.0

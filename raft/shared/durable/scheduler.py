@@ -36,14 +36,14 @@ class Scheduler:
 
     def __init__(
         self,
-        parts: SharedConnection,
+        connection: SharedConnection,
         worker_id: int,
         functions: Callable[[], Mapping[str, Function[..., Any]]],
         registered: threading.Event,
         stopping: threading.Event,
         on_error: Callable[[Exception], None],
     ) -> None:
-        self._parts = parts
+        self._connection = connection
         self._worker_id = worker_id
         self._functions = functions
         self._registered = registered
@@ -90,7 +90,7 @@ class Scheduler:
         due, following = schedule.previous_and_next(now)
         is_new = self._reported.get(function.name) != due
         if is_new and (command := self._make_command(function, schedule, due, following)):
-            if early := self._parts.apply_run_command(command):
+            if early := self._connection.apply_run_command(command):
                 return early / 1e9  # the leader's clock has not reached the due time
             self._reported[function.name] = due
         pause = max(0.0, following - calendar_time())
@@ -102,7 +102,7 @@ class Scheduler:
         """Return the report of a due time, or None if the report has to wait."""
         key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
         report = StartScheduledRun(function.name, schedule.text, key, data, nanoseconds(due))
-        if self._parts.has_version_4():
+        if self._connection.has_version_4():
             options = str(schedule.zone), function.priority, function.overlap
             return ReportDueTime(*report, nanoseconds(following), *options, self._worker_id)
         # Version 3 would start the run at once, so the worker has to hold the report back.
@@ -110,9 +110,11 @@ class Scheduler:
 
     def _is_in_progress(self, report: StartScheduledRun) -> bool:
         """Return True if the run for an earlier due time has begun, and has not ended."""
-        entries = self._parts.query("get", SCHEDULES_PREFIX + report.function, [report.schedule])
+        entries = self._connection.query(
+            "get", SCHEDULES_PREFIX + report.function, [report.schedule]
+        )
         last, number = load_value(entries[report.schedule][0]) if entries else (inf, 0)
-        if last >= report.scheduled_at or not (row := self._parts.query_runs("run", number)):
+        if last >= report.scheduled_at or not (row := self._connection.query_runs("run", number)):
             return False
         run = RunRecord(*row)
         return bool(run.began) and run.state not in FINAL_STATES
@@ -124,15 +126,15 @@ class Scheduler:
         that the cluster does not list, after an upgrade or a restore, is reported again.
         """
         try:
-            stored = self._parts.query_runs("schedules", is_consistent=False)
+            stored = self._connection.query_runs("schedules", is_consistent=False)
         except ValueError:  # a node of 0.1.0 lacks the query
             return
         for name, function in self._functions().items():
             workers = [each["workers"] for each in stored if each["function"] == name]
             if function.schedule is not None:
                 is_current = all(workers) and any(self._worker_id in each for each in workers)
-                if not is_current and self._parts.has_version_4():
+                if not is_current and self._connection.has_version_4():
                     self._reported.pop(name, None)
             elif workers and not any(workers):
                 _log.info("removing schedule that the code no longer has function=%s", name)
-                self._parts.apply_run_command(RemoveSchedule(name))
+                self._connection.apply_run_command(RemoveSchedule(name))

@@ -44,7 +44,7 @@ class StartableFunction(Protocol):
     """The part of a durable function's interface that `Starter` uses."""
 
     name: str
-    _parts: SharedConnection
+    _connection: SharedConnection
     _remember: float
 
     def _check_not_replaced(self) -> None: ...
@@ -142,7 +142,7 @@ class Starter(ChainingAdvice, Generic[P, T]):
         return [self._handle(number, call.id) for number, call in zip(numbers, packed, strict=True)]
 
     def _handle(self, number: int, id: str) -> Run[T]:
-        run: Run[T] = Run(self._function._parts, number, function=self._function.name, id=id)
+        run: Run[T] = Run(self._function._connection, number, function=self._function.name, id=id)
         if not id and current_context.get() is None:
             run._is_unrecorded = threading.current_thread() is not threading.main_thread()
         return run
@@ -195,12 +195,12 @@ class Starter(ChainingAdvice, Generic[P, T]):
         return list(zip(self._send_many(named, parent), names, strict=True))
 
     def _send_many(self, calls: list[Call], parent: int) -> list[int]:
-        parts = self._function._parts
+        connection = self._function._connection
         numbers: list[int] = []
         with reporting_progress(calls, numbers):
             if calls and self._may_send_list(needs_keys=bool(calls[0].key)):
                 for batch in split_calls(calls):
-                    result = parts.apply_run_command(self._bulk_command(batch, parent))
+                    result = connection.apply_run_command(self._bulk_command(batch, parent))
                     numbers += self._read_bulk_result(batch, result)
             else:
                 for call in calls:
@@ -209,12 +209,12 @@ class Starter(ChainingAdvice, Generic[P, T]):
 
     def _may_send_list(self, *, needs_keys: bool) -> bool:
         """Return True if `StartRuns` may be sent. Keys have no fallback, so raise for those."""
-        parts = self._function._parts
-        if parts.recently_had_version_4():
+        connection = self._function._connection
+        if connection.recently_had_version_4():
             return True
         if needs_keys:
-            parts.require_version_4("a run with a key")
-        return needs_keys or parts.has_version_4()
+            connection.require_version_4("a run with a key")
+        return needs_keys or connection.has_version_4()
 
     def _options(self, parent: int) -> tuple[int, int, int, int]:
         remember = nanoseconds(self._function._remember)
@@ -245,7 +245,7 @@ class Starter(ChainingAdvice, Generic[P, T]):
         if call.key:
             return self._send_many([call.with_default_id(id)], parent)[0]
         function, sent_at = self._function, calendar_time()
-        number = function._parts.apply_run_command(
+        number = function._connection.apply_run_command(
             StartRun(function.name, id, call.digest, call.data, *self._options(parent))
         )
         if not number:
@@ -258,7 +258,7 @@ class Starter(ChainingAdvice, Generic[P, T]):
     def _warn_if_failed(self, id: str, number: int) -> None:
         function = self._function
         with suppress(RaftError, TimeoutError):  # the start itself has succeeded
-            packed = function._parts.query_runs("result", number, is_consistent=False)
+            packed = function._connection.query_runs("result", number, is_consistent=False)
             if packed and isinstance(decode_result(packed), Raised):
                 self._warn_of_failed_run(id, number)
 
