@@ -119,7 +119,7 @@ class Logger:
 def get_logger(name: str) -> Logger:
     """Return the non-blocking logger for the module `name`.
 
-    A module that has moved keeps its logger name from 0.1.0 (see `raft.compat.names`).
+    A module that has moved keeps its released logger name (see `raft.compat.names`).
     """
     return Logger(logging.getLogger(FORMER_MODULE_NAMES.get(name, name)))
 

@@ -1,4 +1,4 @@
-"""The 0.1.0 names of moved modules, where those names are visible outside the process.
+"""The released names of moved modules, where those names are visible outside the process.
 
 Stored errors, pickles and log records contain module names, so these names must never change.
 """
@@ -13,7 +13,7 @@ FORMER_MODULE_NAMES = {
     "raft.util.files": "raft.files",
     "raft.ipc.connection": "raft.serving.link",
     "raft.ipc.io_loop": "raft.serving.switchboard",
-    "raft.shared.durable.execution": "raft.shared.attempts",
+    "raft.shared.durable.replay.execution": "raft.shared.attempts",
     "raft.shared.client.validation": "raft.shared.checks",
     "raft.shared.durable.handles": "raft.shared.handles",
     "raft.shared.fsm.watches": "raft.shared.history",
@@ -21,11 +21,18 @@ FORMER_MODULE_NAMES = {
     "raft.shared.client.connection": "raft.shared.parts",
     "raft.shared.durable.results": "raft.shared.results",
     "raft.shared.fsm.machine": "raft.shared.table",
-    "raft.shared.durable.workers": "raft.shared.workers",
+    "raft.shared.durable.worker.workers": "raft.shared.workers",
     "raftsqlite.locking": "raftsqlite.guard",
     "raftsqlite.high_water_mark": "raftsqlite.mark",
 }
-"""Maps a module's current name to its name in 0.1.0."""
+"""Maps a module's current name to its name in 0.1.0, or in 0.2.0 if it was new then."""
+FORMER_MODULE_NAMES |= {
+    f"raft.shared.durable.{path}": f"raft.shared.durable.{path.partition('.')[2]}"
+    for path in (
+        *("checks.stray_calls", "replay.records", "values.models", "values.rebuilding"),
+        *("worker.async_steps", "worker.courier", "worker.scheduler", "worker.schedules"),
+    )
+}
 
 CURRENT_MODULE_NAMES = {former: current for current, former in FORMER_MODULE_NAMES.items()}
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from raft.errors import InvalidConfigError, NotAppliedError
 from raft.shared.client.connection import SharedConnection
 from raft.shared.dicts import SharedDict
-from raft.shared.durable.schedules import find_zone
+from raft.shared.durable.worker.schedules import find_zone
 from raft.shared.fsm.commands import RemoveSchedule
 from raft.types import sanitize_for_log
 

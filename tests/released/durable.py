@@ -52,7 +52,7 @@ BATCHES = ["snapshot", "log"]  # named after where the stored runs of each are
 # Not public, but a step can raise them. A replay must still catch them by their public base class.
 PRIVATE_ERRORS = ["LinkLostError", "NotServedError", "LoopError"]
 _RECORDED_PAUSE = 3.0  # seconds; longer than the recording takes, so that the timers are pending
-_SCHEDULE_CLOCK = "raft.shared.durable.scheduler.calendar_time"
+_SCHEDULE_CLOCK = "raft.shared.durable.worker.scheduler.calendar_time"
 
 
 class ErrorMachine(Ledger):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.shared.durable.handlers import Handlers, returns_a_value
+from raft.shared.durable.replay.handlers import Handlers, returns_a_value
 from tests.amounts import amount
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))

@@ -7,7 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from raft.compat import texts
-from raft.shared.durable.findings import failing_step, with_failing_step, without_failing_step
+from raft.shared.durable.replay.findings import (
+    failing_step,
+    with_failing_step,
+    without_failing_step,
+)
 
 RELEASED = Path(__file__).parents[1] / "released"
 

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 from raft.contrib.web.cluster import ClusterView
 from raft.contrib.web.filters import format_count, truncate_line
 from raft.contrib.web.primitives import LocalReader
-from raft.shared.durable.findings import failing_step
 from raft.shared.durable.handles import RunInfo, describe_run, dropped_change_warning, list_records
+from raft.shared.durable.replay.findings import failing_step
 from raft.shared.durable.results import RunNotFoundError
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX
 from raft.shared.fsm.run_commands import MESSAGE_SIGNAL_PREFIX, RESULT_SIGNAL_PREFIX, RUN_IDS_PREFIX

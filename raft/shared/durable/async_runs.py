@@ -17,8 +17,8 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import Value, check_delay
 from raft.shared.durable.blocking import waiting_for_run
 from raft.shared.durable.context import current_context
-from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run, RunInfo
+from raft.shared.durable.replay.execution import Attempt
 from raft.shared.durable.result_poller import ResultPoller
 from raft.shared.durable.starting import ChainingAdvice, Starter
 from raft.shared.fsm.commands import OMITTED, Omitted

@@ -19,13 +19,12 @@ from raft.shared.client import async_bridge
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
 from raft.shared.durable.blocking import is_in_worker, waiting_for_run
-from raft.shared.durable.claims import FAILED_RUN_RETENTION
 from raft.shared.durable.context import current_context
-from raft.shared.durable.exact_results import exact_form, with_exact_leaves
-from raft.shared.durable.execution import Attempt
-from raft.shared.durable.findings import dropped_change_advice
-from raft.shared.durable.models import MisfitError
-from raft.shared.durable.records import DROPPED_MARK, marked_steps, unpack_failure
+from raft.shared.durable.replay.claims import FAILED_RUN_RETENTION
+from raft.shared.durable.replay.execution import Attempt
+from raft.shared.durable.replay.findings import dropped_change_advice
+from raft.shared.durable.replay.records import DROPPED_MARK, marked_steps, unpack_failure
+from raft.shared.durable.replay.rewinds import pack_calls
 from raft.shared.durable.results import (
     MAX_PAYLOAD_BYTES,
     RunFailedError,
@@ -35,10 +34,11 @@ from raft.shared.durable.results import (
     pack_error,
     pack_result,
 )
-from raft.shared.durable.rewinds import pack_calls
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX, refuse_reused_key, step_key
 from raft.shared.durable.task_starts import task_starts
-from raft.shared.durable.typed_values import (
+from raft.shared.durable.values.exact_results import exact_form, with_exact_leaves
+from raft.shared.durable.values.models import MisfitError
+from raft.shared.durable.values.typed_values import (
     plain_arguments,
     plain_result,
     typed_result_owner,

@@ -25,8 +25,8 @@ from raft.shared.durable.call_lists import (
     split_calls,
 )
 from raft.shared.durable.context import ExecutionContext, current_context
-from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
+from raft.shared.durable.replay.execution import Attempt
 from raft.shared.durable.results import StepError
 from raft.shared.durable.task_starts import task_starts
 from raft.shared.fsm.commands import StartRun, StartRuns

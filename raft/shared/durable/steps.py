@@ -12,17 +12,17 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 from raft.logs import get_logger
 from raft.shared.client.conversions import string_value
 from raft.shared.client.validation import Value, check_count, check_delay, check_seconds
-from raft.shared.durable.async_steps import run_async_step
-from raft.shared.durable.context import CurrentRun, ExecutionContext, current_context
-from raft.shared.durable.frames import caller_location
-from raft.shared.durable.results import StepError
-from raft.shared.durable.retries import FinalErrors, StepOptions
-from raft.shared.durable.stray_calls import (
+from raft.shared.durable.checks.stray_calls import (
     check_direct_call,
     check_key_in_fork,
     is_collecting_garbage,
     report_stray_call,
 )
+from raft.shared.durable.context import CurrentRun, ExecutionContext, current_context
+from raft.shared.durable.replay.frames import caller_location
+from raft.shared.durable.replay.retries import FinalErrors, StepOptions
+from raft.shared.durable.results import StepError
+from raft.shared.durable.worker.async_steps import run_async_step
 from raft.types import check_name
 
 _log = get_logger(__name__)

@@ -17,7 +17,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raft.logs import get_logger
-from raft.shared.durable.execution import Attempt
+from raft.shared.durable.replay.execution import Attempt
 
 _log = get_logger(__name__)
 

@@ -31,9 +31,13 @@ if IS_0_1_0:
     from raft.shared.register import RunRecord
     from raft.shared.table import Table as SharedFSM
 else:
-    from raft.shared.durable.execution import Attempt
     from raft.shared.fsm.machine import SharedFSM
     from raft.shared.fsm.run_store import RunRecord
+
+    if importlib.util.find_spec("raft.shared.durable.replay") is None:  # 0.2.0
+        from raft.shared.durable.execution import Attempt
+    else:
+        from raft.shared.durable.replay.execution import Attempt
 
 _RUNS_PREFIX = b"\0raft.shared 3\n"
 _WORKER = -1

@@ -2,8 +2,8 @@
 
 from raft.runtime import THREADS
 from raft.shared import Shared, step_key
-from raft.shared.durable.execution import Attempt
-from raft.shared.durable.source import read_application
+from raft.shared.durable.checks.source import read_application
+from raft.shared.durable.replay.execution import Attempt
 from raft.shared.fsm.commands import ClaimRun, RenewWorker
 from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.run_store import RunRecord

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft.shared.durable import async_steps
-from raft.shared.durable.async_steps import run_async_step
+from raft.shared.durable.worker import async_steps
+from raft.shared.durable.worker.async_steps import run_async_step
 
 TIMEOUT = 20.0  # seconds
 

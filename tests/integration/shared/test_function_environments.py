@@ -9,7 +9,8 @@ import pytest
 
 from raft.errors import InvalidConfigError
 from raft.shared import sleep
-from raft.shared.durable import execution, schedules
+from raft.shared.durable.replay import execution
+from raft.shared.durable.worker import schedules
 from tests.integration.shared.replay_driver import Driver
 
 

@@ -33,7 +33,7 @@ from raft.shared import (
     step_key,
     wait_for,
 )
-from raft.shared.durable.schedules import Schedule
+from raft.shared.durable.worker.schedules import Schedule
 from raft.shared.fsm.commands import ClaimRun, RemoveWorker, RenewWorker
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
@@ -346,7 +346,7 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
     shared, acts, act, monkeypatch
 ):
     """Between two steps its run is given away, as after a pause or the silence of its host."""
-    monkeypatch.setattr("raft.shared.durable.execution._SAFE_OWNERSHIP_SECONDS", 0.3)
+    monkeypatch.setattr("raft.shared.durable.replay.execution._SAFE_OWNERSHIP_SECONDS", 0.3)
     gate = Gate()
     sell = shared.durable(lambda: [gate.slow(), step(act)], name="sell")
     worker, run = shared.work(1), sell.start()
@@ -577,7 +577,7 @@ def in_thread(call):
     ],
 )
 def test_what_cannot_work_fails_at_once_and_says_what_to_write(shared, body, advice, monkeypatch):
-    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 3)
+    monkeypatch.setattr("raft.shared.durable.replay.execution.MAX_STEPS", 3)
 
     error = failure(shared, shared.durable(lambda: body(), name="wrong", pause=60))
 

@@ -8,7 +8,8 @@ from decimal import Decimal
 import pytest
 
 from raft.shared import sleep, step
-from raft.shared.durable import arguments, execution
+from raft.shared.durable.replay import execution
+from raft.shared.durable.values import arguments
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 

@@ -32,8 +32,7 @@ from django.utils.translation import lazy_number
 
 from raft.encoding.values import dump_value, load_value
 from raft.shared import StepError
-from raft.shared.durable.arguments import StepArguments
-from raft.shared.durable.records import (
+from raft.shared.durable.replay.records import (
     add_mark,
     began_without_marks,
     pack_step_error,
@@ -41,6 +40,7 @@ from raft.shared.durable.records import (
     unpack_record,
 )
 from raft.shared.durable.results import pack_error, pack_result, unpack_result
+from raft.shared.durable.values.arguments import StepArguments
 
 # Like the result of `ngettext_lazy`, but without the settings that a translation needs.
 PLURAL = lazy_number(lambda number: "%(n)d %(unit)s" + "s" * (number > 1), str, number="n")

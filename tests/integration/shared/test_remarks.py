@@ -10,9 +10,9 @@ import threading
 import pytest
 
 from raft.shared import Function, sleep, step, wait_for
-from raft.shared.durable.lint import remarks_on
-from raft.shared.durable.source import read_application
-from raft.shared.durable.workers import Worker
+from raft.shared.durable.checks.lint import remarks_on
+from raft.shared.durable.checks.source import read_application
+from raft.shared.durable.worker.workers import Worker
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 
@@ -149,7 +149,7 @@ def test_a_worker_logs_a_remark_when_it_starts(function, remark, caplog, monkeyp
     driver = Driver()
     driver.deploy(function, is_wrapped=False)
     monkeypatch.setattr(Worker, "_start_threads", lambda _: None)
-    monkeypatch.setattr("raft.shared.durable.workers.after_fork_in_child", lambda _: None)
+    monkeypatch.setattr("raft.shared.durable.worker.workers.after_fork_in_child", lambda _: None)
     assert not caplog.text
 
     driver.shared.work()

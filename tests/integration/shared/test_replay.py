@@ -9,7 +9,7 @@ from types import MethodType
 import pytest
 
 from raft.shared import RunFailedError, StepError, changed, receive, sleep, step, step_key, wait_for
-from raft.shared.durable.findings import failing_step
+from raft.shared.durable.replay.findings import failing_step
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
@@ -216,7 +216,7 @@ def test_a_half_finished_loop_over_a_set_stops_in_another_process(driver, act, l
     driver.start(lambda: loop(act, list(map(Name, "abcd"))))
     driver.attempt(stop_after=1)
     monkeypatch.setattr(Name, "order", "dcba")
-    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+    monkeypatch.setattr("raft.shared.durable.replay.history._HASH_SEED", -1)
 
     assert "Loop over sorted(...)" in driver.finish().why
     assert driver.acts == ["a"]
@@ -244,7 +244,7 @@ def test_a_loop_over_a_set_that_ended_early_does_not_end_at_another_item(
     driver.start(function)
     driver.attempt()
     monkeypatch.setattr(Name, "order", "dcba")
-    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+    monkeypatch.setattr("raft.shared.durable.replay.history._HASH_SEED", -1)
 
     assert "Loop over sorted(...)" in driver.finish().why
     assert driver.acts == ["a"]
@@ -258,7 +258,7 @@ def test_a_failed_try_does_not_pass_its_key_to_another_item_of_a_set(driver, fai
     driver.start(function)
     driver.attempt()
     monkeypatch.setattr(Name, "order", "dcba")
-    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+    monkeypatch.setattr("raft.shared.durable.replay.history._HASH_SEED", -1)
 
     assert isinstance(driver.finish().result, StepError)
     assert driver.acts == ["a"]
@@ -276,7 +276,7 @@ def test_sorted_lists_and_sets_of_numbers_go_on_in_another_process(driver, act, 
 
     driver.start(function)
     driver.attempt(stop_after=1)
-    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+    monkeypatch.setattr("raft.shared.durable.replay.history._HASH_SEED", -1)
 
     assert (driver.finish().state, driver.acts) == ("done", ["a1", "a2", "b1", "b2"])
 
@@ -507,7 +507,7 @@ def test_a_finally_block_that_returns_handles_the_error(driver):
 
 
 def test_the_limit_of_steps_cannot_be_swallowed(driver, monkeypatch):
-    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 3)
+    monkeypatch.setattr("raft.shared.durable.replay.execution.MAX_STEPS", 3)
 
     def function():
         while True:
@@ -519,7 +519,7 @@ def test_the_limit_of_steps_cannot_be_swallowed(driver, monkeypatch):
 
 @pytest.fixture
 def three_steps(monkeypatch):
-    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 3)
+    monkeypatch.setattr("raft.shared.durable.replay.execution.MAX_STEPS", 3)
 
 
 def poll_forever():
@@ -545,7 +545,7 @@ def test_cleanup_runs_once_at_the_limit_of_steps(driver, fail, guard):
 
 @pytest.mark.usefixtures("three_steps")
 def test_cleanup_has_a_limit_of_its_own(driver, monkeypatch):
-    monkeypatch.setattr("raft.shared.durable.execution._CLEANUP_STEPS", 2)
+    monkeypatch.setattr("raft.shared.durable.replay.execution._CLEANUP_STEPS", 2)
 
     info = driver.execute(lambda: in_finally(poll_forever, poll_forever))
 
@@ -571,7 +571,7 @@ def test_a_handler_cannot_hide_or_retry_the_limit_of_steps(driver, handler):
 
 @pytest.mark.parametrize(("steps", "state"), [(15, "done"), (25, "failed")])
 def test_marks_have_their_own_share_of_the_size_limit(driver, monkeypatch, steps, state):
-    monkeypatch.setattr("raft.shared.durable.execution.MAX_RUN_BYTES", 10_000)
+    monkeypatch.setattr("raft.shared.durable.replay.execution.MAX_RUN_BYTES", 10_000)
 
     def fill(page):
         page["text"] = "x" * 1000
@@ -680,7 +680,7 @@ each_unproven_loop = pytest.mark.parametrize("loop", [through_helper, in_with_bl
 def test_any_other_endless_loop_warns_once_and_ends_at_the_limit(
     driver, act, loop, monkeypatch, caplog
 ):
-    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 8)
+    monkeypatch.setattr("raft.shared.durable.replay.execution.MAX_STEPS", 8)
     driver.start(lambda: loop(act)).answer("review", {"verdict": "no"})
 
     assert "at most 8 steps" in driver.finish().why
@@ -765,7 +765,7 @@ def test_two_reads_outside_a_loop_are_no_finding(driver):
 
 
 def test_without_source_a_loop_is_never_stopped(driver, act, monkeypatch):
-    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 5)
+    monkeypatch.setattr("raft.shared.durable.replay.execution.MAX_STEPS", 5)
     text = "def function():\n while wait_for('review') != 'yes': step(act, 1)"
     driver.start(without_source(text, act=act)).answer("review", "no")
 

@@ -72,7 +72,7 @@ def resume(monkeypatch):
         driver.start(function)
         driver.attempt(stop_after)
         monkeypatch.setattr(Name, "order", "dcba")
-        monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+        monkeypatch.setattr("raft.shared.durable.replay.history._HASH_SEED", -1)
         return driver.finish()
 
     return resume
@@ -392,7 +392,7 @@ def application(tmp_path, monkeypatch):
 
 def finish_under_another_seed(driver, monkeypatch):
     monkeypatch.setattr(Name, "order", "dcba")
-    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+    monkeypatch.setattr("raft.shared.durable.replay.history._HASH_SEED", -1)
     return driver.finish()
 
 

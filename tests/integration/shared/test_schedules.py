@@ -13,9 +13,9 @@ from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError
 from raft.shared import Shared, SharedMachine, wait_for
 from raft.shared.client.connection import SharedConnection
-from raft.shared.durable import scheduler
 from raft.shared.durable.handles import list_runs
-from raft.shared.durable.schedules import Schedule, takes_due_time
+from raft.shared.durable.worker import scheduler
+from raft.shared.durable.worker.schedules import Schedule, takes_due_time
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.shared.replay_driver import Driver

@@ -6,7 +6,7 @@ from string import ascii_lowercase
 
 import pytest
 
-from raft.shared.durable.sorted_sets import SortedSet
+from raft.shared.durable.values.sorted_sets import SortedSet
 
 
 def test_a_pickled_set_can_be_loaded_without_this_library():

@@ -7,7 +7,7 @@ import pytest
 
 from raft.errors import InvalidConfigError
 from raft.shared import Shared, SharedMachine, changed, sleep, step, wait_for
-from raft.shared.durable.findings import failing_step
+from raft.shared.durable.replay.findings import failing_step
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from raft.testing.cluster import Cluster
 from tests.integration.shared.replay_driver import Driver

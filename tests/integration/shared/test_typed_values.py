@@ -600,7 +600,7 @@ def test_a_step_may_set_a_field_of_a_model_whose_field_names_have_another_order(
 
     driver = start(main)
     driver.attempt()
-    monkeypatch.setattr("raft.shared.durable.arguments._digest_of_order", lambda _: b"other")
+    monkeypatch.setattr("raft.shared.durable.values.arguments._digest_of_order", lambda _: b"other")
 
     assert (driver.finish().result, driver.findings) == (["t", ["token"]], [])
 

@@ -7,7 +7,7 @@ import pytest
 from freezegun import freeze_time
 
 from raft.shared import Shared, SharedMachine
-from raft.shared.durable import scheduler
+from raft.shared.durable.worker import scheduler
 from raft.testing.cluster import Cluster
 
 ANSWER = 10.0  # seconds

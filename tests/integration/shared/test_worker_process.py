@@ -14,9 +14,10 @@ import pytest
 
 from raft.errors import InvalidConfigError, OperationIDError
 from raft.shared import RunFailedError, Shared, SharedMachine, StepError, receive, sleep, step
-from raft.shared.durable import blocking, workers
+from raft.shared.durable import blocking
 from raft.shared.durable.context import current_context
 from raft.shared.durable.task_starts import TaskStarts, task_starts
+from raft.shared.durable.worker import workers
 from raft.shared.fsm.commands import ClaimRun, RemoveWorker, RenewWorker
 from raft.shared.fsm.run_store import RunRecord
 from raft.testing.cluster import Cluster

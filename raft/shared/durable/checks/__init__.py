@@ -1,0 +1,1 @@
+"""The checks: find the code that a replay would not repeat faithfully."""

@@ -1,0 +1,1 @@
+"""The replay: matches a function's calls to the records of its run, and records new steps."""

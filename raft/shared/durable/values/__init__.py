@@ -1,0 +1,1 @@
+"""The values: how arguments, results and errors are recorded and rebuilt."""
