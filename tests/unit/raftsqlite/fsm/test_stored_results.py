@@ -12,7 +12,7 @@ def call(machine, number, needed_from, *, session="n1/1-a", key="", size=10_000)
     return machine.log(lambda _: b"%*d" % (size, number), extensions)
 
 
-@pytest.mark.parametrize(("size", "count", "batch"), [(10_000, 400, 7), (1, 1000, 1)])
+@pytest.mark.parametrize(("size", "count", "batch"), [(10_000, 400, 7), (20, 1000, 1)])
 def test_results_that_their_callers_have_received_are_deleted(machine, size, count, batch):
     logs = [call(machine, number, max(0, number - 9), size=size) for number in range(count)]
     for first in range(0, count, batch):
