@@ -376,7 +376,8 @@ SORTED_HELPER = HELPER.replace("set(names)", "sorted(set(names))")
 @pytest.fixture
 def application(tmp_path, monkeypatch):
     """Return a started run whose function imports `mail_each` from a file, and that file."""
-    (tmp_path / "mailing.py").write_text(HELPER)
+    (tmp_path / "mailing").mkdir()
+    (tmp_path / "mailing" / "__init__.py").write_text(HELPER)
     (tmp_path / "campaign.py").write_text(
         "def send(*args):\n    from mailing import mail_each\n    mail_each(*args)\n"
     )
@@ -386,7 +387,7 @@ def application(tmp_path, monkeypatch):
     driver = Driver()
     campaign = importlib.import_module("campaign")
     driver.start(lambda: [campaign.send(step, mail, User, NAMES), sleep(1)])
-    yield driver, tmp_path / "mailing.py"
+    yield driver, tmp_path / "mailing" / "__init__.py"
     del sys.modules["campaign"], sys.modules["mailing"]
 
 

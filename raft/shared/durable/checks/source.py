@@ -1,7 +1,7 @@
 """Keeps the source text of the application. No other module of durable functions reads a file.
 
-Files are read when a function is defined and when a worker starts, and never during a run. Text is
-used only for the code that it compiles to, so a deployment that replaces files changes nothing.
+Files are read when a function is defined, when a worker starts, and when Python imports them later.
+Text is used only for the code that it compiles to, so replacing the files changes nothing.
 """
 
 from __future__ import annotations
@@ -13,8 +13,7 @@ import sys
 import tokenize
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from glob import escape, glob
-from os.path import dirname, join
+from importlib.machinery import PathFinder
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -22,6 +21,7 @@ from raft.shared.durable.replay.frames import is_library
 
 _texts: dict[str, list[str]] = {}  # each version of a file, by its path
 _specs: dict[str, object] = {}  # of the modules that were read; a reload replaces the spec
+_packages: set[str] = set()  # those that define a durable function, or use `step`
 
 
 def _read(path: str, module: dict[str, Any] | None = None) -> None:
@@ -49,25 +49,40 @@ def read_function(function: Callable[..., Any]) -> FunctionType | None:
 def read_application(functions: Iterable[Callable[..., Any]]) -> None:
     """Read the files that may hold the helpers of these durable functions.
 
-    Those are the application's modules, the files beside them, which a run may import later, and
-    the libraries that they name. An installed package counts if it has a function or uses `step`.
+    Those are the application's modules, also those that it imports later, and the libraries that
+    they name. An installed package counts if it has a function or uses `step`.
     """
+    if _ImportObserver not in sys.meta_path:
+        sys.meta_path.insert(0, _ImportObserver)
     loaded = [vars(each) for each in sys.modules.copy().values() if type(each) is ModuleType]
     modules = [(str(each.get("__name__")).partition(".")[0], each) for each in loaded]
-    packages = {str(each.__module__).partition(".")[0] for each in functions}
-    packages |= {package for package, names in modules if is_api(names.get("step"))}
-    paths, patterns = set[object](), set()
+    _packages.update(str(each.__module__).partition(".")[0] for each in functions)
+    _packages.update(package for package, names in modules if is_api(names.get("step")))
+    paths = set[object]()
     for package, names in modules:
         path, spec = str(names.get("__file__") or ""), names.get("__spec__")
-        is_new = path and package != "raft" and _specs.get(path, ...) is not spec
-        if is_new and (package in packages or not is_library(path)):
+        if _specs.get(path, ...) is not spec and _is_application(package, path):
             _specs[path], values = spec, list(names.values())
-            patterns.add(join(escape(dirname(path)), "*.py"))
             paths |= {each.__code__.co_filename for each in values if type(each) is FunctionType}
-            paths |= {vars(each).get("__file__") for each in values if type(each) is ModuleType}
-    for each in paths.union(*map(glob, patterns)):
+            paths |= {path, *(vars(v).get("__file__") for v in values if type(v) is ModuleType)}
+    for each in paths:
         if str(each).endswith(".py"):
             _read(str(each))
+
+
+def _is_application(package: str, path: str) -> bool:
+    is_source = path.endswith(".py") and package != "raft"
+    return is_source and (package in _packages or not is_library(path))
+
+
+class _ImportObserver:
+    """Keeps the text of a module that is being imported, and leaves the import to other finders."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None = None, _: object = None, /) -> None:
+        spec = PathFinder.find_spec(name, path)
+        if spec and spec.origin and _is_application(name.partition(".")[0], spec.origin):
+            _read(spec.origin)
 
 
 def is_api(value: object) -> bool:
