@@ -113,7 +113,8 @@ class _Table(NamedTuple):
 
 
 def _all_values(rows: list[Any]) -> list[Any]:
-    return list(chain.from_iterable(map(dict.values, rows)))
+    """Return the values of some dicts, and perhaps their keys, without a view for each dict."""
+    return gc.get_referents(*rows)
 
 
 def _read_table(rows: list[Any], path: tuple[Any, ...]) -> _Table | None:
