@@ -226,6 +226,7 @@ def test_an_aborted_command_fails_again_in_a_replay_without_a_budget(servers, mo
 
     with pytest.raises(sqlite3.OperationalError, match="max_steps"):
         servers.sql(ENDLESS)
+    servers.assert_equal()  # a node that stopped before it learned of the abort would run on
 
     servers.deploy([USERS], [servers["n3"]])
     servers.assert_equal()

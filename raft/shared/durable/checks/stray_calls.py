@@ -30,6 +30,7 @@ observers: list[Callable[[str], object]] = []
 # collector would discard their exceptions, including `KeyboardInterrupt`.
 _latest_call = Exception()  # only a container: its `__init__` stores the arguments in `args`
 _this_thread = threading.local()  # the last `info` of each phase, as the attribute of that name
+# mypy objects to calling `__init__` on an instance.
 gc.callbacks.extend([_latest_call.__init__, partial(setattr, _this_thread)])  # type: ignore[misc]
 
 
