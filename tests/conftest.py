@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import tempfile
 import threading
 import time
 import weakref
@@ -62,6 +63,22 @@ def pytest_collection() -> Iterator[None]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def private_temp_root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Give each pytest that a test starts a temporary root apart from that of this suite.
+
+    At its exit, pytest deletes the folders of older runs in its root. Those of this suite are so
+    large that deleting them can take longer than the test may.
+    """
+    tmp_path_factory.getbasetemp()  # this run keeps the usual root
+    with (
+        tempfile.TemporaryDirectory(prefix="t", ignore_cleanup_errors=True) as root,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setenv("PYTEST_DEBUG_TEMPROOT", root)
+        yield
 
 
 class WrittenLog(pytest.LogCaptureFixture):

@@ -55,3 +55,17 @@ def test_a_slow_test_runs_or_is_counted_in_the_last_line(
     passed = [line.split("::test_")[1] for line in lines if line.startswith("PASSED")]
     assert sorted(passed) == expected.split()
     assert lines[-1].startswith(last_line)
+
+
+def test_a_pytest_that_a_test_starts_does_not_clean_up_after_this_suite(tmp_path: Path) -> None:
+    (tmp_path / "test_a.py").write_text("def test_a(tmp_path): print(tmp_path)")
+
+    output = subprocess.check_output(
+        [sys.executable, "-m", "pytest", "-qs"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        text=True,
+    )
+
+    root = next(each for each in Path(output.split()[0]).parents if "pytest-of-" in each.name)
+    assert not tmp_path.is_relative_to(root)
