@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
-import signal
 import sys
 
+from benchmarks.harness.command import exit_on_signals
 from benchmarks.tasks.options import parse_options
 from benchmarks.tasks.plot import save_plot
 from benchmarks.tasks.summary import summarize
@@ -15,22 +14,16 @@ from benchmarks.tasks.summary import summarize
 def main() -> int:
     """Return the exit status, which is 1 if a system has failed."""
     options = parse_options()
-    if options.plot and importlib.util.find_spec("matplotlib") is None:
-        sys.exit("--plot needs matplotlib: pip install matplotlib")
     if options.load:
         try:
             rounds, is_complete = json.loads(options.load.read_text())["rounds"], True
         except (ValueError, KeyError, TypeError):
             sys.exit(f"--load: {options.load} was not written by --json")
-    elif not sys.platform.startswith("linux"):
-        sys.exit("This benchmark needs Linux, because it reads /proc.")
     else:
         # Imported late, so that plotting works in a Python without this library's dependencies.
         from benchmarks.tasks.rounds import run_rounds
 
-        # The children have their own sessions, so only this process can stop them.
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, lambda *_: sys.exit(1))
+        exit_on_signals()
         rounds, is_complete = run_rounds(options)
     print("\n".join(summarize(rounds)))
     if options.plot:

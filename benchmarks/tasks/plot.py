@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
-import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.tasks.settings import Round
-from benchmarks.tasks.summary import PLOTTED_ROWS, format_number, system_names
+from benchmarks.harness.charts import save_charts
+from benchmarks.harness.figures import Round, system_names
+from benchmarks.tasks.summary import PLOTTED_ROWS
 
 _LABELS = {
     "raft3": "this library, three nodes",
@@ -22,26 +21,10 @@ _LABELS = {
 
 
 def save_plot(rounds: Sequence[Round], path: Path) -> None:
-    """Save one bar chart per workload. A bar is the median, and its whisker is the range."""
-    plt = importlib.import_module("matplotlib.pyplot")
-    plt.rcParams.update({"font.size": 8, "svg.fonttype": "none", "svg.hashsalt": "tasks"})
-    figure, charts = plt.subplots(2, 2, figsize=(9, 4.6), layout="constrained")
-    for row, axes in zip(PLOTTED_ROWS, charts.flat, strict=True):
-        labels: list[str] = []
-        for name in sorted(system_names(rounds), key=lambda name: not name.startswith("raft")):
-            if not (values := row.values(rounds, name)):
-                continue
-            median = statistics.median(values)
-            whisker = [[median - min(values)], [max(values) - median]]
-            color = "tab:blue" if name.startswith("raft") else "silver"
-            bars = axes.barh(len(labels), median, xerr=whisker, color=color)
-            axes.bar_label(bars, [format_number(median)], padding=3)
-            system, _, checkout = name.partition(" ")
-            labels.append(f"{_LABELS[system]} {checkout}".strip())
-        axes.set_visible(bool(labels))
-        axes.set_yticks(range(len(labels)), labels)
-        axes.invert_yaxis()
-        axes.margins(x=0.15)
-        axes.set_title(row.title, loc="left")
-        axes.spines[["top", "right"]].set_visible(False)
-    figure.savefig(path, dpi=110)
+    """Save one bar chart per workload."""
+    names = sorted(system_names(rounds), key=lambda name: not name.startswith("raft"))
+    labels = {}
+    for name in names:
+        system, _, checkout = name.partition(" ")
+        labels[name] = f"{_LABELS[system]} {checkout}".strip()
+    save_charts(rounds, PLOTTED_ROWS, labels, path, columns=2, inches=(9, 4.6))

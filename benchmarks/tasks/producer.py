@@ -9,9 +9,11 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from benchmarks.tasks import procfs
+from benchmarks.harness import procfs
+from benchmarks.harness.figures import Figures
+from benchmarks.harness.processes import BenchmarkError, wait_for
 from benchmarks.tasks.adapters.base import Adapter, Handles, executions
-from benchmarks.tasks.settings import BATCH_SIZE, CALLERS, BenchmarkError, Figures, wait_for
+from benchmarks.tasks.settings import BATCH_SIZE, CALLERS
 
 # This library keeps a limited number of finished runs, and every result must still be readable.
 _MAX_BURST = 9_000

@@ -7,20 +7,20 @@ import subprocess
 import time
 from argparse import Namespace
 from dataclasses import replace
-from pathlib import Path
 
-from benchmarks.tasks.settings import BenchmarkError, Round, Settings
+from benchmarks.harness.figures import Round
+from benchmarks.harness.installation import Installation
+from benchmarks.harness.processes import THIS_CHECKOUT, BenchmarkError
+from benchmarks.tasks.settings import Settings
 from benchmarks.tasks.summary import describe
-from benchmarks.tasks.systems import SYSTEMS, Installation, NotInstalledError
+from benchmarks.tasks.systems import SYSTEMS
 from benchmarks.tasks.turn import Turn
-
-_THIS_CHECKOUT = Path(__file__).resolve().parents[2]
 
 
 def run_rounds(options: Namespace) -> tuple[list[Round], bool]:
     """Return the figures of all rounds, and True if every turn succeeded."""
     installation = Installation(options.peers and options.peers.resolve())
-    versions = _installed_versions(options.systems, installation)
+    versions = installation.report({name: SYSTEMS[name] for name in options.systems})
     turns = [turn for system in versions for turn in _plan_turns(system, options)]
     if not turns:
         raise SystemExit("Nothing to measure: no installed system supports these workloads.")
@@ -49,18 +49,6 @@ def run_rounds(options: Namespace) -> tuple[list[Round], bool]:
     return rounds, is_complete
 
 
-def _installed_versions(systems: list[str], installation: Installation) -> dict[str, list[str]]:
-    versions = {}
-    for system in systems:
-        try:
-            versions[system] = installation.versions(SYSTEMS[system])
-        except NotInstalledError as error:
-            print(f"{system} is skipped: {error}")
-        else:
-            print(f"{system}: {', '.join(versions[system])}")
-    return versions
-
-
 def _plan_turns(system: str, options: Namespace) -> list[tuple[str, Settings]]:
     """Return the turns of a system, each with the name under which its figures are reported."""
     workloads = [each for each in SYSTEMS[system].workloads if each in options.workloads]
@@ -73,7 +61,7 @@ def _plan_turns(system: str, options: Namespace) -> list[tuple[str, Settings]]:
             replace(settings, workloads=[each for each in workloads if each != "start_many"]),
             replace(settings, workloads=["start_many"], threads=options.start_many_threads),
         ]
-    checkouts = {system: _THIS_CHECKOUT}
+    checkouts = {system: THIS_CHECKOUT}
     checkouts |= {f"{system} {path}": path.resolve() for path in options.checkout}
     return [
         (name, replace(variant, checkout=str(checkout)))

@@ -2,43 +2,17 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
-from benchmarks.tasks.settings import Figures, Round
-
-_NOISY_CORES = 0.2
-
-
-class Figure(NamedTuple):
-    """The place of one figure in a round. An empty `system` is the one that is summarized."""
-
-    workload: str
-    key: str
-    system: str = ""
-
-    def of(self, results: Round, system: str) -> float | None:
-        return results.get(self.system or system, {}).get(self.workload, {}).get(self.key)
-
-
-class Row(NamedTuple):
-    """A figure, and the figure that it is divided by."""
-
-    title: str
-    figure: Figure
-    baseline: Figure | None = None
-
-    def values(self, rounds: Sequence[Round], system: str) -> list[float]:
-        """Return one value for each round that has the necessary figures."""
-        values = []
-        for results in rounds:
-            value = self.figure.of(results, system)
-            baseline = self.baseline.of(results, system) if self.baseline else 1.0
-            if value is not None and baseline:
-                values.append(value / baseline)
-        return values
-
+from benchmarks.harness.figures import (
+    NOISY_CORES,
+    Figure,
+    Figures,
+    Round,
+    Row,
+    median_and_range,
+    system_names,
+)
 
 _CELERY_RATE = Figure("tasks", "rate", "celery")
 _TASKS = Row("tasks a second with 16 callers", Figure("tasks", "rate"))
@@ -77,16 +51,6 @@ HEADLINE_ROWS = (
 )
 
 
-def system_names(rounds: Sequence[Round]) -> list[str]:
-    """Return the names of all systems that have figures."""
-    return list(dict.fromkeys(name for results in rounds for name in results))
-
-
-def format_number(value: float) -> str:
-    """Return the value with about three significant digits."""
-    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
-
-
 def describe(figures: Figures) -> str:
     """Return the progress line for one measurement."""
     if "median_ms" in figures:
@@ -96,7 +60,7 @@ def describe(figures: Figures) -> str:
     roles = ("servers", "workers", "producer")
     shares = ", ".join(f"{role} {figures[f'{role}_cpu_ms']:.2f}" for role in roles)
     text = f"{figures['rate']:,.0f} a second, {figures['cpu_ms']:.2f} ms of CPU each ({shares})"
-    if figures["other_cores"] > _NOISY_CORES:
+    if figures["other_cores"] > NOISY_CORES:
         text += f"; NOISY: other programs used {figures['other_cores']:.1f} cores"
     if figures["repeated"]:
         text += f"; {figures['repeated']} EXECUTED MORE THAN ONCE"
@@ -112,18 +76,10 @@ def summarize(rounds: Sequence[Round]) -> Iterator[str]:
         if measured:
             yield f"\n{row.title}"
         for name, values in measured.items():
-            yield f"  {name:28}{_median_and_range(values, len(rounds))}"
+            yield f"  {name:28}{median_and_range(values, len(rounds))}"
     for name in names:
         if name.split()[0] == "raft3":
             yield f"\n| | {name} |\n|---|---|"
             for row in HEADLINE_ROWS:
-                cell = _median_and_range(row.values(rounds, name), len(rounds))
+                cell = median_and_range(row.values(rounds, name), len(rounds))
                 yield f"| {row.title} | {cell} |"
-
-
-def _median_and_range(values: Sequence[float], rounds: int) -> str:
-    if not values:
-        return "not measured"
-    median, low, high = map(format_number, (statistics.median(values), min(values), max(values)))
-    incomplete = f", in only {len(values)} of {rounds} rounds" if len(values) < rounds else ""
-    return f"{median} ({low} to {high}){incomplete}"

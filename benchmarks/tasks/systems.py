@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
-import sys
-from pathlib import Path
 from typing import NamedTuple
-
-from benchmarks.tasks.settings import TIMEOUT
 
 WORKLOADS = ("tasks", "steps", "start_many", "latency", "wakeups")
 
@@ -36,52 +29,3 @@ SYSTEMS = {
     "temporal": System("temporal", _COMMON, ("temporal",), ("temporalio",)),
     "temporal-local": System("temporal", ("steps",), ("temporal",), ("temporalio",)),
 }
-
-_PRINT_VERSIONS = """
-import importlib.metadata, platform, sys
-for name in sys.argv[1:]:
-    try:
-        print(name, importlib.metadata.version(name))
-    except importlib.metadata.PackageNotFoundError:
-        sys.exit(f"the Python package {name} is not installed")
-print("Python", platform.python_version())
-"""
-
-
-class NotInstalledError(Exception):
-    """A program or a Python package of a peer is missing."""
-
-
-class Installation(NamedTuple):
-    """A folder that `setup.sh` has filled, or None for PATH and the current interpreter."""
-
-    folder: Path | None
-
-    def python(self, system: System) -> str:
-        if self.folder and system.packages:
-            return str(self.folder / "venv" / "bin" / "python")
-        return sys.executable
-
-    def program(self, name: str) -> str:
-        path = shutil.which(name, path=self.folder / "servers" / "bin" if self.folder else None)
-        if path is None:
-            raise NotInstalledError(f"the program {name} is not installed")
-        return os.path.abspath(path)
-
-    def versions(self, system: System) -> list[str]:
-        """Return the versions of a system's parts, or raise `NotInstalledError`."""
-        programs = [self.program(name) for name in system.programs]
-        versions = _output([self.python(system), "-c", _PRINT_VERSIONS, *system.packages])
-        if programs:
-            versions += _output([programs[0], "--version"])[:1]
-        return versions
-
-
-def _output(command: list[str]) -> list[str]:
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
-    except OSError as error:
-        raise NotInstalledError(str(error)) from error
-    if done.returncode:
-        raise NotInstalledError(done.stderr.strip())
-    return done.stdout.splitlines()

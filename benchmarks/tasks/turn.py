@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import shutil
 import signal
-import subprocess
-import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from benchmarks.tasks.settings import (
-    EXECUTIONS_FILE,
-    FIGURES_FILE,
-    MAX_TASKS,
+from benchmarks.harness.figures import Figures
+from benchmarks.harness.installation import Installation
+from benchmarks.harness.processes import (
     TIMEOUT,
     BenchmarkError,
-    Figures,
-    Settings,
-    wait_for,
+    Process,
+    Processes,
+    wait_until_ready,
 )
-from benchmarks.tasks.systems import SYSTEMS, Installation
+from benchmarks.tasks.settings import EXECUTIONS_FILE, FIGURES_FILE, MAX_TASKS, Settings
+from benchmarks.tasks.systems import SYSTEMS
 from examples.kv.tour import free_address
-
-Process = subprocess.Popen[bytes]
 
 _TEMPORAL_SETTINGS = (
     "frontend.enableServerVersionCheck=false",  # the check would contact the internet
@@ -43,21 +38,15 @@ class Turn:
     def __init__(self, settings: Settings, installation: Installation) -> None:
         self._settings = dataclasses.replace(settings, addresses=[], pids={})
         self._program = installation.program
-        self._python = installation.python(SYSTEMS[settings.system])
-        self._processes: list[tuple[Process, signal.Signals]] = []
-        self.folder = Path(tempfile.mkdtemp(prefix="bench-tasks-"))
-        # Nothing is inherited, because the environment may name a proxy or a real cluster.
-        self._environment = {"PATH": os.defpath, "HOME": str(self.folder), "LANG": "C.UTF-8"}
-        if settings.checkout:
-            self._environment["PYTHONPATH"] = settings.checkout
+        self._python = installation.python(SYSTEMS[settings.system].packages)
+        self._processes = Processes("bench-tasks-", settings.checkout)
+        self.folder = self._processes.folder
 
     def measure(self) -> dict[str, Figures]:
         """Return the figures of each workload. The folder remains only after an error."""
         try:
             with open(self.folder / EXECUTIONS_FILE, "wb") as file:
                 file.truncate(MAX_TASKS)
-            # The working directory precedes PYTHONPATH, so other checkouts run this benchmark too.
-            (self.folder / "benchmarks").symlink_to(Path(__file__).resolve().parents[1])
             self._start_servers()
             for number in range(self._settings.workers):
                 self._start_worker(number)
@@ -67,7 +56,7 @@ class Turn:
                 raise BenchmarkError(lines[-1] if lines else "the producer was killed")
             figures: dict[str, Figures] = json.loads((self.folder / FIGURES_FILE).read_text())
         finally:
-            self._stop()
+            self._processes.stop()
         shutil.rmtree(self.folder, ignore_errors=True)
         return figures
 
@@ -99,16 +88,12 @@ class Turn:
         self._settings.addresses.append(str(socket))
         command = [self._program("redis-server"), "--port", "0", "--unixsocket", str(socket)]
         command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
-        _wait_until_ready(self._spawn("servers", command), socket.exists, "Redis")
+        wait_until_ready(self._spawn("servers", command), socket.exists, "Redis")
 
     def _start_postgres(self) -> None:
         data = str(self.folder / "postgres")
         self._settings.addresses.append(data)
-        os.mkdir(data, 0o700)
-        user = "nobody" if os.geteuid() == 0 else None  # Postgres refuses to run as root
-        if user:
-            self.folder.chmod(0o711)
-            shutil.chown(data, user)
+        user = self._processes.make_postgres_folder(Path(data))
         command = [self._program("initdb"), "--no-sync", "--auth=trust", "--username=bench", data]
         if self._spawn("initdb", command, user=user).wait(TIMEOUT):
             raise BenchmarkError("initdb failed")
@@ -119,9 +104,9 @@ class Turn:
         probe = [self._program("pg_isready"), "--quiet", "--host", data]
 
         def is_ready() -> bool:
-            return subprocess.run(probe, env=self._environment, timeout=TIMEOUT).returncode == 0
+            return self._processes.run(probe).returncode == 0
 
-        _wait_until_ready(server, is_ready, "Postgres")
+        wait_until_ready(server, is_ready, "Postgres")
 
     def _start_temporal(self) -> None:
         address = free_address()
@@ -134,14 +119,14 @@ class Turn:
             command += ["--dynamic-config-value", setting]
         server = self._spawn("servers", command, {"TEMPORAL_VERSION_CHECK_DISABLED": "1"})
         log = self.folder / "servers.log"
-        _wait_until_ready(server, lambda: f":{port}" in log.read_text(), "Temporal")
+        wait_until_ready(server, lambda: f":{port}" in log.read_text(), "Temporal")
 
     def _start_worker(self, number: int) -> None:
         """Start a worker and wait for it, because a peer's first worker creates the tables."""
         addresses = self._settings.addresses
         variables = {"RAFT_SOCKET": addresses[number % len(addresses)]}
         worker = self._start_child("workers", variables if self._settings.checkout else None)
-        _wait_until_ready(worker, (self.folder / f"ready-{worker.pid}").exists, "a worker")
+        wait_until_ready(worker, (self.folder / f"ready-{worker.pid}").exists, "a worker")
 
     def _start_child(self, role: str, variables: dict[str, str] | None = None) -> Process:
         settings = json.dumps(dataclasses.asdict(self._settings))
@@ -156,31 +141,7 @@ class Turn:
         user: str | None = None,
         stop_signal: signal.Signals = signal.SIGKILL,
     ) -> Process:
-        with open(self.folder / f"{role}.log", "ab") as log:
-            process = subprocess.Popen(
-                command,
-                cwd=self.folder,
-                env=self._environment | (variables or {}),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                user=user,
-                start_new_session=True,
-            )
-        self._processes.append((process, stop_signal))
+        process = self._processes.spawn(role, command, variables, user, stop_signal)
         if role in ("servers", "workers"):
             self._settings.pids.setdefault(role, []).append(process.pid)
         return process
-
-    def _stop(self) -> None:
-        for process, stop_signal in reversed(self._processes):
-            if process.poll() is None:
-                os.killpg(process.pid, stop_signal)
-        for process, _ in self._processes:
-            process.wait(TIMEOUT)
-
-
-def _wait_until_ready(process: Process, is_ready: Callable[[], bool], name: str) -> None:
-    wait_for(lambda: process.poll() is not None or is_ready(), name)
-    if process.returncode is not None:
-        raise BenchmarkError(f"{name} exited with status {process.returncode}")

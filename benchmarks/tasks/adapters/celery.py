@@ -9,8 +9,9 @@ from typing import Any
 import celery
 from celery.signals import worker_ready
 
+from benchmarks.harness.processes import TIMEOUT
 from benchmarks.tasks.adapters.base import Adapter, count_execution, empty_step
-from benchmarks.tasks.settings import CALLERS, STEPS, TIMEOUT, Settings
+from benchmarks.tasks.settings import CALLERS, STEPS, Settings
 
 
 class Celery(Adapter):

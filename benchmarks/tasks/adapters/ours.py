@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import raft
+from benchmarks.harness.processes import TIMEOUT, BenchmarkError, wait_for
 from benchmarks.tasks.adapters.base import Adapter, count_execution, empty_step
-from benchmarks.tasks.settings import CALLERS, STEPS, TIMEOUT, BenchmarkError, Settings, wait_for
+from benchmarks.tasks.settings import CALLERS, STEPS, Settings
 from raft.client import RaftClient
 from raft.shared import Shared, step
 

@@ -8,8 +8,9 @@ from typing import Any
 
 import procrastinate
 
+from benchmarks.harness.processes import wait_for
 from benchmarks.tasks.adapters.base import AsyncAdapter, count_execution
-from benchmarks.tasks.settings import CALLERS, Settings, wait_for
+from benchmarks.tasks.settings import CALLERS, Settings
 
 _CONCURRENCY = 30
 _STATUS_POLL_INTERVAL = 0.001  # seconds

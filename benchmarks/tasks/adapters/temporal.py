@@ -11,8 +11,9 @@ from temporalio import activity, worker, workflow
 from temporalio.client import Client
 from temporalio.runtime import Runtime, TelemetryConfig
 
+from benchmarks.harness.processes import TIMEOUT
 from benchmarks.tasks.adapters.base import AsyncAdapter, count_execution, empty_step
-from benchmarks.tasks.settings import STEPS, TIMEOUT
+from benchmarks.tasks.settings import STEPS
 
 _LIMITS = {"start_to_close_timeout": timedelta(seconds=TIMEOUT)}
 
