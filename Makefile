@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
+.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-web bench-tasks bench-stores bench-parts docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -125,6 +125,9 @@ bench: $(VENV)/.installed-demo  ## measure apply() on three durable processes
 
 bench-quick: $(VENV)/.installed-demo  ## see in two minutes whether anything has become slower (needs Go)
 	$(RUN) -m benchmarks.bench_quick $(ARGS)
+
+bench-web: $(VENV)/.installed-demo  ## compare a web worker's reads and writes with etcd, Postgres and Redis
+	$(RUN) -m benchmarks.web $(ARGS)
 
 bench-tasks: $(VENV)/.installed-demo  ## compare durable functions with Celery, DBOS, Procrastinate and Temporal
 	$(RUN) -m benchmarks.tasks $(ARGS)

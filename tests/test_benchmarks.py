@@ -1,6 +1,26 @@
-"""Test that the benchmark commands in docs/performance.md select the systems that they name."""
+"""Test how `make bench` selects systems, and test `make bench-web` with this library alone."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
 
 from benchmarks.systems import NAMES, select
+from benchmarks.web.settings import Load
+from benchmarks.web.summary import Report, summarize
+
+ROOT = Path(__file__).parents[1]
+QUIET = {"other_cores": 0}
+DROP_THE_WRITES_OF_LOADS = """
+def _lossy_call(self, command, timeout, call=RaftClient.call):
+    return None if command.startswith(b"key/") else call(self, command, timeout)
+
+RaftClient.call = _lossy_call
+"""
 
 
 def test_a_whole_name_selects_only_that_system():
@@ -17,3 +37,62 @@ def test_a_part_of_a_name_selects_every_system_that_contains_it():
 
 def test_an_empty_list_selects_all_systems():
     assert select("") == list(NAMES)
+
+
+def bench_web(*arguments):
+    command = [sys.executable, "-m", "benchmarks.web", *map(str, arguments)]
+    # After the timeout, SIGTERM lets the benchmark stop its servers.
+    return subprocess.run(["timeout", "100", *command], cwd=ROOT, capture_output=True, text=True)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+def test_the_web_benchmark_measures_this_library_and_fails_a_checkout_that_loses_writes(
+    tmp_path,
+):
+    lossy, report = tmp_path / "lossy", tmp_path / "web.json"
+    shutil.copytree(ROOT / "raft", lossy / "raft")
+    with open(lossy / "raft" / "client.py", "a") as file:
+        file.write(DROP_THE_WRITES_OF_LOADS)
+    (tmp_path / "venv").mkdir()
+    sizes = ["--rounds=1", "--seconds=0.05", "--loads=write:1,read:3x2"]
+
+    done = bench_web("--peers", tmp_path, "--checkout", lossy, "--json", report, *sizes)
+
+    failure = re.search(r"raft lossy FAILED: the last write .* lost; .* in (.*)", done.stdout)
+    assert failure, done.stdout + done.stderr
+    shutil.rmtree(failure[1])
+    assert done.returncode == 1
+    assert "etcd is skipped" in done.stdout
+    (results,) = json.loads(report.read_text())["rounds"]
+    assert {name: list(loads) for name, loads in results.items()} == {
+        "raft": ["write:1", "read:3x2"]
+    }
+    assert done.stdout.endswith(bench_web("--load", report).stdout)
+
+
+def test_the_web_summary_gives_the_median_of_the_ratios_within_each_round():
+    def figures(rate, servers, p99):
+        return {"read:1": {"rate": rate, "servers_cpu_us": servers, "p99_ms": p99} | QUIET}
+
+    rounds = [
+        {
+            "raft": figures(ours, 30, 1),
+            "raft old": figures(100, 90, 4),
+            "etcd": figures(etcd, 60, 9),
+        }
+        for ours, etcd in [(100, 100), (200, 50), (300, 150)]
+    ]
+    options = {"loads": ["read:1"], "sync_delay": 0, "net_delay": 0, "pause": 0}
+
+    summary = "\n".join(summarize(Report(options, {}, 0.1, rounds, [])))
+
+    assert re.search(r"raft / etcd +rate 2.00 \(1.00 to 4.00\).*servers only 0.50", summary)
+    assert re.search(r"raft / raft old +rate 2.00 \(1.00 to 3.00\).*p99 0.25", summary)
+
+
+@pytest.mark.parametrize("text", ["write", "write:0", "write:13", "read:3x", "delete:1"])
+def test_an_invalid_load_of_the_web_benchmark_is_rejected(text):
+    with pytest.raises(ValueError, match="expected a load such as"):
+        Load.parse(text)

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 _PROC = Path("/proc")
 
 
 def cpu_seconds(roles: dict[str, list[int]]) -> dict[str, float]:
     """Return the CPU time of each role's processes, including their descendants."""
-    children: dict[int, list[int]] = {}
-    ticks: dict[int, int] = {}
-    for pid in map(int, filter(str.isdecimal, os.listdir(_PROC))):
-        try:
-            fields = (_PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        except OSError:
-            continue  # the process has exited
-        children.setdefault(int(fields[1]), []).append(pid)
-        ticks[pid] = sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
+    children, ticks = _process_tree()
 
     def total(pids: list[int]) -> int:
         return sum(ticks.get(pid, 0) + total(children.get(pid, [])) for pid in pids)
@@ -47,3 +41,44 @@ def voluntary_switches(pids: Iterable[int]) -> dict[int, int]:
                 status.split(b"\nvoluntary_ctxt_switches:")[1].split()[0]
             )
     return counts
+
+
+class Usage(NamedTuple):
+    """The CPU time of a thread, and how often it has blocked."""
+
+    seconds: float = 0.0
+    wakeups: int = 0
+
+
+def usage_by_thread(pid: int, ignored: str) -> dict[int, Usage]:
+    """Return the usage of the live threads of a process and its descendants, by thread id.
+
+    The times are exact, whereas `cpu_seconds` counts ticks. Programs named `ignored` are left out.
+    """
+    children, _ = _process_tree()
+    usage, family = {}, [pid]
+    while family:
+        member = family.pop()
+        family += children.get(member, [])
+        with suppress(OSError):  # the process has exited
+            if (_PROC / f"{member}/comm").read_text().strip() == ignored:
+                continue
+            for thread, wakeups in voluntary_switches([member]).items():
+                with suppress(OSError):
+                    times = (_PROC / f"{member}/task/{thread}/schedstat").read_text()
+                    usage[thread] = Usage(int(times.split()[0]) / 1e9, wakeups)
+    return usage
+
+
+def _process_tree() -> tuple[dict[int, list[int]], dict[int, int]]:
+    """Return the children and the CPU ticks of every process."""
+    children: dict[int, list[int]] = {}
+    ticks: dict[int, int] = {}
+    for pid in map(int, filter(str.isdecimal, os.listdir(_PROC))):
+        try:
+            fields = (_PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        except OSError:
+            continue  # the process has exited
+        children.setdefault(int(fields[1]), []).append(pid)
+        ticks[pid] = sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
+    return children, ticks
