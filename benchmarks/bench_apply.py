@@ -13,7 +13,6 @@ import os
 import shutil
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -21,7 +20,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks import bench_runs
-from benchmarks.member import SOCKET
 from benchmarks.systems import (
     REFERENCE,
     MissingError,
@@ -39,8 +37,8 @@ _STOP_TIMEOUT = 20.0
 class Load(NamedTuple):
     """A workload, such as `8` (callers), `o1024` (outstanding), `verify_leader:64` or `lease:64`.
 
-    `follower/call:64` submits through a follower. `client/call:64` submits to the leader from a
-    separate process. `busy/8` adds a CPU-bound thread to the leader's process.
+    `follower/call:64` submits through a follower. `busy/8` adds a CPU-bound thread to the
+    leader's process.
     """
 
     mode: str
@@ -128,9 +126,6 @@ def measure(
         leader = nodes[min(nodes)].ask(do="leader")
         places[""] = places["busy"] = nodes[leader]
         places["follower"] = nodes[min(nodes.keys() - {leader}, default=leader)]
-        if any(load.place == "client" for load in loads):
-            socket = f"unix://{folder / leader / SOCKET}"
-            places["client"] = Node(sys.executable, "-m", "benchmarks.client", socket)
         nodes[leader].ask(do="callers", count=8, seconds=1.0, bytes=size)  # warm up
         for load in loads:
             if load.place == "busy":
@@ -162,7 +157,7 @@ def measure(
                 switches,
             )
     finally:
-        for node in {*nodes.values(), *places.values()}:
+        for node in nodes.values():
             node.stop()
         shutil.rmtree(folder)
     return results
@@ -238,6 +233,8 @@ def main() -> None:
         bench_runs.main()
         return
     loads = [Load.parse(text) for text in options.loads.split(",")]
+    if any(load.place not in ("", "follower", "busy") for load in loads):
+        parser.error("a load's prefix is follower/ or busy/; `make bench-web` measures clients")
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-", dir=options.folder))
     try:
         print(describe_python())

@@ -1,4 +1,4 @@
-"""A load generator that connects to a node through `RaftClient`, as a web worker would.
+"""A load generator that calls a node through `RaftClient`, for `benchmarks.bench_growth`.
 
 It accepts the same JSON requests as `benchmarks.member`.
 """

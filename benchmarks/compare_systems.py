@@ -6,15 +6,17 @@ import base64
 import json
 import os
 import re
+import shutil
 import signal
 import socket
+import subprocess
 from collections.abc import Sequence
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from benchmarks import neighbours, systems
+from benchmarks import systems
 from benchmarks.compare_service import (
     LocalReadRaftService,
     RaftService,
@@ -26,6 +28,36 @@ from benchmarks.compare_service import (
 from benchmarks.systems import MissingError
 from examples.kv.tour import free_address
 from tests.e2e.processes.hosts import PATIENCE
+
+
+def _prepare_postgres(folder: Path) -> tuple[list[str], str]:
+    """Create a database, and return the command that serves it and its URL."""
+    programs = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/bin"))
+    user = []
+    if os.geteuid() == 0:  # Postgres refuses to run as root
+        user = ["runuser", "-u", "postgres", "--"]
+        shutil.chown(folder, "postgres")
+        folder.parent.chmod(0o755)
+    data = str(folder / "data")
+    make = [*user, str(programs / "initdb"), "-U", "bench", "-A", "trust", "-D", data]
+    subprocess.run(make, check=True, capture_output=True)
+    host, _, port = free_address().rpartition(":")
+    run = [*user, str(programs / "postgres"), "-D", data, "-h", host, "-p", port, "-k", str(folder)]
+    return run, f"postgres://bench@{host}:{port}/postgres"
+
+
+def _etcd_commands(folder: Path) -> list[list[str]]:
+    peers = {f"n{number}": f"http://{free_address()}" for number in range(3)}
+    clients = {name: f"http://{free_address()}" for name in peers}
+    cluster = ",".join(f"{name}={url}" for name, url in peers.items())
+    options = (
+        "--name {0} --data-dir {1}/{0} --listen-client-urls {2} --advertise-client-urls {2}"
+        " --listen-peer-urls {3} --initial-advertise-peer-urls {3} --initial-cluster {4}"
+    )
+    return [
+        ["etcd", *options.format(name, folder, clients[name], peers[name], cluster).split()]
+        for name in peers
+    ]
 
 
 class Redis(Service):
@@ -93,7 +125,7 @@ class Postgres(Service):
     def start(self) -> str:
         psycopg = require_package("psycopg")
         try:
-            [self._command], address = neighbours.SERVERS["postgres"](self.folder)
+            self._command, address = _prepare_postgres(self.folder)
         except (FileNotFoundError, LookupError) as error:
             raise MissingError("Postgres is not installed") from error
         self.addresses = [address]
@@ -137,7 +169,7 @@ class Etcd(Service):
     def start(self) -> str:
         version = version_of("etcd")
         version_of("etcdctl", "version")
-        for command in neighbours.SERVERS["etcd, 3 nodes"](self.folder)[0]:
+        for command in _etcd_commands(self.folder):
             self.servers.append(self.spawn(*command))
             url = command[command.index("--listen-client-urls") + 1]
             self.addresses.append(url.removeprefix("http://"))
