@@ -9,6 +9,7 @@ python -m raft.testing.simulation --count 60 --elections
 python -m raft.testing.simulation --count 60 --losing
 python -m raft.testing.simulation --count 60 --activation
 python -m raft.testing.simulation --count 60 --persistent
+python -m raft.testing.simulation --count 20 --reads
 
 Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
@@ -42,6 +43,7 @@ _TOPIC_HELP = {
     "losing": "end each run with an undetectable rollback, and check that the lost writes are kept",
     "activation": "also simulate the first use of new features while voters are silent",
     "persistent": "use state machines on disk, whose files are lost or replaced by older copies",
+    "reads": "also simulate followers that ask a deposed leader for a read index",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
 _MIN_SEEDS_FOR_COVERAGE = (

@@ -25,19 +25,20 @@ from raft.testing.simulation.liveness import LivenessTrials
 from raft.testing.simulation.lost_writes import LostWritesTrial
 from raft.testing.simulation.membership_faults import MembershipFaults
 from raft.testing.simulation.operations import Operations
+from raft.testing.simulation.reads import ReadTrials
 from raft.testing.simulation.rogue_servers import RogueServerFaults
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.state_faults import StateFaults
 from raft.testing.simulation.upgrades import UpgradeTrials
 
 Topic: TypeAlias = Literal[
-    "", "service", "forgetting", "elections", "losing", "activation", "persistent"
+    "", "service", "forgetting", "elections", "losing", "activation", "persistent", "reads"
 ]
 """Selects the modules that add faults.
 
 "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`, and "elections" `elections`.
 "activation" adds `activation`, and "losing" ends the run with the trial in `lost_writes`.
-"persistent" adds `state_faults`.
+"persistent" adds `state_faults`, and "reads" `reads`.
 """
 
 _MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
@@ -59,6 +60,7 @@ class Nemesis:
         trials = LivenessTrials(cluster, self._operations, self._repair_all)
         self._upgrades: UpgradeTrials | None = None
         self._activation: ActivationTrials | None = None
+        self._reads: ReadTrials | None = None
         self._groups: tuple[FaultGroup, ...] = (
             servers,
             NetworkFaults(cluster),
@@ -82,6 +84,9 @@ class Nemesis:
         elif about == "activation":
             self._activation = ActivationTrials(cluster, self._operations, self.repair)
             self._groups += (self._activation,)
+        elif about == "reads":
+            self._reads = ReadTrials(cluster, self._operations, self.repair)
+            self._groups += (self._reads,)
         elif about == "persistent":
             # This group must be repaired before `ServerFaults` restarts the servers.
             self._groups = (StateFaults(cluster), *self._groups)
@@ -112,6 +117,12 @@ class Nemesis:
     def rebuilt(self) -> int:
         """The number of servers rebuilt so far."""
         return self._operations.rebuilt
+
+    def run_required_trials(self) -> None:
+        """Run the trials that every run of this topic must contain, before any random fault."""
+        if self._reads is not None:
+            for name in self._reads.run_each():
+                self.counts[name] += 1
 
     def run(self, until: float) -> None:
         """Inject faults until the virtual time `until`."""

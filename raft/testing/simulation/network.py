@@ -21,6 +21,7 @@ from raft.messages import (
     ForwardRequest,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    ReadIndexRequest,
     Request,
     RequestVoteRequest,
     RequestVoteResponse,
@@ -180,6 +181,8 @@ class SimNetwork:
         self.invariants = invariants
         self.hosts: dict[ServerAddress, Host] = {}
         self.blocked_links: dict[tuple[ServerAddress, ServerAddress], None] = {}
+        # Links on which read index requests and their responses pass, even while they are blocked.
+        self.open_for_reads: dict[tuple[ServerAddress, ServerAddress], None] = {}
         self.loss = 0.0  # probability that a message is dropped
         # Probability that a non-pipelined request is duplicated, or delayed if it must not be
         # duplicated.
@@ -273,16 +276,19 @@ class SimNetwork:
         `on_answer` is called outside any task, so it must not block. It is never called if the
         request or the response is lost.
         """
-        if self.is_lost(source.address, target, large=frame.is_large):
+        is_exempt = (source.address, target) in self.open_for_reads and isinstance(
+            frame.request(), ReadIndexRequest
+        )
+        if not is_exempt and self.is_lost(source.address, target, large=frame.is_large):
             return
 
         def respond(answer: Answer) -> None:
-            if not self.is_lost(target, source.address):
+            if is_exempt or not self.is_lost(target, source.address):
                 self.scheduler.call_later(self.delay(source.address), lambda: on_answer(answer))
 
         def arrive(reader: SnapshotReader | None) -> None:
             host = self.host(target)
-            if not self.is_open(source.address, target):
+            if not is_exempt and not self.is_open(source.address, target):
                 self.lost += 1
             elif host is None:
                 respond(Answer.of(None, PeerUnreachableError(f"nobody answers at {target}")))

@@ -23,6 +23,7 @@ from raft.testing.simulation.cluster import NodeFailedError, SimCluster, SimServ
 from raft.testing.simulation.machine import CommandRefusedError, FSMFactory
 from raft.testing.simulation.nemesis import Nemesis, Topic
 from raft.testing.simulation.operations import add_voter, transfer_to
+from raft.testing.simulation.reads import TrialNotReachedError
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
 from raft.types import ServerSuffrage
@@ -111,6 +112,8 @@ def found_by(error: BaseException) -> str:
         return "oracle" if str(error).startswith("oracle: ") else "invariant"
     if isinstance(error, WrongEndError):
         return "oracle"
+    if isinstance(error, TrialNotReachedError):
+        return "crash"  # a fault of the simulation, which must not count as a detected bug
     if isinstance(error, NodeFailedError):
         return "halt" if isinstance(error.__cause__, RaftInternalError) else "crash"
     return "liveness" if isinstance(error, SimulationError) else "crash"
@@ -139,7 +142,7 @@ def run_seed(
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
     scenario.cluster.has_durable_fsms = (
         machine is None
-        and about not in ("losing", "persistent")
+        and about not in ("losing", "persistent", "reads")
         and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
     )
     has_sessions = about == "activation" or (about == "persistent" and seed % 2 == 1)
@@ -184,7 +187,8 @@ class Scenario:
         self._configure = _random_settings(scheduler, about=about)
         self.cluster = SimCluster(scheduler, self._configure)
         self.cluster.clock_drift = _MAX_CLOCK_DRIFT * scheduler.pick(2)
-        if seed // 2 % _LEASE_SEED_PERIOD == 2:
+        # The trials of `reads` stop a leader's clock, which lease reads do not tolerate.
+        if seed // 2 % _LEASE_SEED_PERIOD == 2 and about != "reads":
             # A separate RNG leaves other choices unchanged.
             self.cluster.lease_rng = random.Random(seed)
         self.oracle = self.cluster.oracle
@@ -212,6 +216,7 @@ class Scenario:
             world.spawn(f"doubter-{number}", self._stale_read_client(number))
             for number in range(_STALE_READ_CLIENTS)
         ]
+        self._nemesis.run_required_trials()
         self._nemesis.run(scheduler.now + self._seconds)
         self._nemesis.end()
         healed_at = scheduler.now
