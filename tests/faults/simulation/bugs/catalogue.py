@@ -15,6 +15,7 @@ from tests.faults.simulation.bugs import (
     losing,
     majorities,
     members,
+    reads,
     reviewed,
     service,
     snapshots,
@@ -25,6 +26,7 @@ TOPICS = dict.fromkeys(service.BUGS, "service") | dict.fromkeys(forgetting.BUGS,
 TOPICS |= dict.fromkeys(majorities.BUGS, "elections")
 TOPICS |= dict.fromkeys(losing.BUGS, "losing")
 TOPICS |= dict.fromkeys(activation.BUGS, "activation")
+TOPICS |= dict.fromkeys(reads.BUGS, "reads")
 
 BUGS = (
     *elections.BUGS,

@@ -9,8 +9,9 @@ from __future__ import annotations
 from tests.patching import Change
 
 # One disk access, wake-up or byte in a message shifts most schedules, and finding all seeds again
-# takes over an hour. So the search undoes such changes since its seeds, except with `--elections`.
-# `make simulate` keeps them. Empty this tuple when you record the seeds of `--from-zero`.
+# takes over an hour. So the search undoes such changes since its seeds, except with `--elections`
+# and `--reads`. `make simulate` keeps them. Empty this tuple when you record the seeds of
+# `--from-zero`.
 NEWER_DISK_ACCESSES = (
     Change(
         "Admission.confirm",
@@ -216,4 +217,14 @@ RECORDED = {
     "wiped voter is reported to have a vote": (5, "liveness"),
     "promotion names a former data directory": (3, "liveness"),
     "mistyped address stops the cluster": (0, "liveness"),
+    # In runs about reads:
+    "asker counts in any term": (0, "oracle"),
+    "asker counts without a term": (0, "oracle"),
+    "asker sends a cached term": (0, "invariant"),
+    "asker counts with any disk": (0, "invariant"),
+    "asker keeps its first incarnation": (0, "invariant"),
+    "asker and leader are any majority": (0, "oracle"),
+    "asker counts without a vote": (0, "oracle"),
+    "asker counts a demoted leader": (0, "oracle"),
+    "asker confirms other reads": (0, "oracle"),
 }

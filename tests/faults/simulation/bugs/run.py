@@ -108,7 +108,7 @@ def main() -> int:
 
     def attempt(shop: Workshop, bug: Bug) -> Found:
         first = 0 if options.from_zero else RECORDED[bug.name][0]
-        is_unchanged = options.from_zero or TOPICS.get(bug) == "elections"
+        is_unchanged = options.from_zero or TOPICS.get(bug) in ("elections", "reads")
         return search(
             shop, bug, first, options.most, sound, () if is_unchanged else NEWER_DISK_ACCESSES
         )
