@@ -29,6 +29,7 @@ class History:
         self._operations = 0
         self.done: list[Operation] = []
         self.outcomes: Counter[str] = Counter()
+        self.follower_reads: Counter[str] = Counter()  # answered reads, by the method used
 
     def next_client(self) -> int:
         """Return a number for a client. Who got no answer goes on under a new one."""
@@ -47,6 +48,11 @@ class History:
             self.outcomes[outcome] += 1
             if operation is not None:
                 self.done.append(operation)
+
+    def note_follower_read(self, method: str) -> None:
+        """Count a read in the history that a follower has answered."""
+        with self._lock:
+            self.follower_reads[method] += 1
 
     def keys_used(self) -> list[str]:
         """Return all keys ever used."""
@@ -122,6 +128,7 @@ class Client:
         else:
             target = self._target()
             line = self._lines[target.id]
+        was_follower = target.is_follower()
         called = time.monotonic_ns()
         try:
             answer = line.ask(order)
@@ -134,6 +141,8 @@ class Client:
         returned = time.monotonic_ns()
         if "ok" in answer:
             self._hint = self._hint if line is target.socket else target.id
+            if order["do"] == "read" and was_follower and target.is_follower():
+                self._history.note_follower_read(line.READ_METHOD)
             self._answered(order, called, returned, answer["ok"])
             return True
         self._hint = answer.get("leader", "")

@@ -52,6 +52,7 @@ CLIENTS = 10
 THOUGHT = 0.03  # seconds between an answer and the next operation, on average
 FAST_TIMEOUT = 0.3  # seconds of heartbeat and election timeout
 SETTLE_SECONDS = 60.0
+READ_METHODS = ("read_barrier", "query")
 
 
 @dataclass(frozen=True)
@@ -206,6 +207,15 @@ def check(history: History, folder: Path, *, needs_porcupine: bool) -> list[str]
     return found
 
 
+def check_follower_reads(one: Round, history: History) -> None:
+    """Raise if followers could have answered reads by some method, but the history has none."""
+    if "g" in one.kinds or len(one.kinds) == 1 or one.has_operator:
+        return  # the Go protocol has no read index, and an operator may leave no follower
+    for method in ("query",) if one.has_parts else READ_METHODS:
+        if not history.follower_reads[method]:
+            raise TortureError(f"no follower answered a {method}, so this round shows too little")
+
+
 def report(figures: dict[str, Any], history: History) -> None:
     """Print the figures of one round."""
     outcomes = history.outcomes
@@ -219,6 +229,8 @@ def report(figures: dict[str, Any], history: History) -> None:
         f" share-with-a-leader={figures['share with a leader']:.1%}"
     )
     print("  " + " ".join(f"{name}={count}" for name, count in sorted(faults.items())))
+    reads = history.follower_reads
+    print(f"  follower-reads={reads.total()}", *(f"{each}={reads[each]}" for each in READ_METHODS))
     if figures["waits"]:
         waits = figures["waits"]
         print(f"  moments-of-peace={len(waits)} longest-wait-for-a-write={max(waits):.1f}s")
@@ -235,6 +247,8 @@ def torture(rounds: list[Round], folder: Path, *, needs_porcupine: bool) -> int:
         figures = one.run(place, history)
         report(figures, history)
         found += figures["wrong"] + check(history, place, needs_porcupine=needs_porcupine)
+        if not found:
+            check_follower_reads(one, history)
         operations += len(history.done)
         faults += sum(figures["faults"].values())
     for text in found:

@@ -62,6 +62,8 @@ class NoAnswerError(Exception):
 class Line:
     """One client's connection to one server; dialed when it is needed."""
 
+    READ_METHOD = "read_barrier"
+
     def __init__(self, server: ServerProcess) -> None:
         self._server = server
         self._socket: socket.socket | None = None
@@ -104,6 +106,8 @@ class SocketLine:
     The server may be any: it forwards commands to the leader. One whose process ends is asked again
     when it is back, and the command counts once.
     """
+
+    READ_METHOD = "query"
 
     def __init__(self, folder: Path) -> None:
         self._client = RaftClient(socket_of(folder))
@@ -264,6 +268,11 @@ class ServerProcess:
         """Tell whether the server said a moment ago that it leads."""
         fresh = time.monotonic() - self.seen_at < FRESH_SECONDS
         return fresh and self.status.get("state") == "Leader"
+
+    def is_follower(self) -> bool:
+        """Return True if the server reported a moment ago that it is a follower."""
+        is_fresh = time.monotonic() - self.seen_at < FRESH_SECONDS
+        return is_fresh and self.status.get("state") == "Follower"
 
     def ask(self, order: dict[str, Any]) -> dict[str, Any]:
         """Give one order on a connection of its own; the answer is empty when there is none."""
