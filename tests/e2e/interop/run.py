@@ -22,7 +22,9 @@ from benchmarks.bench_recovery import Cluster
 from benchmarks.systems import MissingError, prepare
 from raft.cli.import_hashicorp import import_go_server
 from raft.testing.cluster import wait_for
-from tests.e2e.interop.capture import ANSWERS, record
+from tests.e2e.interop.capture import ANSWERS, TIMEOUT, record
+from tests.faults.torture.reads import read_under_each_leader
+from tests.faults.torture.servers import World
 
 PYTHON = (sys.executable, "-m", "benchmarks.member", "--go")
 WRITES = 20  # by each leader
@@ -221,6 +223,28 @@ def move(bench: Bench) -> Iterator[Finding]:
             )
 
 
+def read(bench: Bench) -> Iterator[Finding]:
+    """Leaders of both kinds serve linearizable reads, and a Python follower refuses them.
+
+    The protocol of hashicorp/raft has no request for a read index, even between Python servers.
+    """
+    (folder := bench.folder / "read").mkdir()
+    with World("gpp", folder, TIMEOUT) as world:
+        world.begin()
+        for leader, value, answers in read_under_each_leader(world, lambda each: each.is_go):
+            refusals = [
+                answer.get("refused", "")
+                for server, answer in answers.items()
+                if server is not leader and not server.is_go
+            ]
+            yield (
+                f"gpp: a leader in {'Go' if leader.is_go else 'Python'} reads {answers[leader]},"
+                f" followers in Python refuse: {refusals}",
+                answers[leader] == {"ok": value}
+                and all("NotLeaderError" in each for each in refusals),
+            )
+
+
 def capture(bench: Bench) -> Iterator[Finding]:
     """All that Go and Python servers say to each other is read to the last byte."""
     for kinds in ("ggp", "gpp"):
@@ -231,7 +255,8 @@ def capture(bench: Bench) -> Iterator[Finding]:
 
 
 SCENARIOS: dict[str, Callable[[Bench], Iterator[Finding]]] = {
-    each.__name__: each for each in (lead, crash, snapshot, restore, follow, replace, move, capture)
+    each.__name__: each
+    for each in (lead, crash, snapshot, restore, follow, replace, move, read, capture)
 }
 
 
