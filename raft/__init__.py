@@ -3,7 +3,7 @@
 Write a state machine (`FSM`), build a node, and replicate commands through the leader:
 
     node = Raft(Config("n1"), machine, store, store, snapshots, transport)
-    node.bootstrap_cluster(Configuration([Server("n1", address)])).result()
+    node.bootstrap_cluster(Configuration([Server("n1", address)])).result()  # first start only
     node.wait_for_leader()
     result = node.apply(b"command").result()
 

@@ -41,7 +41,8 @@ class MetricsSink(Protocol):
     """The interface for objects that receive a node's metrics.
 
     The node's consensus threads call a sink concurrently, so it must be thread-safe and must not
-    block. They hold none of the node's locks during the call. The first exception from a sink is
+    block. They hold none of the node's locks during the call, so a sink may read the node's
+    statistics, but it must not wait for one of its futures. The first exception from a sink is
     logged, and later ones are ignored.
 
     A sink should not wait for a lock that the application's threads also take. A signal handler

@@ -73,8 +73,35 @@ class PersistentFSM(ABC):
 
     `apply` must store `self.position_after(log)` in the same transaction as the command's changes.
     That transaction need not be synced, because the log still has the command. The node then
-    delivers each entry once, even across restarts. See docs/state-machines.md for a guide, and
-    `raftsqlite.SQLiteFSM` for a ready-made implementation.
+    delivers each entry once, even across restarts. `raftsqlite.SQLiteFSM` is a ready-made
+    implementation.
+
+        class Account(raft.PersistentFSM):
+            def apply(self, log):
+                with self.db.transaction():
+                    self.db["balance"] += int(log.data)
+                    self.db["position"] = self.position_after(log)
+
+            def load_position(self):
+                return self.db.get("position")
+
+            def store_position(self, position):
+                self.db["position"] = position
+                self.db.sync()
+
+    Open your files in `load_position`, because the node holds the lock on its stores by then.
+    `restore` must replace the state atomically. To convert an existing state machine, start it with
+    empty files: data without a position would get its commands a second time.
+
+    At startup, a state that includes the newest snapshot gets only the entries after its position.
+    If the state is empty or older, or a restore was interrupted, the node restores the snapshot
+    first. A state that belongs to another cluster or log, or is ahead of the log, raises
+    `StateMismatchError`: move it away, and the node rebuilds it. This also holds after
+    `recover_cluster` and `raft restore`.
+
+    Only `ExactlyOnce` and `SharedMachine` can wrap this machine. Store a result with its command if
+    `needs_result(log)`. Without `load_result`, a retry after a restart raises `AnswerLostError`,
+    and the command still takes effect once.
     """
 
     _node_link: NodeLink | None = None

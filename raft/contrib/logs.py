@@ -33,7 +33,8 @@ class RunFilter(logging.Filter):
     The filter must run on the thread that logs, so with a queue, add it to the `QueueHandler`.
 
     Args:
-        drop_replays: drop the records that a function logs again while it is replayed.
+        drop_replays: drop the records that a function logs again while it is replayed. A line can
+            still repeat if no step was recorded after it.
     """
 
     def __init__(self, *, drop_replays: bool = False) -> None:

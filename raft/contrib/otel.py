@@ -125,7 +125,8 @@ def call(
 ) -> Any:
     """Run `node.call` in a new span, and send the trace context along with the command.
 
-    On every replica, an `apply` method decorated with `traced` continues the trace.
+    On every replica, an `apply` method decorated with `traced` continues the trace. `node` may be a
+    `RaftClient`. A recorded trace adds 68 bytes to the entry, in `Log.extensions`.
     """
     with _SafeSpan("raft.call", SpanKind.PRODUCER):
         return node.call(command, timeout, operation_id=operation_id, extensions=trace_context())
@@ -150,7 +151,8 @@ def traced(apply: Callable[[M, Log], R]) -> Callable[[M, Log], R]:
     """Decorate `FSM.apply` to create a child span for each command that carries a trace context.
 
     The span is the current span while `apply` runs. It ends on the FSM thread, so a span processor
-    that exports synchronously blocks the state machine. Use a `BatchSpanProcessor`.
+    that exports synchronously blocks the state machine. Use a `BatchSpanProcessor`. Commands older
+    than a minute get no span, so a replay at startup creates none for them.
     """
 
     @wraps(apply)
@@ -184,6 +186,14 @@ def trace_functions() -> None:
 
     Call this once in every process that starts or executes durable functions. A step that is only
     replayed gets no span.
+
+    The spans are `run NAME` for an attempt, `step NAME` for a try, and `start NAME` for a start
+    outside any span. Attempts and tries have the attributes `raft.function`, `raft.run.number`,
+    `raft.run.id` and `raft.try`. An attempt also has `raft.run.state`.
+
+    The run stores the W3C trace context without baggage. A second start with the same id does not
+    join the trace. A scheduled run has no stored context, and neither has a run whose function
+    accepts a single argument and whose arguments contain a dict or set with numeric keys.
     """
     tracing.tracers[:] = [_FunctionTracer()]
 

@@ -1,4 +1,4 @@
-"""Server ids in TLS certificates, and the SSL contexts for mutual TLS (docs/transports.md).
+"""Server ids in TLS certificates, and the SSL contexts for mutual TLS (docs/security.md).
 
 A certificate is bound to a server id, not to a host name. The id is a subject alternative name:
 either the URI `raft:server:<id>` with the id percent-encoded or, if the certificate has no such

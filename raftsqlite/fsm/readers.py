@@ -141,6 +141,8 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
 
     Raises:
         StoreError: The folder has no state yet, or the state cannot be read.
+        ForkedProcessError: This process was forked during a `reading` block, or during a snapshot's
+            check that took longer than five seconds.
     """
     if this_thread.is_in_command:
         raise sqlite3.NotSupportedError(

@@ -3,8 +3,9 @@
     client = RaftClient()
     application = make_page(client, token=os.environ["OPERATOR_TOKEN"])
 
-Serve the page with `raft web`, or mount it under a path in your own application (see docs/web.md).
-It requires Flask. The `/livez` and `/readyz` health checks for load balancers need no login.
+Serve the page with `raft web`, or mount it under a path in your own application (see
+docs/operating.md). It requires Flask. The `/livez` and `/readyz` health checks for load balancers
+need no login.
 """
 
 from __future__ import annotations
@@ -77,6 +78,11 @@ def make_page(
     Operators see everything, including the arguments and results of runs. They can change the
     cluster's membership, free locks, control runs and remove schedules. Other users can access only
     the login form, `/livez` and `/readyz`.
+
+    `/runs` lists runs, `/runs?find=order+17` finds one by id or number, `/runs/NUMBER` shows one,
+    and `/locks` lists locks. The page refreshes every two seconds, and responds with 503 while its
+    node does not respond. Due times are in the schedule's zone, and other times in the host's.
+    Deleting a run does not free its id.
 
     Raises:
         InvalidConfigError: `is_operator` is not given, and `token` is shorter than 16 characters.

@@ -3,7 +3,8 @@
 A server that was down while a voter was rebuilt still has the record of that voter's former data
 directory, and would take the rebuilt voter for a wiped one. If the rebuilt voter has the longest
 log, no leader can be elected to correct the record. So each voter keeps the record that leaders
-have made of it, and presents it in elections (see `Incarnations.was_readmitted`).
+have made of it, and presents it in elections (see `Incarnations.was_readmitted`). Releases up to
+0.1.0 ignore it.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from raft.types import NO_INDEX, Log, LogType, SnapshotMeta
 
 
 def scan_with_types(core: Core, first: int) -> Iterator[tuple[Log, str]]:
-    """Yield each stored entry from `first` on, with its `type` as docs/backup.md describes it.
+    """Yield each stored entry from `first` on, with its `type` as docs/messages.md describes it.
 
     Disk thread only.
     """

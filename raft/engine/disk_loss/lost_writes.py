@@ -178,7 +178,7 @@ def _status(log: Log, conflict: Conflict, last_committed: int) -> str:
 
 
 def _encode(log: Log, status: str, kind: str) -> bytes:
-    """Return one line of a file of lost entries, as docs/backup.md describes it."""
+    """Return one line of a file of lost entries, as docs/messages.md describes it."""
     fields = {
         "index": log.index,
         "term": log.term,

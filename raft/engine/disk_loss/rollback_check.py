@@ -1,5 +1,9 @@
 """Detects that this server's data directory was rolled back, from what its peers remember.
 
+Vote requests and responses carry the sender's record of the receiver's epoch. A leader also sends
+the index that the receiver has acknowledged. A receiver that lacks that epoch or those entries
+stores a new incarnation before it responds.
+
 Main thread only.
 """
 

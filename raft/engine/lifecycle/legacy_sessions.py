@@ -3,6 +3,10 @@
 Entries of releases up to 0.2.0 state no session limit, so each server applies that of its wrapper
 (see `raft.sessions`). The record kept here never decides a command. It only lets a server halt
 instead of replaying such an entry differently than before.
+
+A server with the other wrapper halts if such an entry opens a 65th session before `raft.shared` is
+in use. The leader adds its record to each limit, so that a server that began empty halts too,
+though only afterwards.
 """
 
 from __future__ import annotations

@@ -282,6 +282,7 @@ class Run(Generic[T]):
         """Wait for the run to finish, and return the function's return value.
 
         Inside a durable function, this suspends the calling run instead of blocking a thread.
+        Beyond 10,000 results of children, each costs a replay, and may expire before it is read.
         Dataclasses and Pydantic models are rebuilt from the function's return annotation. If this
         `Shared` does not have the function, they are returned as dicts.
 
@@ -486,6 +487,8 @@ class Run(Generic[T]):
         With `cleanup`, the function instead gets `asyncio.CancelledError` once, at its current wait
         or its next step. Its `finally` blocks may then run steps and wait, and the run fails when
         the error leaves the function. This raises `NotAppliedError` if a server is too old for it.
+        The function never gets the error inside `finally` or `__exit__`. A plain `cancel()` ends a
+        cleanup that hangs.
         """
         result = pack_error(RaftError(CANCELLED_MESSAGE))
         fields = self.number, result, CANCELLED_MESSAGE, nanoseconds(FAILED_RUN_RETENTION)
@@ -517,7 +520,8 @@ class Run(Generic[T]):
 
         By default the run resumes after its last recorded step. To rewind it, pass an earlier step
         as `after`: `2` or `"2 send"`, as shown by `look`, or 0 to start over. Later steps run again
-        with their original step keys.
+        with their original step keys. To retry a failed child, repeat it, and then rewind its
+        parent to before it handled the failure.
 
         Returns False if the run is executing, sleeping, waiting for an answer, or done.
         """

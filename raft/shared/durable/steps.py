@@ -68,7 +68,8 @@ def _using(
     """Return a `step` that is retried before the function sees its error.
 
     Use it as in `step.using(tries=10, final=Declined)(charge, order)`. All tries have the same step
-    key. If the function does not catch the error of the last try, the run fails.
+    key. If the function does not catch the error of the last try, the run fails. Neither `final`
+    nor `timeout` applies to `SystemExit` or `CancelledError`.
 
     Args:
         tries: the maximum number of tries, including crashes; the function's `tries` by default.
@@ -102,6 +103,10 @@ def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
     model that the function's return annotation names. If the process dies before the result is
     recorded, the step runs again with the same `step_key()`. The function may be an `async def`.
     To give one step its own retries, use `step.using`.
+
+    Do not hold a `threading.Lock` across an `await` in an async step. For an event loop of its own,
+    call `asyncio.run` in a plain step. A `with` block that may swallow a step's error counts as an
+    `except`. In a forked process, `step` raises `StepError`.
     """
     return _run_step(function, args, named, None)
 
@@ -195,6 +200,7 @@ def step_key() -> str:
     """Return the current step's idempotency key, which is the same for each try.
 
     The key is built from the run, the step's name and the number of earlier calls with that name.
+    For the key of a nested step, use `f"{step_key()}-{item_id}"`.
     """
     context = current_context.get()
     if context is None or not context.is_step:
@@ -279,7 +285,8 @@ def changed(name: str) -> bool:
     """Return True if this run should take the new code of the change called `name`.
 
     Returns False in a run that had already recorded something beyond this place, or is retrying a
-    step there. A run decides once for each name. When the old runs have ended, you can delete the
+    step there. If a worker has died in the step after this call, the run takes the new code, with a
+    warning. A run decides once for each name. When the old runs have ended, you can delete the
     call.
     """
     check_name("the name of a change", name)

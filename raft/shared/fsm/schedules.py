@@ -6,6 +6,10 @@ adds a `ScheduleRecord`, which keeps runs from overlapping and shows the schedul
 
 Times are integer nanoseconds since the Unix epoch. The constants in this module affect the outcome
 of commands, and must never change.
+
+A schedule creates no runs in advance, so it follows the wall clock after an outage. It remembers
+the ranges of due times that it has served. So a clock that goes back repeats none, and a clock that
+was years ahead does not stop the schedule.
 """
 
 from __future__ import annotations

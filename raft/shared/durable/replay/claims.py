@@ -1,6 +1,10 @@
 """A worker's side of a run that it has claimed: it sends records, counts tries and builds reports.
 
 `Attempt` decides what happens to the run. This module turns those decisions into commands.
+
+A run is reassigned only if its worker has ended, or has sent no `ClaimRun` or `RecordStep` for it
+for two seconds of the log clock, which never runs fast. So a worker relies on an accepted command
+for that long after sending it, and then asks again before it begins a step.
 """
 
 from __future__ import annotations

@@ -2,6 +2,15 @@
 
 A mark is a dict of plain data. It is the third element of an encoded result, or an extra attribute
 of an encoded error. Workers of 0.1.0 ignore it in both places.
+
+A mark may hold:
+
+- digests of the call and of the process's hash seed, to find the call's own record (`history`);
+- a digest of the strings in the call's other objects and its closure (`hidden_items`);
+- the step's changes to its arguments, and an outline of long ones (`arguments`);
+- the enums and time zones of an annotated result (`exact_results`);
+- a description of the step's error (`describing`);
+- the databases with uncommitted writes (`transactions`).
 """
 
 from __future__ import annotations

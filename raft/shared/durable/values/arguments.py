@@ -1,7 +1,9 @@
 """The arguments of a step: their digest, and the changes that the step makes to them.
 
 A replay skips the step, so it must repeat those changes. The record holds only the difference, and
-a replay applies it in place, because the function may have other names for the same objects.
+a replay applies it in place, because the function may have other names for the same objects. The
+digest covers plain data, dataclasses, Pydantic models, and the primary keys of Django and
+SQLAlchemy objects.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A replay repeats a step's change only on the former, because a long-lived object has had the change
 already. An object is long-lived if the function's code can reach it without its local variables.
-The search follows only the global names that code mentions, so it visits little of the heap.
+The search follows only the global names that code mentions, so it visits little of the heap. It can
+miss an object behind a computed name.
 """
 
 from __future__ import annotations

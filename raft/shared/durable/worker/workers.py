@@ -5,6 +5,10 @@ lease and one that starts scheduled runs.
 
 A crash costs every run in the process a try. So that one bad run cannot use up the tries of its
 neighbors, a worker executes only one *suspect* at a time: a run that may have caused a crash.
+
+A worker's lease lasts 15 s. It shrinks to two seconds if the worker's host is unreachable for two
+seconds, its connection closed and its process cannot be observed, or the node that embedded it
+restarted. Locks are never shortened this way, because their owners rely on the full TTL.
 """
 
 from __future__ import annotations
