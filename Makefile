@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-web bench-tasks bench-stores bench-parts docs release clean
+.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-web bench-tasks bench-stores bench-parts tables docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -137,6 +137,9 @@ bench-stores: $(VENV)/.installed-demo  ## measure single operations of the store
 
 bench-parts: $(VENV)/.installed-dev  ## measure the steps that every command takes
 	$(RUN) -m pytest benchmarks/test_parts.py $(ARGS)
+
+tables: $(VENV)/.installed-dev  ## regenerate the manual's tables of commands, variables and metrics
+	$(RUN) -m tests.manual.tables
 
 docs: $(VENV)/.installed-dev  ## build the manual as a site, in build/site; a warning is an error
 	$(RUN) -m sphinx --conf-dir docs/site --doctree-dir build/doctrees --fresh-env --fail-on-warning --quiet . build/site

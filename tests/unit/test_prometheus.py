@@ -1,15 +1,13 @@
 """Test the Prometheus sink by scraping it over HTTP."""
 
-import re
 import urllib.request
-from pathlib import Path
 
 import pytest
 from prometheus_client import CollectorRegistry, Counter, start_http_server
 from prometheus_client.parser import text_string_to_metric_families
 
 from raft import InvalidConfigError, MetricsSink
-from raft.metrics import METRICS, Kind, Unit
+from raft.metrics import METRICS
 from raft.prometheus import PrometheusSink, prometheus_name
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import apply_count
@@ -153,32 +151,3 @@ def test_a_running_cluster_is_scraped():
     assert found["raft_peers", of_node(leader.id)] == 2.0
     for server_id in ("n1", "n2"):
         assert found["raft_fsm_apply_seconds_count", of_node(server_id)] == 5.0
-
-
-ROW = re.compile(r"\| `(raft\.[^`]+)` \| `(raft_[^`]+)` \| ([a-z, ]+) \| (.*?) ?\| ")
-NAMED_KINDS = {
-    "counter": (Kind.COUNTER, False),
-    "gauge": (Kind.GAUGE, False),
-    "gauge, ms": (Kind.GAUGE, True),
-    "sample": (Kind.SAMPLE, False),
-    "timer": (Kind.SAMPLE, True),
-}
-
-
-def test_the_document_lists_every_metric_as_it_is():
-    text = (Path(__file__).parents[2] / "docs/metrics.md").read_text()
-
-    rows = {
-        name: (shown, *NAMED_KINDS[kind], tuple(re.findall(r"`(\w+)`", labels)))
-        for name, shown, kind, labels in ROW.findall(text)
-    }
-
-    assert rows == {
-        name: (
-            prometheus_name(name) + ("_total" if metric.kind is Kind.COUNTER else ""),
-            metric.kind,
-            metric.unit is Unit.MILLISECONDS,
-            metric.labels,
-        )
-        for name, metric in METRICS.items()
-    }
