@@ -17,12 +17,22 @@ sys.path.insert(0, str(ROOT))
 import raft  # noqa: E402 - of this checkout
 from raft.cli.help import CONTENTS  # noqa: E402 - of this checkout
 
-NAVIGATION = CONTENTS | {
-    "API": "site/api-node site/api-client site/api-errors site/api-shared site/api-functions",
+NAVIGATION = {
+    **{caption: pages for caption, pages in CONTENTS.items() if caption != "Contributors"},
+    "API": "site/api-node site/api-interfaces site/api-client site/api-errors site/api-shared"
+    " site/api-functions site/api-monitoring",
+    "Contributors": CONTENTS["Contributors"],
     "Project": "/CHANGELOG /CONTRIBUTING /SECURITY",
 }
 # Pages that others link to, and that need no place in the navigation.
-LINKED = ["examples/README", "benchmarks/README", "tests/scenarios", "tests/released/README"]
+LINKED = [
+    "examples/README",
+    "benchmarks/README",
+    "tests/README",
+    "tests/references",
+    "tests/scenarios",
+    "tests/released/README",
+]
 
 project, release = "raft-threads", raft.__version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]

@@ -6,7 +6,8 @@
 Use it on networks that allow only gRPC. Otherwise prefer `TLSTransport`, which authenticates each
 peer's server id, keeps unauthenticated clients from exhausting its connections, and lets heartbeats
 overtake large messages on slow links. Each gRPC message here is a type byte followed by one message
-encoded with `raft.codec`.
+encoded with `raft.codec`, so this transport cannot talk to raft-grpc-transport. It serves 64 calls
+at a time, and each message must arrive within `timeout`, whatever its size.
 
 The transport has its own port and threads. If it shared the application's, clients waiting for a
 commit could occupy all the threads that are needed to receive entries.
