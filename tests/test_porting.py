@@ -1,4 +1,4 @@
-"""Test that the rules in docs/porting.md map each hashicorp/raft name to one of ours."""
+"""Test that the rules in docs/go-names.md map each hashicorp/raft name to one of ours."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-TEXT = (ROOT / "docs" / "porting.md").read_text()
+TEXT = "".join((ROOT / "docs" / page).read_text() for page in ("porting.md", "go-names.md"))
 ENUMS = ("raft.LogType", "raft.ChangeKind", "raft.RaftState", "raft.ServerSuffrage")
 MODULES = (
     "raft",
@@ -44,6 +44,7 @@ def exceptions() -> set[str]:
 EXCEPTIONS = exceptions()
 OURS = sorted(set(re.findall(r"`(raft(?:sqlite)?(?:\.\w+)+)`", TEXT)))
 FILES = sorted(set(re.findall(r"`(examples/[\w/.]+)`", TEXT)))
+MAP = re.findall(r"\| `([\w/]+\.py)`: (.*) \|$", TEXT, re.MULTILINE)
 
 
 def snake_case(name: str) -> str:
@@ -123,3 +124,16 @@ def test_a_name_that_does_not_exist_is_noticed(name: str) -> None:
 @pytest.mark.parametrize("path", FILES)
 def test_an_example_on_the_page_exists(path: str) -> None:
     assert (ROOT / path).exists()
+
+
+def test_each_name_in_the_map_of_go_files_is_defined_in_its_module() -> None:
+    missing = [
+        f"{path}: {name}"
+        for path, cell in MAP
+        for name in re.findall(r"`([\w.]+)`", cell)
+        for part in name.split(".")
+        if not re.search(rf"\b(def|class) {part}\b", (ROOT / "raft" / path).read_text())
+    ]
+
+    assert len(MAP) > 30
+    assert missing == []

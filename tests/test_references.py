@@ -1,6 +1,6 @@
 """References such as H4 or ELE-03 are defined, documented names exist, and scenarios are covered.
 
-`docs/references.md` defines the references. `tests/scenarios.md` is the catalogue of scenarios: a
+`tests/references.md` defines the references. `tests/scenarios.md` is the catalogue of scenarios: a
 test names the rows that it covers in its docstring or in a comment.
 """
 
@@ -10,6 +10,8 @@ import re
 from pathlib import Path
 
 import pytest
+
+from tests.manual.links import dead_links
 
 pytestmark = pytest.mark.timeout(120)  # reading all sources takes long on a busy machine
 
@@ -40,7 +42,7 @@ def named_paragraphs(page: str, heading: str) -> list[str]:
     return [name.lower() for name in re.findall(r"^\*\*(.+?)\.?\*\*", section, re.MULTILINE)]
 
 
-REFERENCES = (ROOT / "docs" / "references.md").read_text()
+REFERENCES = (ROOT / "tests" / "references.md").read_text()
 ARCHITECTURE = (ROOT / "docs" / "architecture.md").read_text()
 CATALOGUE = (ROOT / "tests" / "scenarios.md").read_text()
 
@@ -55,7 +57,7 @@ FILES = {
     for folder in FOLDERS
     for path in sorted((ROOT / folder).rglob("*"))
     if path.suffix in {".py", ".md"}
-    and path not in {Path(__file__), ROOT / "docs/references.md", ROOT / "tests/scenarios.md"}
+    and path not in {Path(__file__), ROOT / "tests/references.md", ROOT / "tests/scenarios.md"}
 }
 
 
@@ -89,25 +91,11 @@ def test_names_in_the_architecture_exist() -> None:
     assert dead_names("`Commitment._recalculate` and `Commitment._reca1culate`") != []
 
 
-def anchors(text: str) -> set[str]:
-    """Return what links can name in a page: its headings, as GitHub writes them."""
-    headings = re.findall(
-        r"^#+ (.*)$", re.sub(r"```.*?```", "", text, flags=re.DOTALL), re.MULTILINE
-    )
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
 def test_links_between_pages_lead_somewhere() -> None:
-    pages = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").rglob("*.md")]
-    dead = []
-    for page in pages:
-        for link in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
-            name, _, anchor = link.partition("#")
-            target = page.parent / name if name else page
-            if not target.exists() or (anchor and anchor not in anchors(target.read_text())):
-                dead.append(f"{page.name}: {link}")
+    folders = ("docs", "examples", "benchmarks", "tests")
+    pages = [*ROOT.glob("*.md"), *(page for it in folders for page in (ROOT / it).rglob("*.md"))]
 
-    assert dead == []
+    assert dead_links(pages) == []
 
 
 def test_each_fault_is_referred_to() -> None:

@@ -1,4 +1,4 @@
-# Three nodes and the web page on one machine, to try failures. docs/containers.md is the guide.
+# Three nodes and the web page on one machine, to try failures. docs/install.md is the guide.
 #
 #   (umask 077; openssl rand -hex 32 > secret) && sudo chown 10001 secret
 #   echo "RAFT_WEB_TOKEN=$(openssl rand -hex 16)" > .env

@@ -1,5 +1,6 @@
 """Test the `raft help` command and its list of manual pages."""
 
+import ast
 import re
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 from raft.cli.help import CONTENTS, SECTIONS, find_pages, show
 from raft.cli.main import _parser, _usages, main
 from raft.errors import RaftError
+from tests.manual.tables import sources
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -20,15 +22,15 @@ def test_every_page_is_listed_with_its_title():
         assert re.search(rf"^  {topic} +\w", listed, re.MULTILINE), path
 
 
-def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_library_first():
+def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_guides_first():
     order = " ".join(CONTENTS.values()).split()
     table = (ROOT / "README.md").read_text().partition("\n## Documentation\n")[2]
     listed = show([], {})
 
     assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
     assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
-    assert re.findall(r"^  (\S+) ", listed, re.MULTILINE) == order
-    assert listed.splitlines()[2:4] == ["The library:", "  tutorial          Tutorial"]
+    assert re.findall(r"^  (\S+) ", listed, re.MULTILINE) == [*order, "references"]
+    assert listed.splitlines()[2:4] == ["Guides:", "  tutorial          Tutorial"]
 
 
 @pytest.mark.parametrize(
@@ -56,7 +58,7 @@ def test_what_no_heading_names_leads_on(words, answer):
 
 def test_whole_words_of_headings_come_first():
     assert "] ## Counters" in show(["count"], {})  # no heading has the whole word
-    assert show(["go"], {}).startswith("[interop] # Go and Python")
+    assert show(["go"], {}).startswith("[porting] # Coming from Go")
     assert "] ## Snapshots\n" in show(["snapshots"], {})
     assert "] ## FileSnapshotStore" not in show(["snapshots"], {})
 
@@ -68,7 +70,7 @@ def test_a_comment_in_a_program_does_not_end_a_section():
 def test_each_command_has_its_arguments_an_example_and_its_section():
     usages = dict(_usages(_parser()))
 
-    for name in usages.keys() - {"help"}:
+    for name in usages:
         text, command = show(name.split(), usages), name.split()[0]
         assert text.startswith(f"usage: raft {command} ")
         assert f"\nexamples:\n  raft {command}" in text
@@ -93,11 +95,70 @@ def test_a_command_has_help_without_the_manual(capsys, monkeypatch):
     assert capsys.readouterr().out.startswith("usage: raft remove ")
 
 
-def test_what_messages_refer_to_is_there():
-    sources = "\n".join(path.read_text() for path in (ROOT / "raft").rglob("*.py"))
-    named = set(re.findall(r"`raft help ([\w-]+)`", sources))
+def topics_in(source):
+    """Return each X of `raft help X` in a module, also from strings that span several lines."""
+    if "help" not in source:
+        return set()
+    strings = [it.value for it in ast.walk(ast.parse(source)) if isinstance(it, ast.Constant)]
+    text = " ".join(" ".join(map(str, [source, *strings])).split())
+    return set(re.findall(r"`raft help ([\w -]+)`", text))
 
-    assert {"backup", "transports"} <= named <= set(find_pages())
+
+@pytest.mark.timeout(60)
+def test_what_messages_refer_to_is_there():
+    named = set().union(*map(topics_in, sources()))
+
+    assert {"backup", "transports", "sqlite-reference", "change the secret"} <= named
+    for topic in named - find_pages().keys():
+        assert show(topic.split(), {}).startswith(TOPICS[topic]), topic
+
+
+TOPICS = {
+    "containers": "[install] ## Containers and Kubernetes\n",
+    "transports": "[security] # Security and certificates\n",
+    "old-releases": "[upgrading] ## Upgrading from 0.0.x\n",
+    "change the secret": "[security] ### Change the secret\n",
+    "change": "[security] ### Change the secret\n",
+    "undoing a recovery": "[backup] ### Undoing a recovery\n",
+    "undoing": "[backup] ### Undoing a recovery\n",
+    "references": "# References\n",
+}
+
+
+@pytest.mark.parametrize(("topic", "beginning"), TOPICS.items())
+def test_a_topic_of_a_message_or_an_earlier_release_leads_to_its_text(topic, beginning):
+    assert show(topic.split(), {}).startswith(beginning)
+
+
+def test_the_pages_of_earlier_releases_are_still_pages():
+    released = (
+        "tutorial porting state-machines sqlite sqlite-reference servers testing interop faq shared"
+        " functions replay-rules django-tasks asyncio testing-shared install operating backup"
+        " upgrading security metrics performance architecture stores verification references"
+    )
+
+    assert set(released.split()) <= find_pages().keys()
+
+
+@pytest.mark.parametrize(
+    ("topic", "present", "absent"),
+    [
+        ("containers", "### Connect your application", "## Sizing"),
+        ("transports", "### The life of a certificate", "# Monitoring"),
+        ("web", "[operating] ## The web page", "## Changing settings"),
+        ("compare", "[faq] ## When should I use something else?", "## Can I use just one host?"),
+    ],
+)
+def test_a_merged_page_is_shown_with_its_subsections(topic, present, absent, capsys):
+    assert main(["help", topic]) == 0
+
+    text = capsys.readouterr().out
+    assert present in text
+    assert absent not in text
+
+
+def test_the_markers_of_generated_tables_are_not_shown():
+    assert "<!--" not in show(["commands"], {}) + show(["metrics"], {})
 
 
 @pytest.mark.parametrize("topic", ["backup", "stores"])  # earlier releases say `raft help stores`

@@ -523,7 +523,7 @@ def test_a_screen_reader_hears_once_what_is_wrong(
 def test_the_page_fits_every_window(
     client: RaftClient, open_page: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With PICTURES=docs this makes the pictures of docs/web.md."""
+    """With PICTURES=docs this makes the pictures of docs/operating.md."""
     monkeypatch.setattr("socket.gethostname", lambda: "web1")
     folder = os.environ.get("PICTURES")
     with shop(Shared(client, timeout=ANSWER)) as runs:

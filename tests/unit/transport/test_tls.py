@@ -821,9 +821,9 @@ def test_opening_and_closing_leaves_nothing_behind(authority):
     assert (open_descriptors(), threading.active_count()) == before
 
 
-# ---- docs/transports.md ----
+# ---- docs/security.md ----
 
-GUIDE = Path(__file__).parents[3] / "docs" / "transports.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "security.md"
 
 
 @pytest.mark.slow
