@@ -2,24 +2,43 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shutil
+import subprocess
+import sys
+import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
 
+import prometheus_client
 import pytest
 from flask import Flask
 
+from examples.counter import Counter
+from examples.kv.tour import free_address
+from raft import Config, Configuration, ExactlyOnce, FileSnapshotStore, Raft, Server, open_node
+from raft.cli.main import main
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
+from raft.stores import SegmentLog
 from raft.testing import Cluster
+from raft.transport import InmemTransport
+from raftsqlite import SQLiteStore
 
 DOCS = Path(__file__).parents[3] / "docs"
 
 
-def run(page: str, word: str, **known):
-    """Run the program of a page that has a word; return what it defines."""
+def program_of(page: str, word: str) -> str:
+    """Return the program of a page that has a word."""
     programs = re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
     (program,) = [each for each in programs if word in each]
-    exec(program, known)
+    return program
+
+
+def run(page: str, word: str, address: str = "", **known):
+    """Run a program, on `address` instead of the page's own; return what it defines."""
+    exec(re.sub(r"10\.0\.0\.\d:7000", address, program_of(page, word)), known)
     return known
 
 
@@ -38,6 +57,106 @@ def test_the_state_machine_with_a_version_applies_its_new_command():
 def test_the_mounted_page_asks_the_application_who_is_an_operator(tmp_path, is_admin, status):
     address, app = f"unix://{tmp_path}/raft.sock", Flask("shop")
     with Cluster(1) as one, Endpoint(one.leader().node, address), RaftClient(address) as client:
-        run("web.md", "make_page", app=app, cluster=client, is_admin=lambda _: is_admin)
+        run("operating.md", "make_page", app=app, cluster=client, is_admin=lambda _: is_admin)
 
         assert app.test_client().get("/cluster/").status_code == status
+
+
+def test_the_leader_channel_and_an_observer_report_an_election():
+    names = run("porting.md", "wait_until_leading")
+    with Cluster(1, bootstrap=False) as cluster:
+        node = cluster.members["n1"].node
+        events = names["observe_leaders"](node)
+        cluster.bootstrap()
+
+        names["wait_until_leading"](node)
+
+        assert events.get(timeout=10).data.leader_id == "n1"
+
+
+def test_a_call_with_an_operation_id_counts_once():
+    with Cluster(1, make_fsm=lambda: ExactlyOnce(Counter())) as cluster:
+        node = cluster.leader().node
+        for _ in range(2):
+            run("state-machines.md", "operation_id", node=node)
+
+        assert node.call(b"1") == 4
+
+
+def test_the_digest_does_not_depend_on_the_order_of_keys():
+    digest = run("state-machines.md", "def digest", json=json)["digest"]
+    shops = [SimpleNamespace(stock=stock) for stock in ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {})]
+
+    assert digest(shops[0]) == digest(shops[1]) != digest(shops[2])
+
+
+def test_the_prometheus_sink_is_scraped(monkeypatch):
+    servers, start = [], prometheus_client.start_http_server
+    monkeypatch.setattr(
+        prometheus_client, "start_http_server", lambda _, **it: servers.extend(start(0, **it))
+    )
+    run("metrics.md", "PrometheusSink", Config=Config)["config"].metrics.set_gauge("raft.term", 7)
+    server, thread = servers
+    try:
+        with urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}", timeout=10) as page:
+            assert b'raft_term{node_id="node1"} 7.0' in page.read()
+    finally:
+        server.shutdown()
+        server.server_close()
+        thread.join()
+
+
+def test_the_tls_transport_takes_the_files_of_raft_certificates(tmp_path, monkeypatch):
+    authority, address = str(tmp_path / "authority"), free_address()
+    for action, *ids in (["create"], ["issue", "node1"], ["revoke"]):
+        assert main(["certificates", action, authority, *ids]) == 0
+    monkeypatch.chdir(f"{authority}/servers/node1")
+    shutil.copy(f"{authority}/revoked.crl", ".")
+
+    transport = run("security.md", "TLSTransport", address)["transport"]
+
+    with open_node("data", Counter(), "node1", {"node1": address}, transport=transport) as node:
+        assert node.call(b"2", timeout=20) == 2
+
+
+def test_a_node_runs_on_the_transport_of_hashicorp_raft(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    address = free_address()
+    names = run("interop.md", "HashicorpTransport", address, Shop=Counter, MEMBERS={"n4": address})
+
+    with names["node"] as node:
+        node.wait_for_leader(20)
+        assert node.apply(b"2").result(20) == 2
+
+
+def test_a_node_is_assembled_on_a_segment_log(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    transport = InmemTransport("n1")
+    known = {"Raft": Raft, "SQLiteStore": SQLiteStore, "SegmentLog": SegmentLog}
+    known |= {"config": Config("n1"), "fsm": Counter(), "transport": transport}
+    known |= {"snapshots": FileSnapshotStore("data"), "only": Configuration([Server("n1", "n1")])}
+    inside_the_block = """\
+    with node:
+        node.bootstrap_cluster(only).result(20)
+        total = node.call(b"2", timeout=20)
+"""
+
+    exec(program_of("stores.md", "SegmentLog(") + inside_the_block, known)
+
+    assert known["total"] == 2
+
+
+@pytest.mark.timeout(120)
+def test_the_contract_tests_run_on_a_store_of_your_own(tmp_path):
+    store = "from examples.lmdb_store import LMDBStore as MyStore\n"
+    (tmp_path / "test_store.py").write_text(store + program_of("stores.md", "LogStoreContract"))
+
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q"],
+        cwd=tmp_path,
+        env={"PYTHONPATH": str(DOCS.parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+    )
+
+    assert done.returncode == 0, done.stdout

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -103,17 +106,50 @@ def test_the_program_with_open_node_runs_as_printed_and_runs_again(tmp_path: Pat
 @pytest.mark.quick
 @pytest.mark.timeout(60)  # two starts with an election each
 def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
-    # tests/integration/shared/test_guide.py runs the second and the third program.
-    program, _, _, _ = python_blocks(README)
+    program, _ = python_blocks(README)
     (tmp_path / "counter.py").write_text(program.replace("127.0.0.1:7001", free_address()))
 
     assert run("counter.py", folder=tmp_path) == "3\n"
     assert run("counter.py", folder=tmp_path) == "6\n"
 
 
+@pytest.mark.skipif(not shutil.which("curl"), reason="the README needs curl")
+@pytest.mark.timeout(90)
+def test_the_flask_view_answers_the_printed_commands() -> None:
+    paragraph = README.partition("\nRun `pip install flask`")[2].partition("\n\n")[0]
+    serve, flask, curl = re.findall(r"`(.+?)`", paragraph)
+    address = free_address()
+    curl = curl.replace("127.0.0.1:5000", address)
+    script = f"{serve}\n{flask} >&2 &\n{curl} --retry 40 --retry-delay 1 --retry-connrefused"
+    with tempfile.TemporaryDirectory() as folder:  # its path is short enough for a socket file
+        for name, program in zip(("counter.py", "web.py"), python_blocks(README), strict=True):
+            Path(folder, name).write_text(program)
+        done = subprocess.run(
+            ["bash", "-c", f"trap 'kill $(jobs -p); wait' EXIT\n{script} --max-time 20"],
+            cwd=folder,
+            env={
+                "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+                "PYTHONPATH": str(ROOT),
+                "FLASK_RUN_PORT": address.partition(":")[2],
+            },
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+        )
+
+    assert done.stdout == "1", done.stderr
+
+
+def test_the_line_for_requirements_names_the_wheel_of_this_release() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    version = re.findall(r"^## (\d\S+) ", changelog, re.MULTILINE)[0]
+
+    assert f"\n./vendor/raft_threads-{version}-py3-none-any.whl\n" in README
+
+
 @pytest.mark.timeout(60)  # two starts with an election each
 def test_the_sqlite_program_adds_one_order_in_each_run(tmp_path: Path) -> None:
-    program = python_blocks(README)[3]
+    program = (ROOT / "tests/manual/samples/orders.py").read_text()
     (tmp_path / "orders.py").write_text(program.replace("127.0.0.1:7001", free_address()))
 
     assert run("orders.py", folder=tmp_path) == "orders: 1\n"

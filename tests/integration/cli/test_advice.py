@@ -14,7 +14,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import textwrap
 import threading
 import time
 from collections import Counter
@@ -25,7 +24,7 @@ from pathlib import Path
 import pytest
 
 from examples.kv.tour import free_address
-from raft import Configuration, ExactlyOnce, Raft, RaftError, Server
+from raft import Configuration, ExactlyOnce, Raft, RaftClient, RaftError, Server
 from raft.backup import open_backup
 from raft.cli import recover
 from raft.shared import Shared, SharedMachine
@@ -581,12 +580,16 @@ def read_manual(hosts, advice):
 
 
 def repeat_lost_writes(hosts):
-    """Run the loop of the manual on the file that doctor names, and move that file away."""
+    """Run the manual's call on the lost commands in the file that doctor names, and move it."""
     advice = message(hosts, "n2", "saved them in")
     path = Path(re.search(r"saved them in (\S+jsonl)", advice.text)[1])
-    (loop,) = re.findall(r"(?ms)^ +import json\n.*?client\.call.*?\n", read_manual(hosts, advice))
-    loop = loop.replace("unix:///run/shop/raft.sock", hosts.socket("n2"))
-    exec(re.sub(r"lost-entries-\S+jsonl", str(path), textwrap.dedent(loop)), {})
+    section = read_manual(hosts, advice).partition("\n## Lost writes\n")[2].partition("\n## ")[0]
+    steps = read_manual(hosts, Message(hosts, "n2", section))
+    (call,) = re.findall(r"`lost` and the `type` `command`, call `(.*?)`", steps)
+    with RaftClient(hosts.socket("n2")) as client:
+        for entry in map(json.loads, path.read_text().splitlines()):
+            if entry["status"] == "lost" and entry["type"] == "command":
+                exec(call, {"client": client, "entry": entry})
     path.rename(hosts.root / path.name)
 
 
@@ -625,7 +628,9 @@ def test_a_server_that_rejects_the_leader_is_backed_up_and_rebuilt(hosts):
 
     host, command = advice.find("backup")
     hosts.read(host, "may be stale", command)
-    steps = read_manual(hosts, advice).partition("To rebuild `n3`:")[2].replace("n3", "n1")
+    steps = (
+        read_manual(hosts, advice).partition("\n## Rebuilding a server\n")[2].replace("n3", "n1")
+    )
     steps = Message(hosts, "n2", steps.replace("10.0.0.3:7000", hosts.members["n1"]))
     steps.run("remove")
     hosts.stop("n1")

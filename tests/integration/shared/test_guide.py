@@ -1,7 +1,8 @@
-"""Run the `raft.shared` programs in the guides and the README exactly as printed."""
+"""Run the `raft.shared` programs in the guides exactly as printed."""
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,9 +37,11 @@ def known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
 
 @pytest.mark.slow
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize(("number", "wanted"), [(1, "visits: 1"), (2, "step 1\nlift-off")])
-def test_the_programs_of_the_readme_run(known, capsys, number, wanted):
-    exec(blocks("README.md")[number].replace("0.5", "0"), known)
+@pytest.mark.parametrize(
+    ("name", "wanted"), [("visits", "visits: 1"), ("countdown", "step 1\nlift-off")]
+)
+def test_the_sample_programs_run(known, capsys, name, wanted):
+    exec((ROOT / f"tests/manual/samples/{name}.py").read_text().replace("0.5", "0"), known)
 
     assert wanted in capsys.readouterr().out
 
@@ -65,6 +68,7 @@ def test_each_program_of_the_guide_to_functions_runs(known, capsys):
         exec(program, known)
     with known["shared"].work():
         assert known["all_reports"].start([1, 2]).result(20) == [2, 4]
+        assert asyncio.run(known["view"]("9")) == "99"
 
     assert "sending 17\npayment for 17\n" in capsys.readouterr().out
     known["test_an_approved_order_is_paid"]()

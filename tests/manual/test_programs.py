@@ -1,0 +1,106 @@
+"""Test that a test runs each Python block of the manual.
+
+A block is identified by its page and by words that only this block of the page contains.
+"""
+
+import re
+import textwrap
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PAGES = {path.name: path.read_text() for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
+
+# These tests run every block of their page, including one that is added later.
+WHOLE_PAGES = {
+    "tutorial.md": "e2e/examples/test_tutorial.py",
+    "sqlite.md": "e2e/examples/test_sqlite_guide.py",
+    "shared.md": "integration/shared/test_guide.py",
+    "functions.md": "integration/shared/test_guide.py",
+    "replay-rules.md": "integration/shared/test_guide.py",
+}
+
+PROGRAMS = {
+    "e2e/examples/test_readme.py": {
+        "README.md": ["# counter.py", "# web.py"],
+        "state-machines.md": ["class Counter", "import sys"],
+    },
+    "e2e/examples/test_other_programs.py": {
+        "interop.md": ["HashicorpTransport"],
+        "metrics.md": ["PrometheusSink"],
+        "operating.md": ["make_page"],
+        "porting.md": ["wait_until_leading"],
+        "security.md": ["TLSTransport"],
+        "state-machines.md": ["operation_id", "use_version", "def digest"],
+        "stores.md": ["SegmentLog(", "LogStoreContract"],
+        "testing.md": ["Cluster(3)"],
+    },
+    "e2e/processes/test_service_guide.py": {
+        "servers.md": ["# shop.py", "# web.py", "# views.py", "# tasks.py", "# node.py"],
+    },
+    "e2e/processes/test_web_guides.py": {"servers.md": ["# visits.py"], "asyncio.md": ["# api.py"]},
+    "e2e/processes/test_web_servers.py": {"servers.md": ["# app.py", "# gunicorn.conf.py"]},
+    "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup", "recover_cluster"]},
+    "integration/contrib/test_pytest.py": {
+        "testing.md": ["# conftest.py", "# test_web.py", "# test_determinism.py"],
+        "testing-shared.md": [
+            "# conftest.py",
+            "# test_shop.py",
+            "# test_refunds.py",
+            "# test_subscriptions.py",
+            "# test_offers.py",
+        ],
+    },
+}
+
+# These blocks are no programs, so they are only compiled.
+FRAGMENTS = {
+    "performance.md": [
+        "segment_log=True",
+        "os.sched_setaffinity",
+        "sys.setswitchinterval",
+        "futures = [",
+        "heartbeat_timeout=0.2",
+    ],
+}
+
+
+def blocks(text):
+    found = re.findall(r"^ *```py\w*\n(.*?)^ *```$", text, re.MULTILINE | re.DOTALL)
+    return [textwrap.dedent(block) for block in found]
+
+
+def listed(page):
+    return [words for pages in (*PROGRAMS.values(), FRAGMENTS) for words in pages.get(page, [])]
+
+
+def unlisted(page, text):
+    return [block for block in blocks(text) if not any(words in block for words in listed(page))]
+
+
+@pytest.mark.parametrize("page", sorted(PAGES.keys() - WHOLE_PAGES.keys()))
+def test_each_block_is_run_by_a_test_or_listed_as_a_fragment(page):
+    assert unlisted(page, PAGES[page]) == []
+    for words in listed(page):
+        assert sum(words in block for block in blocks(PAGES[page])) == 1, words
+
+
+def test_a_new_block_is_noticed():
+    text = PAGES["servers.md"] + "\n1. A step:\n\n   ```python\n   print(1)\n   ```\n"
+
+    assert unlisted("servers.md", text) == ["print(1)\n"]
+
+
+def test_each_listed_test_reads_its_page():
+    pairs = [(page, test) for test, pages in PROGRAMS.items() for page in pages]
+    for page, test in [*pairs, *WHOLE_PAGES.items()]:
+        source = (ROOT / "tests" / test).read_text()
+        assert page in PAGES
+        assert f'{page}"' in source or f'"{page.removesuffix(".md")}"' in source, (page, test)
+
+
+def test_each_block_compiles():
+    for page, text in PAGES.items():
+        for block in blocks(text):
+            compile(block, page, "exec")
