@@ -42,7 +42,8 @@ MAX_COMMANDS_PER_REQUEST = 512  # maximum commands per forwarding request
 # the prefix.
 _ID_BYTES = 8
 _RETRY_DELAY = 0.02  # seconds before resending a command that the leader did not accept
-# Seconds before resending a command that the leader named as the cause of a rejection.
+# Seconds before resending a command that the leader named as the cause of a rejection. It is
+# retried until it times out, and the other commands of its request are resent at once.
 _REJECTED_RETRY_DELAY = 0.1
 _NO_SESSIONS_MESSAGE = "the node's state machine is not wrapped in raft.sessions.ExactlyOnce"
 # If sending a command fails, the leader may still have received it. Wait this many election

@@ -79,7 +79,7 @@ BUGS = (
                 "        super().on_tail_write_failed(message)\n",
             ),
             Change(
-                "Leader.on_deadline",
+                "Leader._tick_additions",
                 "        if not self.core.disk.is_healthy():\n            # Departure 8",
                 "        if False:\n            # Departure 8",
             ),
