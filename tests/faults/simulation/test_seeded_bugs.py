@@ -37,7 +37,7 @@ def test_the_newer_disk_accesses_fit_the_sources():
     for change in NEWER_DISK_ACCESSES:
         change.check()
 
-        assert change.file.startswith("raft/engine/")
+        assert change.file.startswith(("raft/engine/", "raft/testing/simulation/transport.py"))
 
 
 def test_there_are_enough_bugs_and_each_has_a_name_of_its_own():

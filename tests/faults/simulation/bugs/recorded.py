@@ -46,6 +46,15 @@ NEWER_DISK_ACCESSES = (
     Change("_departed_leader", "return former if is_current", "return former if False"),
     Change("HeldChanges.must_hold", "if server_id == self._core.local_id:", "if True:"),
     Change("VoterTracker.on_configuration_change", "if configuration.has_vote(each)", ""),
+    Change(
+        "PeerReplicator.announce_commit",
+        "if not self._progress.knows_committed(index):",
+        "if True:",
+    ),
+    Change("SimTransport.receive", "INLINE_REQUEST_TYPES)", "INLINE_REQUEST_TYPES[:2])"),
+    Change("LeaderClient.read_index", "self.header, self._state.term", "self.header"),
+    Change("Leader.on_forward", "self.peers.are_near", "False"),
+    Change("Leader._dispatch", "if sender:", "if False:"),
 )
 
 RECORDED = {
