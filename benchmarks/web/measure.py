@@ -27,8 +27,8 @@ def measure(turn: Turn, load: Load, seconds: float) -> Figures:
         return turn.ask_all(callers, *request, seconds=duration)
 
     turn.ask_all(callers, "connect", load.threads)
+    statuses_before = turn.statuses()  # first, because it is a read on every host
     run(time.monotonic(), seconds * _WARM_UP_SHARE)
-    statuses_before = turn.statuses()
     before, machine_before = _server_usage(turn), _cpu_without_relay(turn)
     begin = time.monotonic() + _START_DELAY
     runs = run(begin, seconds)
@@ -60,7 +60,7 @@ def measure(turn: Turn, load: Load, seconds: float) -> Figures:
     figures["other_cores"] = max(0.0, machine_cpu - figures["cpu_us"] * count / 1e6) / elapsed
     figures["leader_changed"] = turn.leader() != leader
     if statuses and (batches := statuses[0]["batches"] - statuses_before[0]["batches"]):
-        figures["batch"] = count / batches
+        figures["batch"] = (statuses[0]["writes"] - statuses_before[0]["writes"]) / batches
     return dict(figures)
 
 
