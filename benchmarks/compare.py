@@ -3,7 +3,7 @@
     python -m benchmarks.compare
     python -m benchmarks.compare --systems ours,redis --rounds 1
 
-The results are in docs/performance.md. Requires Linux. Systems that are not installed are reported
+benchmarks/README.md has the method. Requires Linux. Systems that are not installed are reported
 and skipped.
 """
 

@@ -1,6 +1,6 @@
 """Plot the results of `make bench ARGS="--json results.json"`. Requires matplotlib.
 
-python -m benchmarks.plot results.json docs/performance.png
+python -m benchmarks.plot results.json results.png
 """
 
 from __future__ import annotations

@@ -54,17 +54,6 @@ PROGRAMS = {
     },
 }
 
-# These blocks are no programs, so they are only compiled.
-FRAGMENTS = {
-    "performance.md": [
-        "segment_log=True",
-        "os.sched_setaffinity",
-        "sys.setswitchinterval",
-        "futures = [",
-        "heartbeat_timeout=0.2",
-    ],
-}
-
 
 def blocks(text):
     found = re.findall(r"^ *```py\w*\n(.*?)^ *```$", text, re.MULTILINE | re.DOTALL)
@@ -72,7 +61,7 @@ def blocks(text):
 
 
 def listed(page):
-    return [words for pages in (*PROGRAMS.values(), FRAGMENTS) for words in pages.get(page, [])]
+    return [words for pages in PROGRAMS.values() for words in pages.get(page, [])]
 
 
 def unlisted(page, text):
@@ -80,7 +69,7 @@ def unlisted(page, text):
 
 
 @pytest.mark.parametrize("page", sorted(PAGES.keys() - WHOLE_PAGES.keys()))
-def test_each_block_is_run_by_a_test_or_listed_as_a_fragment(page):
+def test_each_block_is_run_by_a_test(page):
     assert unlisted(page, PAGES[page]) == []
     for words in listed(page):
         assert sum(words in block for block in blocks(PAGES[page])) == 1, words

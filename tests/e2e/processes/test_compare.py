@@ -1,4 +1,4 @@
-"""Test that this library behaves in the experiments of docs/performance.md as that page reports."""
+"""Test that this library keeps its promises in the experiments of `benchmarks.compare`."""
 
 import signal
 import sys
