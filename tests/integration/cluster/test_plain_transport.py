@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 import pytest
 
 from raft import Configuration, Raft, Server
-from raft.errors import PipelineNotSupportedError
+from raft.errors import NotLeaderError, PipelineNotSupportedError
 from raft.interfaces import (
     Transport,
     WithAddressCheck,
@@ -20,6 +20,7 @@ from raft.interfaces import (
     WithPeers,
     WithPreVote,
 )
+from raft.sessions import ExactlyOnce
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import fast_config, wait_for
@@ -47,7 +48,8 @@ class PlainTransport:
 
 
 @pytest.fixture
-def nodes() -> Iterator[list[Raft]]:
+def nodes(request: pytest.FixtureRequest) -> Iterator[list[Raft]]:
+    wrap = getattr(request, "param", lambda fsm: fsm)
     inner = {name: InmemTransport(f"{name}:1", ANSWER) for name in IDS}
     for one in inner.values():
         for other in inner.values():
@@ -58,7 +60,7 @@ def nodes() -> Iterator[list[Raft]]:
             stack.enter_context(
                 Raft(
                     fast_config(name),
-                    RecordingFSM(),
+                    wrap(RecordingFSM()),
                     store := InmemStore(),
                     store,
                     InmemSnapshotStore(),
@@ -91,3 +93,18 @@ def test_requests_of_its_queue_reach_the_node(nodes: list[Raft]) -> None:
 
     assert index.result(ANSWER) == 50
     wait_for(lambda: all(node.applied_index() == index.index() for node in nodes))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [ExactlyOnce], indirect=True)
+def test_call_with_sessions_works_on_the_leader_and_fails_at_once_elsewhere(
+    nodes: list[Raft],
+) -> None:
+    members = Configuration([Server(name, f"{name}:1") for name in IDS])
+    nodes[0].bootstrap_cluster(members).result(ANSWER)
+    nodes[0].wait_for_leader(ANSWER)
+    leader = nodes[0]
+
+    assert [leader.call(b"x", ANSWER, operation_id="one") for _ in range(2)] == [1, 1]
+    with pytest.raises(NotLeaderError):
+        nodes[1].call(b"x", ANSWER)
