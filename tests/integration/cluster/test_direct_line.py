@@ -203,7 +203,21 @@ def test_a_line_counts_neither_as_a_client_nor_as_a_session(host, monkeypatch):
     assert second._sessions.names()
 
 
-@pytest.mark.parametrize(("name", "value"), [("_MAX_LINES", 0), ("OPEN_LINE", "as in 0.2.0")])
+def test_the_descriptors_of_lines_keep_no_client_out(host, monkeypatch):
+    monkeypatch.setattr("raft.endpoint._GUARANTEED_CLIENTS", 0)
+    monkeypatch.setattr("raft.endpoint.resource.getrlimit", lambda _: (1024, 1024))
+
+    def first_refused_descriptor():
+        sockets = (SimpleNamespace(fileno=lambda n=n: n) for n in itertools.count())
+        return next(each.fileno() for each in sockets if host.endpoint.refusal_of(each))
+
+    before = first_refused_descriptor()
+    with_line(host.connect())
+
+    assert first_refused_descriptor() == before + 2
+
+
+@pytest.mark.parametrize(("name", "value"), [("_RESERVED_FILES", 0), ("OPEN_LINE", "as in 0.2.0")])
 def test_a_client_that_is_refused_a_line_goes_on_without_and_asks_no_more(
     host, monkeypatch, name, value
 ):
