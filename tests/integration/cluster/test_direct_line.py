@@ -126,8 +126,6 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller_and_costs_only_the
 
 
 @pytest.mark.slow
-# cbor2 reports an exception in its check of a type as unraisable, and goes on.
-@pytest.mark.filterwarnings(r"ignore:Exception ignored in. \['query':pytest.PytestWarning")
 @pytest.mark.parametrize("action", ["raise", "call", "close"])
 def test_a_signal_handler_may_run_at_any_point_of_a_call_on_the_line(host, action):
     def check_point(point):
