@@ -145,8 +145,8 @@ def _check_functions(client: RaftClient, stats: dict[str, str]) -> list[str]:
     """Return the problems of schedules and runs, if the node has the shared primitives."""
     if "shared" in stats:
         with suppress(RaftError, TimeoutError):  # other checks explain why queries fail
-            parts = SharedConnection(client, _QUERY_TIMEOUT)
-            return list(diagnose_functions(parts, float(stats["wall_clock"])))
+            connection = SharedConnection(client, _QUERY_TIMEOUT)
+            return list(diagnose_functions(connection, float(stats["wall_clock"])))
     return []
 
 

@@ -121,16 +121,16 @@ def recover_node(
     """Call the user's node factory, intercept the node's construction, and `recover` instead."""
     outcomes: list[CommandResult | Exception] = []
 
-    def handle(parts: NodeArguments | None) -> None:
+    def handle(arguments: NodeArguments | None) -> None:
         if outcomes:  # the factory caught the interception and is building a node again
             return
         try:
-            if parts is None:
+            if arguments is None:
                 raise RaftError(
                     "the function that builds the node calls recover_cluster itself. Nothing was"
                     " changed: start the service to let it recover, or remove its peers.json"
                 )
-            outcomes.append(recover(parts, confirmed=confirmed, peers=peers))
+            outcomes.append(recover(arguments, confirmed=confirmed, peers=peers))
         except Exception as error:  # noqa: BLE001 - raised below, where user code cannot catch it
             outcomes.append(error)
 

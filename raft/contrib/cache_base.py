@@ -132,7 +132,7 @@ class Cache:
     ) -> None:
         self.location = (node, part)
         self._namespace = part
-        self._parts = SharedConnection(node, check_seconds("the cache's wait option", wait))
+        self._connection = SharedConnection(node, check_seconds("the cache's wait option", wait))
         self._codec = (
             _DefaultCodec() if serializer is None else _SerializerCodec(serializer, reads_plain)
         )
@@ -143,7 +143,7 @@ class Cache:
         self._node_state = _NodeState()
         if isinstance(node, str | list | tuple):
             self._node_state = _node_states.setdefault(
-                (self._parts.address, wait), self._node_state
+                (self._connection.address, wait), self._node_state
             )
 
     def get(self, names: list[str]) -> dict[str, Any]:
@@ -156,7 +156,7 @@ class Cache:
         marker = self._clear_marker()
         asked = names if marker is None else [*names, marker]
         rows: dict[Any, Any] = self._call_with_fallback(
-            {}, lambda: self._parts.query("get", self._namespace, asked)
+            {}, lambda: self._connection.query("get", self._namespace, asked)
         )
         _, cleared_at, *_ = rows.pop(marker, (None, 0))
         hidden = {name: rows.pop(name) for name, row in list(rows.items()) if row[1] < cleared_at}
@@ -266,7 +266,7 @@ class Cache:
     # ---- requests and error handling ----
 
     def _apply(self, fallback: T, command: KeyCommand[T]) -> T:
-        return self._call_with_fallback(fallback, lambda: self._parts.apply(command))
+        return self._call_with_fallback(fallback, lambda: self._connection.apply(command))
 
     def _call_with_fallback(self, fallback: T, call: Callable[[], T]) -> T:
         """Return the result of `call`, or `fallback` if it fails and errors are ignored.
@@ -305,14 +305,14 @@ class Cache:
         def call() -> T:
             self._evict_if_nearly_full(size)
             try:
-                return self._parts.apply(command)
+                return self._connection.apply(command)
             except (shared_machine.SharedFullError, FSMError) as error:
                 if shared_machine.SharedFullError.__name__ not in repr(
                     error
                 ):  # nodes of earlier releases report only the error's name, inside an `FSMError`
                     raise
                 self._evict(2 * size)
-                return self._parts.apply(command)
+                return self._connection.apply(command)
 
         return self._call_with_fallback(None, call)
 
@@ -326,7 +326,7 @@ class Cache:
         # Check the usage only after about 0.1% of the capacity has been written.
         if state.bytes_since_check > shared_machine._MAX_STATE_BYTES >> 10:
             written, state.bytes_since_check = state.bytes_since_check, 0
-            sizes = self._parts.query("sizes", is_consistent=False)
+            sizes = self._connection.query("sizes", is_consistent=False)
             if sizes["bytes"] > shared_machine._MAX_STATE_BYTES * 0.9:
                 self._evict(2 * (size if written == inf else written))
 
@@ -352,7 +352,7 @@ class Cache:
         """
         page_size = 10
         while size > 0:
-            rows = self._parts.query("list", self._namespace, names.prefix, after, page_size)
+            rows = self._connection.query("list", self._namespace, names.prefix, after, page_size)
             if not rows:
                 return ""
             own, seen = [], 0
@@ -364,7 +364,7 @@ class Cache:
                 if size <= 0:
                     break
             if own:
-                self._parts.apply(DeleteKeys(self._namespace, own, None))
+                self._connection.apply(DeleteKeys(self._namespace, own, None))
             page_size = min(max(1, page_size * _PAGE_BYTES // seen), _MAX_KEYS_PER_REQUEST)
         return after
 

@@ -67,17 +67,17 @@ class KeyInfo(NamedTuple):
     """The Unix time since which the next run has been waiting."""
 
 
-def list_keys(parts: SharedConnection) -> list[KeyInfo]:
+def list_keys(connection: SharedConnection) -> list[KeyInfo]:
     """Return up to 20 keys for which runs wait: stuck ones first, then the longest waits."""
-    return [KeyInfo(**row) for row in _query_if_supported(parts, "lines") or ()]
+    return [KeyInfo(**row) for row in _query_if_supported(connection, "lines") or ()]
 
 
-def list_holders(parts: SharedConnection, after: Sequence[str], limit: int) -> list[Holder]:
+def list_holders(connection: SharedConnection, after: Sequence[str], limit: int) -> list[Holder]:
     """Return up to `limit` holders, sorted by namespace and key.
 
     `after` is the pagination cursor: a namespace and a key, or a prefix of that pair.
     """
-    rows = parts.query("owners", list(after), limit)
+    rows = connection.query("owners", list(after), limit)
     return [
         Holder(part, key, _owner_name(client, owner), token, left or 0.0, tries)
         for part, key, client, owner, token, left, tries in rows
@@ -90,26 +90,26 @@ def _owner_name(client: bytes, owner: bytes) -> str:
     return sanitize_for_log(label.decode(errors="replace"))
 
 
-def list_jobs(parts: SharedConnection, limit: int | None = None) -> dict[str, dict[str, Any]]:
+def list_jobs(connection: SharedConnection, limit: int | None = None) -> dict[str, dict[str, Any]]:
     """Return the state and the scheduled time of each job's last run.
 
     The time is None if release 0.0.3 ran the job, because that release did not store the period.
     """
     return {
         name: {"state": state, "due": number * period[0] if period else None}
-        for name, (number, state, *period) in SharedDict(parts, JOBS_NAMESPACE)
+        for name, (number, state, *period) in SharedDict(connection, JOBS_NAMESPACE)
         .items(most=limit)
         .items()
     }
 
 
-def list_schedules(parts: SharedConnection, now: float) -> list[ScheduleInfo]:
+def list_schedules(connection: SharedConnection, now: float) -> list[ScheduleInfo]:
     """Return the schedules, sorted by function. `now` is the node's Unix time.
 
     The list is empty until version 4 of the shared primitives is in use.
     """
-    rows = _query_if_supported(parts, "schedules") or []
-    functions = parts.query_runs("functions") if rows else {}
+    rows = _query_if_supported(connection, "schedules") or []
+    functions = connection.query_runs("functions") if rows else {}
     schedules = []
     for row in rows:
         name, text, zone, due = row["function"], row["text"], row["zone"], row["next_due"]
@@ -132,10 +132,10 @@ def _zone_or_utc(name: str) -> tzinfo:
     return UTC
 
 
-def _query_if_supported(parts: SharedConnection, name: str) -> Any:
+def _query_if_supported(connection: SharedConnection, name: str) -> Any:
     """Run a query without arguments, or return None if the node is too old for it."""
     try:
-        return parts.query(name)
+        return connection.query(name)
     except ValueError:
         return None
 
@@ -145,10 +145,10 @@ def format_zoned_time(at: datetime) -> str:
     return at.strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
-def remove_schedule(parts: SharedConnection, function: str) -> None:
+def remove_schedule(connection: SharedConnection, function: str) -> None:
     """Remove a retired schedule. Raise `NotAppliedError` if there is none, or a worker has it."""
-    parts.require_version_4("removing a schedule")
-    is_removed = parts.apply_run_command(RemoveSchedule(function))
+    connection.require_version_4("removing a schedule")
+    is_removed = connection.apply_run_command(RemoveSchedule(function))
     if is_removed is None:
         raise NotAppliedError(f"{function} has no schedule")
     if not is_removed:
@@ -158,9 +158,9 @@ def remove_schedule(parts: SharedConnection, function: str) -> None:
         )
 
 
-def diagnose_functions(parts: SharedConnection, now: float) -> Iterator[str]:
+def diagnose_functions(connection: SharedConnection, now: float) -> Iterator[str]:
     """Yield a finding for each stopped schedule, blocked key, and wait for other code."""
-    for each in list_schedules(parts, now):
+    for each in list_schedules(connection, now):
         if each.is_stopped():
             name = sanitize_for_log(each.function)
             due = f" It {_describe_due(each.next_due, now)}." if each.next_due else ""
@@ -169,7 +169,7 @@ def diagnose_functions(parts: SharedConnection, now: float) -> Iterator[str]:
                 f"{due} Start a worker with `raft work MODULE`. If the schedule is retired, use"
                 f" `raft runs {quote(name)} --remove-schedule`."
             )
-    for function, count, number in _query_if_supported(parts, "mismatches") or ():
+    for function, count, number in _query_if_supported(connection, "mismatches") or ():
         name = sanitize_for_log(function)
         subject = f"1 run of {name} waits" if count == 1 else f"{count:,} runs of {name} wait"
         yield (
@@ -177,7 +177,7 @@ def diagnose_functions(parts: SharedConnection, now: float) -> Iterator[str]:
             f" began with, or end the wait with `raft run {number} --cancel`. To repeat the run"
             " from a step instead, see `raft help functions`."
         )
-    for key in list_keys(parts):
+    for key in list_keys(connection):
         if key.is_stuck or now - key.since > _KEY_HELD_SECONDS:
             yield _describe_blocked_key(key)
 

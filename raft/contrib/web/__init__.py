@@ -258,17 +258,19 @@ class _AdminPage:
 
     def overview(self) -> ResponseReturnValue:
         """Render the overview: the cluster's health, the application and the servers."""
-        return self._render_view("home", lambda parts, view: overview_context(parts, view.now))
+        return self._render_view(
+            "home", lambda connection, view: overview_context(connection, view.now)
+        )
 
     def list_runs(self) -> ResponseReturnValue:
         """Render the list of runs, or redirect to the run whose id or number was searched for."""
         function, state, wanted = (request.args.get(n, "") for n in ("function", "state", "find"))
         limit = request.args.get("most", 0, int)
 
-        def read(parts: LocalReader, cluster: ClusterView) -> dict[str, Any]:
-            if wanted.strip() and (number := find_run(parts, function, wanted)):
+        def read(connection: LocalReader, cluster: ClusterView) -> dict[str, Any]:
+            if wanted.strip() and (number := find_run(connection, function, wanted)):
                 abort(redirect(url_for("run", number=number), 303))
-            return run_list_context(parts, cluster, function, state, limit)
+            return run_list_context(connection, cluster, function, state, limit)
 
         return self._render_view("runs", read, function=function, wanted=wanted)
 
@@ -280,7 +282,7 @@ class _AdminPage:
         """Render the list of locks, filtered by the name prefix in the query string."""
         name = request.args.get("name", "")
         return self._render_view(
-            "locks", lambda parts, _: lock_list_context(parts, name), name=name
+            "locks", lambda connection, _: lock_list_context(connection, name), name=name
         )
 
     def _render_view(

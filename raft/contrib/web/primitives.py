@@ -52,23 +52,23 @@ class QueueView(NamedTuple):
     oldest: float | None = None  # Unix time at which the oldest item was enqueued
 
 
-def overview_context(parts: LocalReader, now: float) -> dict[str, Any]:
+def overview_context(connection: LocalReader, now: float) -> dict[str, Any]:
     """Return the template variables for the shared primitives on the overview page."""
-    sizes = parts.query("sizes")
+    sizes = connection.query("sizes")
     keys: dict[str, int] = {str(part): count for part, count in sizes["keys"].items()}
     queues = {part: count for part, count in keys.items() if part.startswith("queue/")}
     others = {
         part: n for part, n in keys.items() if not part.startswith((*LOCK_PREFIXES, "queue/"))
     }
-    jobs = list_jobs(parts, _MAX_TABLE_ROWS) if JOBS_NAMESPACE in keys else {}
-    schedules = sorted(list_schedules(parts, now), key=lambda each: not each.is_stopped())
+    jobs = list_jobs(connection, _MAX_TABLE_ROWS) if JOBS_NAMESPACE in keys else {}
+    schedules = sorted(list_schedules(connection, now), key=lambda each: not each.is_stopped())
     return {
-        **_functions_context(parts),
+        **_functions_context(connection),
         "schedules": schedules[:_MAX_TABLE_ROWS],
         "schedule_count": len(schedules),
-        "locks": _lock_holders(parts, "", _MAX_OVERVIEW_ROWS),
+        "locks": _lock_holders(connection, "", _MAX_OVERVIEW_ROWS),
         "lock_count": sum(count for part, count in keys.items() if part.startswith(LOCK_PREFIXES)),
-        "queues": _build_queue_views(parts, _largest_by_key_count(queues)),
+        "queues": _build_queue_views(connection, _largest_by_key_count(queues)),
         "queue_count": len(queues),
         "jobs": {sanitize_for_log(name): job for name, job in jobs.items()},
         "job_count": keys.get(JOBS_NAMESPACE, 0),
@@ -78,9 +78,9 @@ def overview_context(parts: LocalReader, now: float) -> dict[str, Any]:
     }
 
 
-def lock_list_context(parts: LocalReader, prefix: str) -> dict[str, Any]:
+def lock_list_context(connection: LocalReader, prefix: str) -> dict[str, Any]:
     """Return the template variables for the locks page, filtered by a name prefix."""
-    locks = _lock_holders(parts, prefix, _MAX_TABLE_ROWS + 1)
+    locks = _lock_holders(connection, prefix, _MAX_TABLE_ROWS + 1)
     return {
         "locks": locks and locks[:_MAX_TABLE_ROWS],
         "has_more": len(locks or ()) > _MAX_TABLE_ROWS,
@@ -91,14 +91,14 @@ def _largest_by_key_count(keys: Mapping[str, int]) -> dict[str, int]:
     return dict(heapq.nsmallest(_MAX_OVERVIEW_ROWS, keys.items(), lambda each: (-each[1], each[0])))
 
 
-def _functions_context(parts: LocalReader) -> dict[str, Any]:
+def _functions_context(connection: LocalReader) -> dict[str, Any]:
     """Return the template variables for the table of durable functions.
 
     "functions" is None if the node is too old to support them. If the table is truncated, functions
     with failed runs, or with ready runs but no workers, are kept first.
     """
     try:
-        functions = parts.query_runs("functions")
+        functions = connection.query_runs("functions")
     except NotAppliedError as error:
         if isinstance(error, TimeoutError):
             raise
@@ -117,7 +117,7 @@ def _functions_context(parts: LocalReader) -> dict[str, Any]:
     }
 
 
-def _lock_holders(parts: LocalReader, prefix: str, limit: int) -> list[Holder] | None:
+def _lock_holders(connection: LocalReader, prefix: str, limit: int) -> list[Holder] | None:
     """Return the holders of the locks and semaphores with a name prefix, sorted by name.
 
     Return None if the node's release is too old to list holders.
@@ -126,7 +126,7 @@ def _lock_holders(parts: LocalReader, prefix: str, limit: int) -> list[Holder] |
         holders = [
             holder
             for start in (kind + prefix for kind in LOCK_PREFIXES)
-            for holder in list_holders(parts, [start], limit)
+            for holder in list_holders(connection, [start], limit)
             if holder.part.startswith(start)
         ]
     except ValueError:
@@ -134,8 +134,8 @@ def _lock_holders(parts: LocalReader, prefix: str, limit: int) -> list[Holder] |
     return sorted(holders, key=lambda holder: holder.part.partition("/")[2])[:limit]
 
 
-def _build_queue_views(parts: LocalReader, sizes: Mapping[str, int]) -> list[QueueView]:
-    known = (parts.query_if_supported("queues", list(sizes)) if sizes else None) or {}
+def _build_queue_views(connection: LocalReader, sizes: Mapping[str, int]) -> list[QueueView]:
+    known = (connection.query_if_supported("queues", list(sizes)) if sizes else None) or {}
     views = []
     for part, count in sizes.items():
         taken, key = known.get(part, (None, ""))

@@ -54,7 +54,7 @@ class RunView(NamedTuple):
 
 
 def run_list_context(
-    parts: LocalReader, cluster: ClusterView, function: str, state: str, limit: int
+    connection: LocalReader, cluster: ClusterView, function: str, state: str, limit: int
 ) -> dict[str, Any]:
     """Return the template variables for the list of runs.
 
@@ -64,16 +64,16 @@ def run_list_context(
         state if state in STATES else "",
         min(max(limit, _DEFAULT_RUN_LIMIT), _MAX_RUN_LIMIT),
     )
-    functions = parts.query_runs("functions")
+    functions = connection.query_runs("functions")
     chosen = [each for name, each in functions.items() if function in ("", name)]
     counts = {state: sum(each[state] for each in chosen) for state in STATES}
-    workers = (function and parts.query_if_supported("workers", function)) or []
+    workers = (function and connection.query_if_supported("workers", function)) or []
     return {
         "state": state,
         "counts": counts,
         "total": counts[state] if state else sum(counts.values()),
         "runs": _build_run_views(
-            parts, cluster, functions, list_records(parts, function, state, limit)
+            connection, cluster, functions, list_records(connection, function, state, limit)
         ),
         "more": _MAX_RUN_LIMIT if limit < _MAX_RUN_LIMIT else 0,
         "workers": sorted(workers)[:_MAX_WORKERS_SHOWN],
@@ -81,45 +81,51 @@ def run_list_context(
     }
 
 
-def run_detail_context(parts: LocalReader, cluster: ClusterView, number: int) -> dict[str, Any]:
+def run_detail_context(
+    connection: LocalReader, cluster: ClusterView, number: int
+) -> dict[str, Any]:
     """Return the template variables for a run's detail page, or raise `RunNotFoundError`."""
-    record = read_run(parts, number)
-    (view,) = _build_run_views(parts, cluster, parts.query_runs("functions"), [record])
+    record = read_run(connection, number)
+    (view,) = _build_run_views(connection, cluster, connection.query_runs("functions"), [record])
     return {"run": view}
 
 
-def read_run(parts: LocalReader, number: int) -> RunRecord:
+def read_run(connection: LocalReader, number: int) -> RunRecord:
     """Read a run's record from the local node, or raise `RunNotFoundError`."""
-    row = None if number >> 62 else parts.query_runs("run", number)
+    row = None if number >> 62 else connection.query_runs("run", number)
     if row is None:
         raise RunNotFoundError(f"there is no run {truncate_line(number)}")
     return RunRecord(*row)
 
 
-def find_run(parts: LocalReader, function: str, wanted: str) -> int:
+def find_run(connection: LocalReader, function: str, wanted: str) -> int:
     """Look up a run by its id or number. Return the run's number, or 0 if there is no match."""
     if len(wanted) > MAX_NAME_BYTES:
         return 0
     for name in (
-        [function] if function else list(parts.query_runs("functions"))[:_MAX_FUNCTIONS_SEARCHED]
+        [function]
+        if function
+        else list(connection.query_runs("functions"))[:_MAX_FUNCTIONS_SEARCHED]
     ):
-        for _, number, _ in parts.query(
+        for _, number, _ in connection.query(
             "get", RUN_IDS_PREFIX + name, [wanted, wanted.strip()]
         ).values():
             return int(number)
     number = int(wanted) if wanted.strip().isdecimal() else 0
-    return number if not number >> 62 and parts.query_runs("result", number) != b"" else 0
+    return number if not number >> 62 and connection.query_runs("result", number) != b"" else 0
 
 
 def _build_run_views(
-    parts: LocalReader,
+    connection: LocalReader,
     cluster: ClusterView,
     functions: Mapping[str, Any],
     runs: Sequence[RunRecord],
 ) -> list[RunView]:
-    dues = parts.query_if_supported("dues", [run.number for run in runs]) or [None] * len(runs)
+    dues = connection.query_if_supported("dues", [run.number for run in runs]) or [None] * len(runs)
     ready = {run.function for run in runs if run.state == READY}
-    wait_reasons = {name: _explain_ready_wait(parts, name, functions.get(name)) for name in ready}
+    wait_reasons = {
+        name: _explain_ready_wait(connection, name, functions.get(name)) for name in ready
+    }
     views = []
     for run, due in zip(runs, dues, strict=True):
         seconds = due if cluster.leader else None  # the log clock does not advance without a leader
@@ -147,11 +153,13 @@ def _build_run_views(
     return views
 
 
-def _explain_ready_wait(parts: LocalReader, name: str, function: Mapping[str, Any] | None) -> str:
+def _explain_ready_wait(
+    connection: LocalReader, name: str, function: Mapping[str, Any] | None
+) -> str:
     """Return a sentence that explains why a function's ready runs have not started."""
     if function is None or not function["workers"]:
         return "No worker is running this function. Start one with `raft work MODULE`."
-    limits = [most for _, most, _ in parts.query_if_supported("workers", name) or ()]
+    limits = [most for _, most, _ in connection.query_if_supported("workers", name) or ()]
     if limits and all(0 < most <= function[RUNNING] for most in limits):
         return f"Queued: at most {format_count(max(limits), 'run')} may execute at a time."
     return (

@@ -55,9 +55,9 @@ def is_active() -> bool:
     return bool(_handlers)
 
 
-def interrupt(parts: NodeArguments | None) -> NoReturn:
+def interrupt(arguments: NodeArguments | None) -> NoReturn:
     """Call the handler while the stores are still open, then abort the user's function."""
-    _handlers[-1](parts)
+    _handlers[-1](arguments)
     raise Interrupted
 
 

@@ -124,8 +124,8 @@ def redirect_to(address: str) -> Iterator[None]:
 
 def _forget_nodes() -> None:
     for user in list(_connections.values()):
-        if parts := user():
-            parts.forget_node()
+        if connection := user():
+            connection.forget_node()
 
 
 def _unregister_connection(key: int, _: object) -> None:
@@ -243,12 +243,12 @@ class SharedConnection:
         """
         try:
             query = V1_PREFIX + dump_value(["get", "", []])
-            has_parts = node.query(query, self.timeout, is_consistent=False) == {}
+            has_shared_fsm = node.query(query, self.timeout, is_consistent=False) == {}
         except FSMError:
-            has_parts = False
+            has_shared_fsm = False
         except ResultTimeoutError as error:
             raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None
-        if not has_parts:
+        if not has_shared_fsm:
             raise InvalidConfigError(
                 "the node does not support shared primitives: wrap its state machine in"
                 " raft.shared.SharedMachine"

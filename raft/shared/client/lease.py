@@ -33,7 +33,7 @@ _MAX_RENEWAL_RETRY_DELAY = 1.0  # seconds; the delay is at most a tenth of the T
 
 
 def acquire_held_lease(
-    parts: SharedConnection,
+    connection: SharedConnection,
     part: str,
     ttl: float | None,
     slots: int,
@@ -46,8 +46,8 @@ def acquire_held_lease(
     made even after the deadline, so that `wait=0` survives one stall of the node.
     """
     may_retry = True
-    while (lease := parts.acquire_lease(part, ttl, slots, deadline, is_cancelled)) is not None:
-        hold = HeldLease(parts, part, ttl or inf, lease)
+    while (lease := connection.acquire_lease(part, ttl, slots, deadline, is_cancelled)) is not None:
+        hold = HeldLease(connection, part, ttl or inf, lease)
         if hold.is_held():
             return hold
         hold.release()  # the cluster's TTL may have started much later than the holder's
@@ -63,12 +63,12 @@ class HeldLease:
     The lease belongs to the process that acquired it. A forked child neither holds nor releases it.
     """
 
-    def __init__(self, parts: SharedConnection, part: str, ttl: float, lease: Lease) -> None:
+    def __init__(self, connection: SharedConnection, part: str, ttl: float, lease: Lease) -> None:
         """Track a lease that `SharedConnection.acquire_lease` has returned.
 
         The lease is not renewed until `start_renewal` is called.
         """
-        self._parts = parts
+        self._connection = connection
         self.part = part
         self.ttl = ttl
         self._owner, self.token, self.key = lease.owner, lease.token, lease.key
@@ -85,8 +85,8 @@ class HeldLease:
         self._released = threading.Event()
         self._ended = threading.Event()  # set when the lease is released or known to be lost
         self._pid = os.getpid()
-        if isinstance(parts._node, RaftClient):
-            parts._node._sessions.track_lease(self)
+        if isinstance(connection._node, RaftClient):
+            connection._node._sessions.track_lease(self)
 
     def is_held(self) -> bool:
         """Return True if this process certainly still holds the lease."""
@@ -147,14 +147,14 @@ class HeldLease:
         while self._wait_while_held(self._renew_at):
             sent_at = THREADS.elapsed()
             try:
-                is_renewed = self._parts.apply(renewal, within=self.valid_until - sent_at)
+                is_renewed = self._connection.apply(renewal, within=self.valid_until - sent_at)
             except (RaftError, TimeoutError) as error:
                 _log.warning(
                     "failed to renew lease, retrying until it expires part=%s cause=%s",
                     self.part,
                     error,
                 )
-                if self._parts.is_permanent_error(error):
+                if self._connection.is_permanent_error(error):
                     return
                 self._renew_at = THREADS.elapsed() + min(self.ttl / 10, _MAX_RENEWAL_RETRY_DELAY)
                 continue
@@ -180,7 +180,7 @@ class HeldLease:
         """Release this lease and its companion lease, if any, so that others can acquire them."""
         # Mark both first, so that the companion reports no loss while a request is in flight.
         for each in [each for each in (self, self.companion) if each and each.mark_released()]:
-            self._parts.release_leases(each._owner, each.part)
+            self._connection.release_leases(each._owner, each.part)
 
     def release_after(self, delay: float) -> None:
         """Give up a queue item, and let the cluster redeliver it after `delay` seconds.
@@ -190,8 +190,8 @@ class HeldLease:
         if not self.is_held():
             self.release()
         elif self.mark_released():
-            if self._parts.has_version_4():
-                self._parts.apply(DelayItem(self.part, self.key, self.token, float(delay)))
+            if self._connection.has_version_4():
+                self._connection.apply(DelayItem(self.part, self.key, self.token, float(delay)))
             else:
                 self._delay_with_version_1(delay)
 
@@ -201,9 +201,9 @@ class HeldLease:
         The cluster deletes an item whose TTL was set while nobody had leased it.
         """
         try:
-            self._parts.apply(SetTTL(self.part, self.key, self.token, delay))
+            self._connection.apply(SetTTL(self.part, self.key, self.token, delay))
         finally:
             if THREADS.elapsed() >= self.valid_until:
                 # Release first: an item that is leased and has no TTL would never come back.
-                self._parts.apply(ReleaseLeases(self._owner, self.part))
-                self._parts.apply(SetTTL(self.part, self.key, self.token, None))
+                self._connection.apply(ReleaseLeases(self._owner, self.part))
+                self._connection.apply(SetTTL(self.part, self.key, self.token, None))

@@ -44,9 +44,11 @@ class Watcher:
     no change if it is cancelled meanwhile.
     """
 
-    def __init__(self, parts: SharedConnection, namespace: str, prefix: str, since: int) -> None:
+    def __init__(
+        self, connection: SharedConnection, namespace: str, prefix: str, since: int
+    ) -> None:
         """Start after version `since`. With 0 or less, the caller knows no keys yet."""
-        self._parts = parts
+        self._connection = connection
         self._namespace = namespace
         self._prefix = prefix
         self._since = since
@@ -57,7 +59,7 @@ class Watcher:
 
     def read_state(self) -> Batch:
         """Fetch the current state, subject to the connection's timeout."""
-        return self._decode(self._parts.query("watch", self._namespace, self._prefix, -1))
+        return self._decode(self._connection.query("watch", self._namespace, self._prefix, -1))
 
     def poll(self) -> Batch:
         """Block until there is a batch, which may have no changes. Survives node restarts."""
@@ -65,7 +67,7 @@ class Watcher:
             return self._fetch_known_keys()
         response = None
         while response is None:
-            response = self._parts.wait_for_changes(self._namespace, self._prefix, self._since)
+            response = self._connection.wait_for_changes(self._namespace, self._prefix, self._since)
         return self._decode(response)
 
     def advance(self, batch: Batch) -> list[DictChange]:
@@ -87,7 +89,7 @@ class Watcher:
         `SharedDict.entry` returns the version of a key's last change, which may be years old. A
         caller that passes such a version needs only the deletions since its read.
         """
-        read_at = self._parts.version_reads.get((self._namespace, self._since), -inf)
+        read_at = self._connection.version_reads.get((self._namespace, self._since), -inf)
         try:
             keys, is_complete, seconds = self._request("known", self._since)
         except ValueError:  # the node runs 0.1.0 or an earlier release
@@ -103,7 +105,7 @@ class Watcher:
     def _request(self, query: str, since: int) -> Any:
         response = None
         while response is None:
-            response = self._parts.long_poll(
+            response = self._connection.long_poll(
                 WATCH_TIMEOUT, query, self._namespace, self._prefix, since
             )
         return response

@@ -90,9 +90,9 @@ class ActivationTrials(ClientTrials):
         if len(voters) > 1:
             count = 1 + self._scheduler.pick(len(voters) // 2)
             canaries = self._scheduler.rng.sample(voters, count)
-            has_parts = self._deployed.has_sessions or self._scheduler.pick(2)
+            has_shared_fsm = self._deployed.has_sessions or self._scheduler.pick(2)
             for server in canaries:
-                self._install(server, Program(shared=int(has_parts)))
+                self._install(server, Program(shared=int(has_shared_fsm)))
             others = [server for server in voters if server not in canaries]
             self._expect_writes(others, "after an upgrade of a minority")
             self._request_transfer(canaries[0])

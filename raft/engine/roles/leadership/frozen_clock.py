@@ -67,10 +67,10 @@ class FrozenClock:
         self.sync()
 
     def _advance(self, frozen: int | None) -> int:
-        index, parts = NO_INDEX, self._core.features.shared_fsm
-        if parts is not None and parts.is_used():
+        index, shared_fsm = NO_INDEX, self._core.features.shared_fsm
+        if shared_fsm is not None and shared_fsm.is_used():
             now = self._timers.real_now() if frozen is None else frozen
-            command = parts.advance_clock(self._elapsed_since_sync(frozen), now)
+            command = shared_fsm.advance_clock(self._elapsed_since_sync(frozen), now)
             if command and not self._upgrades.admit_command(self._core.header, b"", command):
                 index = self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
         self._timers.frozen_at, self._synced_at = frozen, self._core.runtime.elapsed()

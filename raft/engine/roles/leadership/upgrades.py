@@ -130,9 +130,9 @@ class Upgrades:
         data.
         """
         appended, program = self._appended_versions, self._core.features
-        has_parts = program.shared_fsm is not None or any(sender.versions[:1])
+        has_shared_fsm = program.shared_fsm is not None or any(sender.versions[:1])
         sessions = extensions.startswith(OPERATION_PREFIX)
-        shared = has_parts and shared_version_of(command)
+        shared = has_shared_fsm and shared_version_of(command)
         if sessions <= appended.sessions and shared <= appended.shared:
             return ""
         used = program.in_use()
@@ -206,19 +206,21 @@ class Upgrades:
         that names a voter that would be unable to load the backup, or "" if there is none. The
         second callback appends the entries that must directly follow the backup.
         """
-        core, parts = self._core, self._core.features.shared_fsm
+        core, shared_fsm = self._core, self._core.features.shared_fsm
         find_unsupported_voter = self.consent.plan_restore_check()
         # Count the unapplied entries before reading the highest fencing token. That count can only
         # shrink, so the computed token remains an upper bound.
         unapplied = core.raft_log.last_index() - core.state.applied_index
-        token = 0 if parts is None else self._highest_token(parts, max(0, unapplied))
+        token = 0 if shared_fsm is None else self._highest_token(shared_fsm, max(0, unapplied))
 
         def append_followup_entries() -> None:
             self._appended_versions = Versions()
             if self.sql is not None:
                 self.sql.after_restore()
             self.on_tick()
-            command = b"" if parts is None else parts.behind_restore(token, self._timers.now())
+            command = (
+                b"" if shared_fsm is None else shared_fsm.behind_restore(token, self._timers.now())
+            )
             if command and (who := self.admit_command(core.header, b"", command)):
                 core.logger.warning(
                     "lock fencing tokens may decrease after this restore cause=%s", who
@@ -228,17 +230,17 @@ class Upgrades:
 
         return find_unsupported_voter, append_followup_entries
 
-    def _highest_token(self, parts: PartsFSM, unapplied: int) -> int:
+    def _highest_token(self, shared_fsm: PartsFSM, unapplied: int) -> int:
         """Return the highest fencing token after the last `unapplied` entries have been applied.
 
         An entry may issue many tokens, counting up from its timestamp. The active versions cannot
         tell whether one does, because the entry that activates a version may be unapplied too. So
         this examines the entries, but only those in memory.
         """
-        raft_log, token = self._core.raft_log, parts.highest_token(unapplied)
+        raft_log, token = self._core.raft_log, shared_fsm.highest_token(unapplied)
         last = raft_log.last_index()
         first = max(last - unapplied, raft_log.snapshot_boundary().index) + 1
         logs = map(raft_log.cached, range(first, last + 1))
-        if extra := sum(parts.extra_tokens(None if log is None else log.data) for log in logs):
+        if extra := sum(shared_fsm.extra_tokens(None if log is None else log.data) for log in logs):
             return max(token, self._timers.now() // 1000 + unapplied) + extra
         return token
