@@ -36,9 +36,9 @@ class Admission:
         """Start again from the record that is on disk, if any."""
         self.record, self.offered, self._is_stored = stored, None, stored is not None
 
-    def offer(self, notes: Iterable[Note], own: RPCHeader) -> None:
+    def offer(self, records: Iterable[Note], own: RPCHeader) -> None:
         """Remember a leader's record of this data directory, but never that of a former one."""
-        self.offered = _find_own(notes, own) or self.offered
+        self.offered = _find_own(records, own) or self.offered
 
     def adopt_pin(self, pins: Iterable[Note], own: RPCHeader) -> None:
         """Adopt the record in a configuration entry. It needs no write, because the log has it."""
@@ -75,8 +75,8 @@ class Admission:
         return (record._replace(since=min(record.since, configuration_index)),)
 
 
-def _find_own(notes: Iterable[Note], own: RPCHeader) -> Note | None:
-    for note in notes:
-        if (note.server_id, note.incarnation) == (own.id, own.incarnation):
-            return note._replace(has=NO_INDEX)
+def _find_own(records: Iterable[Note], own: RPCHeader) -> Note | None:
+    for record in records:
+        if (record.server_id, record.incarnation) == (own.id, own.incarnation):
+            return record._replace(has=NO_INDEX)
     return None

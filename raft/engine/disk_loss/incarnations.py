@@ -94,18 +94,18 @@ def forget_incarnations(stable: StableStore) -> None:
     stable.set(INCARNATION_RECORDS_KEY, dumps([]))
 
 
-def _cap_record_index(index: int, note: Note) -> Note:
-    return note._replace(since=min(note.since, index))
+def _cap_record_index(index: int, record: Note) -> Note:
+    return record._replace(since=min(record.since, index))
 
 
-def _supersedes(note: Note, other: Note) -> bool:
-    """Return True if `note` is a later record of the same server than `other`.
+def _supersedes(record: Note, other: Note) -> bool:
+    """Return True if `record` is a later record of the same server than `other`.
 
     After a unanimous election (`Tally.is_unanimous`), a server whose disk was rolled back counts
     again without a configuration change. Its old and new records then have the same index, so the
     one with the later epoch is the newer one.
     """
-    return (note.since, note.run) > (other.since, other.run)
+    return (record.since, record.run) > (other.since, other.run)
 
 
 class IncarnationVerdict(Enum):
@@ -165,17 +165,17 @@ class Incarnations:
             lambda data: unpack_incarnation_records(loads(data), "notes"),
             (),
         )
-        self._latest_records = {note.server_id: note for note in stored}
+        self._latest_records = {record.server_id: record for record in stored}
         self.admission.reset(self._latest_records.pop(self._context.config.local_id, None))
         self.records = tuple(self._latest_records.values())
 
     def verdict(self, server_id: ServerID, incarnation: str) -> IncarnationVerdict:
         """Decide whether a server counts toward a quorum, given the id of its data directory."""
         if not self.is_distrusted(server_id):
-            noted = self._valid_record(server_id)
-            if not incarnation or (noted is not None and noted.incarnation == incarnation):
+            record = self._valid_record(server_id)
+            if not incarnation or (record is not None and record.incarnation == incarnation):
                 return IncarnationVerdict.KNOWN
-            if noted is None or self._quorum_needs_all_voters():
+            if record is None or self._quorum_needs_all_voters():
                 return IncarnationVerdict.NEW
         return IncarnationVerdict.ANOTHER
 
@@ -187,13 +187,13 @@ class Incarnations:
         The presented record is not adopted, because its configuration may never commit. The next
         leader sends the records that count.
         """
-        noted = self._valid_record(server_id)
-        if noted is None or self.is_distrusted(server_id):
+        known = self._valid_record(server_id)
+        if known is None or self.is_distrusted(server_id):
             return False
         return any(
-            (note.server_id, note.incarnation) == (server_id, incarnation)
-            and _supersedes(note, noted)
-            for note in presented
+            (record.server_id, record.incarnation) == (server_id, incarnation)
+            and _supersedes(record, known)
+            for record in presented
         )
 
     def has_record(self, server_id: ServerID) -> bool:
@@ -202,10 +202,10 @@ class Incarnations:
 
     def is_distrusted(self, server_id: ServerID) -> bool:
         """Return True if a server contradicted committed entries and was not re-added since."""
-        note = self._latest_records.get(server_id)
-        if note is None or note.incarnation != _DISTRUSTED:
+        record = self._latest_records.get(server_id)
+        if record is None or record.incarnation != _DISTRUSTED:
             return False
-        return note.since >= self._membership.voting_since(server_id)
+        return record.since >= self._membership.voting_since(server_id)
 
     def distrusted_servers(self) -> list[ServerID]:
         """Return the IDs of the servers that are distrusted for contradicting committed entries."""
@@ -219,9 +219,9 @@ class Incarnations:
         members = self._membership
         has_vote = members.latest.has_vote(server_id)
         valid_from = members.voting_since(server_id) if has_vote else members.latest_index + 1
-        for note in self.records:
-            if note.server_id == server_id and note.since >= valid_from:
-                return note
+        for record in self.records:
+            if record.server_id == server_id and record.since >= valid_from:
+                return record
         return None
 
     def _quorum_needs_all_voters(self) -> bool:
@@ -246,10 +246,12 @@ class Incarnations:
         The leader includes a record of its own directory. A server that was added during this term
         has heard from no other server that could provide that record. Thread-safe.
         """
-        notes = [note for note in self.records if note.incarnation != _DISTRUSTED]
+        records = [record for record in self.records if record.incarnation != _DISTRUSTED]
         if leader.incarnation:
-            notes.append(Note(leader.id, leader.incarnation, self._membership.latest_index, epoch))
-        return tuple(notes)
+            records.append(
+                Note(leader.id, leader.incarnation, self._membership.latest_index, epoch)
+            )
+        return tuple(records)
 
     def records_for_rollback_check(self, server_id: ServerID) -> tuple[Note, ...]:
         """Return what this server has recorded about a voter's data directory, to send to it.
@@ -257,8 +259,8 @@ class Incarnations:
         Before it votes or leads, the voter compares the record with its own disk to detect a
         rollback. The result is empty if the record has no epoch (see `Epochs`) to compare.
         """
-        noted = self._valid_record(server_id)
-        return (noted,) if noted is not None and noted.run else ()
+        record = self._valid_record(server_id)
+        return (record,) if record is not None and record.run else ()
 
     def records_for_election(self, server_id: ServerID, own: RPCHeader) -> tuple[Note, ...]:
         """Return the records for a vote request or response: the receiver's and this server's."""
@@ -272,15 +274,17 @@ class Incarnations:
         self._merge_records([Note(server_id, incarnation, self._membership.latest_index)])
         return self._prepare_write(self._latest_records.values())
 
-    def _merge_records(self, notes: Iterable[Note]) -> None:
-        for note in notes:
-            own = self._latest_records.get(note.server_id)
-            if own is not None and own.incarnation == note.incarnation:
-                later = own._replace(since=max(own.since, note.since), run=max(own.run, note.run))
-                self._latest_records[note.server_id] = later
+    def _merge_records(self, records: Iterable[Note]) -> None:
+        for record in records:
+            own = self._latest_records.get(record.server_id)
+            if own is not None and own.incarnation == record.incarnation:
+                later = own._replace(
+                    since=max(own.since, record.since), run=max(own.run, record.run)
+                )
+                self._latest_records[record.server_id] = later
                 continue
-            self._latest_records[note.server_id] = note._replace(has=NO_INDEX)
-            for report in [each for each in self._report_throttles if each[0] == note.server_id]:
+            self._latest_records[record.server_id] = record._replace(has=NO_INDEX)
+            for report in [each for each in self._report_throttles if each[0] == record.server_id]:
                 # The earlier report was about a different data directory of this server.
                 del self._report_throttles[report]
 
@@ -291,12 +295,12 @@ class Incarnations:
         """
         return self.prepare_record(server_id, _DISTRUSTED)
 
-    def prepare_merge(self, notes: Iterable[Note]) -> Callable[[], None] | None:
+    def prepare_merge(self, records: Iterable[Note]) -> Callable[[], None] | None:
         """Adopt those records of the voters' data directories that are newer than the local ones.
 
         Return a function that writes them to disk, or None if no record is newer.
         """
-        learned = [note for note in notes if self._is_newer(note)]
+        learned = [record for record in records if self._is_newer(record)]
         self._merge_records(learned)
         return self._prepare_write(self._latest_records.values()) if learned else None
 
@@ -324,7 +328,9 @@ class Incarnations:
         of its data directory. The old record is dropped whatever its index, because a record from a
         dishonest server could claim to be newer than that entry.
         """
-        self._forget(note for note in self.records if committed.server(note.server_id) is None)
+        self._forget(
+            record for record in self.records if committed.server(record.server_id) is None
+        )
 
     def truncate(self, first: int) -> None:
         """Adjust the records after the log was truncated from index `first`.
@@ -334,9 +340,9 @@ class Incarnations:
         record that kept its index would override the record of a server that is later added again
         at the same index.
         """
-        if any(note.since >= first for note in self._latest_records.values()):
+        if any(record.since >= first for record in self._latest_records.values()):
             older = partial(_cap_record_index, first - 1)
-            self._latest_records = {i: older(note) for i, note in self._latest_records.items()}
+            self._latest_records = {i: older(record) for i, record in self._latest_records.items()}
             # Do not copy from `_latest_records`: a record must not count before it is durable.
             self.records = tuple(map(older, self.records))
             self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
@@ -346,26 +352,28 @@ class Incarnations:
 
         Those servers may have been removed and added again in the entries that the snapshot covers.
         """
-        self._forget(note for note in self.records if note.incarnation == _DISTRUSTED)
+        self._forget(record for record in self.records if record.incarnation == _DISTRUSTED)
 
-    def _forget(self, notes: Iterable[Note]) -> None:
+    def _forget(self, records: Iterable[Note]) -> None:
         """Drop records from memory immediately, and from disk asynchronously."""
-        gone = [note for note in notes if self._latest_records.get(note.server_id) == note]
-        for note in gone:
-            del self._latest_records[note.server_id]
+        gone = [
+            record for record in records if self._latest_records.get(record.server_id) == record
+        ]
+        for record in gone:
+            del self._latest_records[record.server_id]
         if gone:
-            self.records = tuple(note for note in self.records if note not in gone)
+            self.records = tuple(record for record in self.records if record not in gone)
             self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
-    def _is_newer(self, note: Note) -> bool:
-        own = self._latest_records.get(note.server_id)
-        if self.is_distrusted(note.server_id) or note.incarnation == _DISTRUSTED:
+    def _is_newer(self, record: Note) -> bool:
+        own = self._latest_records.get(record.server_id)
+        if self.is_distrusted(record.server_id) or record.incarnation == _DISTRUSTED:
             return False
-        if note.server_id == self._context.config.local_id:
+        if record.server_id == self._context.config.local_id:
             return False
-        if own is None or _supersedes(note, own):
+        if own is None or _supersedes(record, own):
             return True
-        return note.incarnation == own.incarnation and note.run > own.run
+        return record.incarnation == own.incarnation and record.run > own.run
 
     def encode_pins(self, incarnations: Mapping[ServerID, str]) -> bytes:
         """Encode the ids of voters' data directories, for the log entry that adds a voter.
@@ -390,20 +398,20 @@ class Incarnations:
             )
         except ProtocolError:
             return  # the extensions were not written by `encode_pins`
-        notes = [pin._replace(since=log.index) for pin in pins]
-        self.admission.adopt_pin(notes, own)
-        if learn := self.prepare_merge(notes):
+        records = [pin._replace(since=log.index) for pin in pins]
+        self.admission.adopt_pin(records, own)
+        if learn := self.prepare_merge(records):
             self.records = tuple(self._latest_records.values())
             self._disk.submit("incarnations", learn)
 
     def _prepare_write(self, planned: Iterable[Note]) -> Callable[[], None]:
-        notes = tuple(planned)
+        records = tuple(planned)
         # Release 0.1.0 takes any stored record as a sign that other voters exist.
-        stored = notes + self.admission.to_store(is_alone=not notes)
+        stored = records + self.admission.to_store(is_alone=not records)
 
         def action() -> None:
             self._stable.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records(stored)))
-            self.records = notes
+            self.records = records
 
         return action
 
@@ -421,8 +429,8 @@ class Incarnations:
         )
         if not throttle.allow():
             return
-        noted = self._valid_record(server_id)
-        expected = noted.incarnation if noted is not None else ""
+        record = self._valid_record(server_id)
+        expected = record.incarnation if record is not None else ""
         reason = "voter's data directory was replaced, so it has lost acknowledged entries"
         advice = (
             "Remove the server and add it again (remove_server, then add_voter with catch_up=True)"

@@ -16,17 +16,17 @@ from raft.engine.disk_loss.incarnations import INCARNATION_KEY, new_incarnation
 from raft.messages import Note
 
 
-def check_for_rollback(core: Core, notes: Sequence[Note]) -> None:
+def check_for_rollback(core: Core, records: Sequence[Note]) -> None:
     """Compare what a peer remembers about this server with its disk, to detect a rollback."""
-    for note in notes:
-        if (note.server_id, note.incarnation) != (core.local_id, core.header.incarnation):
+    for record in records:
+        if (record.server_id, record.incarnation) != (core.local_id, core.header.incarnation):
             continue
         if (
-            core.epochs.is_unknown(note.run)
-            or core.corruption.last_entry_for_voting().index < note.has
+            core.epochs.is_unknown(record.run)
+            or core.corruption.last_entry_for_voting().index < record.has
         ):
             mark_rolled_back(
-                core, "it is missing state that this server reported to its peers", note.run
+                core, "it is missing state that this server reported to its peers", record.run
             )
         elif core.epochs.is_rolled_back:  # the peer has accepted this directory's new id
             core.write("older copy", core.epochs.clear_rollback)
@@ -41,12 +41,12 @@ def mark_rolled_back(core: Core, reason: str, known_epoch: int = 0) -> None:
     so that the server does not reject a voter that has since been added again.
     """
     incarnation = new_incarnation(core.runtime)
-    forget_notes = core.incarnations.prepare_clear()
+    forget_records = core.incarnations.prepare_clear()
 
     def begin_anew() -> None:
         # Write the new id first, so that the directory cannot pass as intact after a crash.
         core.stable.set(INCARNATION_KEY, incarnation.encode())
-        forget_notes()
+        forget_records()
         core.epochs.record_rollback(known_epoch)
 
     core.write("older copy", begin_anew)

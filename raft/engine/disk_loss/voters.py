@@ -129,9 +129,9 @@ class VoterTracker:
 
     def _broadcast_if_changed(self) -> None:
         """Send the records of the voters' data directories to all peers, if they have changed."""
-        noted = self._core.incarnations.records, self._core.epochs.latest()
-        if noted != self._last_broadcast:
-            self._last_broadcast = noted
+        recorded = self._core.incarnations.records, self._core.epochs.latest()
+        if recorded != self._last_broadcast:
+            self._last_broadcast = recorded
             self._broadcast_records()
 
     def _evaluate_voter(self, server_id: ServerID) -> None:

@@ -98,8 +98,8 @@ def would_detect_disk_loss(cluster: SimCluster, victim: SimServer) -> bool:
 
     def knows(content: DiskContent) -> bool:
         members = _latest_stored_configuration(content)[1]
-        is_noted = _has_incarnation_record(content, victim.id) and len(members.voters()) > 2
-        return is_noted or not members.has_vote(victim.id)
+        is_recorded = _has_incarnation_record(content, victim.id) and len(members.voters()) > 2
+        return is_recorded or not members.has_vote(victim.id)
 
     others = [server for server in cluster.servers.values() if server is not victim]
     return not cluster.network.foreign_servers and all(knows(each.disk.content) for each in others)
@@ -107,8 +107,8 @@ def would_detect_disk_loss(cluster: SimCluster, victim: SimServer) -> bool:
 
 def _has_incarnation_record(content: DiskContent, voter: ServerID) -> bool:
     """Return True if the disk has an incarnation record from the voter's current membership."""
-    notes = loads(content.values.get(INCARNATION_RECORDS_KEY, b"\x80"))
-    since = next((note[2] for note in notes if note[0] == voter), None)
+    records = loads(content.values.get(INCARNATION_RECORDS_KEY, b"\x80"))
+    since = next((record[2] for record in records if record[0] == voter), None)
     return since is not None and all(
         members.has_vote(voter)
         for index, members in _stored_configurations(content)

@@ -29,8 +29,8 @@ class VoterProbe:
         self.error: Exception | None = None  # why the latest attempt has failed
         self._stopped = core.runtime.event()
         # With its record, a voter notices that it was rolled back, and reports a new incarnation.
-        notes = core.incarnations.records_for_rollback_check(message.server_id)
-        self._request = AppendEntriesRequest(core.header, core.state.term, notes=notes)
+        records = core.incarnations.records_for_rollback_check(message.server_id)
+        self._request = AppendEntriesRequest(core.header, core.state.term, notes=records)
 
     def start(self) -> None:
         """Start the probe's thread. Raises `NoThreadError`."""

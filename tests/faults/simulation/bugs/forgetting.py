@@ -51,8 +51,8 @@ BUGS = (
         "emptied one of two never counts",
         "8be7f14: once the other one had restarted, nobody led any more",
         "Incarnations.verdict",
-        "if noted is None or self._quorum_needs_all_voters():",
-        "if noted is None:",
+        "if record is None or self._quorum_needs_all_voters():",
+        "if record is None:",
     ),
     bug(
         "third voter is added behind the back of one",

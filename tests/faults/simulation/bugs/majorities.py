@@ -10,7 +10,7 @@ BUGS = (
         "rebuilt voter is taken for a wiped one",
         "0.1.0: a server that had missed the rebuild refused the longest log",
         "Incarnations.was_readmitted",
-        "if noted is None or self.is_distrusted(server_id):",
+        "if known is None or self.is_distrusted(server_id):",
         "if True:",
     ),
     bug(
@@ -26,13 +26,13 @@ BUGS = (
         (
             Change(
                 "admission._find_own",
-                "if (note.server_id, note.incarnation) == (own.id, own.incarnation):",
-                "if note.server_id == own.id:",
+                "if (record.server_id, record.incarnation) == (own.id, own.incarnation):",
+                "if record.server_id == own.id:",
             ),
             Change(
                 "admission._find_own",
-                "note._replace(has=NO_INDEX)",
-                "note._replace(has=NO_INDEX, incarnation=own.incarnation)",
+                "record._replace(has=NO_INDEX)",
+                "record._replace(has=NO_INDEX, incarnation=own.incarnation)",
             ),
         ),
     ),
