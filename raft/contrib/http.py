@@ -54,7 +54,7 @@ def answer_to(error: RaftError) -> Answer:
         return Answer(500, text)
     if isinstance(error, OutcomeUnknownError) and error.is_read:
         return _UNAVAILABLE
-    for kind, answer in _ERROR_RESPONSES:
+    for kind, response in _ERROR_RESPONSES:
         if isinstance(error, kind):
-            return answer
+            return response
     return Answer(500, "Something went wrong.")

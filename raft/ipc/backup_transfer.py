@@ -279,14 +279,14 @@ class ConnectionTransfers:
         """Run an admin request, and record any transfer that it starts or ends. Thread-safe."""
         if method in ("restore", "drop_copy"):
             self.transfer_ids.discard(arguments[0])  # first, so a disconnect cannot abort a restore
-        answer = self._run(method, arguments)
+        result = self._run(method, arguments)
         if method in ("open_state", "open_current_state", "open_described_state"):
-            self.transfer_ids.add(answer[0])
+            self.transfer_ids.add(result[0])
         elif method == "begin_restore":
-            self.transfer_ids.add(answer)
-        elif method == "read_state" and not answer:
+            self.transfer_ids.add(result)
+        elif method == "read_state" and not result:
             self.transfer_ids.discard(arguments[0])
-        return answer
+        return result
 
     def abort_all(self) -> None:
         """Abort this connection's transfers. May block while contacting the leader."""

@@ -40,7 +40,7 @@ _MAX_SEARCH_TIMEOUT = 5.0
 _MIN_UPLOAD_PROGRESS = 32 * 1024
 
 
-class _Answer(NamedTuple):
+class _Responder(NamedTuple):
     """A new connection to a node that has said whether it is ready."""
 
     address: Address
@@ -50,7 +50,7 @@ class _Answer(NamedTuple):
 
 
 # One step of a search. It either connects, or resolves a name and returns the attempts for it.
-_Attempt = Callable[[], "_Answer | list[_Attempt]"]
+_Attempt = Callable[[], "_Responder | list[_Attempt]"]
 
 
 class Nodes:
@@ -75,9 +75,9 @@ class Nodes:
         """Connect to a ready node, or else to any. Raise `OSError` or `RaftError` on failure."""
         if self.is_local:
             return self.addresses[0].dial(timeout)
-        answer = _Search(self, timeout, is_leaving=False).run()
-        self.preferred = answer.address, answer.target
-        return answer.stream
+        responder = _Search(self, timeout, is_leaving=False).run()
+        self.preferred = responder.address, responder.target
+        return responder.stream
 
     def find_ready(self, timeout: float) -> bool:
         """Return True if a new connection reaches a ready node. `dial` then tries that first.
@@ -85,13 +85,13 @@ class Nodes:
         The current address is tried too, but last, because a load balancer may be behind it.
         """
         try:
-            answer = _Search(self, timeout, is_leaving=True).run()
+            responder = _Search(self, timeout, is_leaving=True).run()
         except (OSError, ValueError, RuntimeError, RaftError):
             return False
-        answer.stream.close()
-        if answer.is_ready:
-            self.preferred = answer.address, answer.target
-        return answer.is_ready
+        responder.stream.close()
+        if responder.is_ready:
+            self.preferred = responder.address, responder.target
+        return responder.is_ready
 
     def refresh_names(self) -> None:
         """Resolve all names in the background, so that the client can move in a DNS outage."""
@@ -113,10 +113,10 @@ class _Search:
         self._last_address, self._last_target = nodes.preferred
         self._waiting: deque[tuple[Address, _Attempt]] = deque()
         self._running: dict[futures.Future[Any], Address] = {}
-        self._best: _Answer | None = None
+        self._best: _Responder | None = None
         self._errors: dict[Address, BaseException] = {}
 
-    def run(self) -> _Answer:
+    def run(self) -> _Responder:
         """Return the first ready node, or else the first that answered. Raise if none did."""
         for address in sorted(
             self._nodes.addresses, key=lambda each: (each is self._last_address) == self._is_leaving
@@ -179,12 +179,12 @@ class _Search:
         ordered = sorted(targets, key=lambda each: (each == self._last_target) == self._is_leaving)
         return [partial(self._connect, address, target) for target in ordered]
 
-    def _connect(self, address: Address, target: AddressInfo) -> _Answer:
+    def _connect(self, address: Address, target: AddressInfo) -> _Responder:
         stream = address.dial(self._deadline.remaining() or 0.0, target)
         try:
             stream.send(frame(1, IS_READY_REQUEST), self._deadline.remaining())
             for _, data in read_frames(stream, LARGE_PAYLOAD_BYTES, self._deadline):
-                return _Answer(address, target, stream, decode_result(data or b"") is True)
+                return _Responder(address, target, stream, decode_result(data or b"") is True)
             raise ProtocolError(f"{address} closed the connection during the handshake")
         except BaseException:
             stream.close()
@@ -206,7 +206,7 @@ def _start_attempt(attempt: _Attempt) -> futures.Future[Any]:
 
 def _discard(future: futures.Future[Any]) -> None:
     """Close the connection of an attempt that has finished after its search."""
-    if future.exception() is None and isinstance(outcome := future.result(), _Answer):
+    if future.exception() is None and isinstance(outcome := future.result(), _Responder):
         outcome.stream.close()
 
 

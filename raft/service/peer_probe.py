@@ -55,16 +55,16 @@ def probe_peers(
         if server_id in asked:
             continue
         try:
-            answer = transport.request_pre_vote(server_id, address, request, _PROBE_TIMEOUT)
+            response = transport.request_pre_vote(server_id, address, request, _PROBE_TIMEOUT)
         except ClusterMismatchError:
             heard.foreign.append((server_id, address))
         except (RaftError, OSError):
             pass
         else:
-            if answer.voters:
-                heard.voters[server_id] = answer.voters
+            if response.voters:
+                heard.voters[server_id] = response.voters
                 asked.add(server_id)
-            if names_a_leader(answer.reason):
+            if names_a_leader(response.reason):
                 heard.with_leader.append(server_id)
     return heard
 

@@ -148,20 +148,20 @@ def persisted(view: FSMSnapshot) -> bytes:
     return sink.getvalue()
 
 
-def answer_of(fsm: Any, log: Log) -> object:
+def result_of(fsm: Any, log: Log) -> object:
     """Apply a command, and return its result or exception in a form that compares by value."""
     try:
         batch = getattr(fsm, "apply_batch", None)
-        answer = fsm.apply(log) if batch is None else batch([log])[0]
+        result = fsm.apply(log) if batch is None else batch([log])[0]
     except Exception as error:  # noqa: BLE001 - exceptions are compared like results
-        answer = error
-    if isinstance(answer, Raised):
-        answer = answer.error
-    if isinstance(answer, BaseException):
-        return Failure(type(answer).__name__, str(answer))
-    if type(answer).__eq__ is _IDENTITY_EQ and answer is not None:
-        return type(answer).__name__, getattr(answer, "__dict__", None)
-    return answer
+        result = error
+    if isinstance(result, Raised):
+        result = result.error
+    if isinstance(result, BaseException):
+        return Failure(type(result).__name__, str(result))
+    if type(result).__eq__ is _IDENTITY_EQ and result is not None:
+        return type(result).__name__, getattr(result, "__dict__", None)
+    return result
 
 
 def check_interpreters(
@@ -268,5 +268,5 @@ def _run_replica(
         return
     for index in range(1, count + 1):
         data = commands(rng)
-        answer = answer_of(fsm, Log(index, 1, data=data))
-        pipe.send((data, answer, (view or comparable_bytes)(fsm)))
+        result = result_of(fsm, Log(index, 1, data=data))
+        pipe.send((data, result, (view or comparable_bytes)(fsm)))

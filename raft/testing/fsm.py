@@ -88,14 +88,14 @@ class BatchingRecordingFSM(RecordingFSM):
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
         """Record a batch of entries. The result of a configuration entry is None."""
         self.batches.append(tuple(log.index for log in logs))
-        answers: list[Any] = []
+        results: list[Any] = []
         for log in logs:
             if log.type is LogType.COMMAND:
-                answers.append(self.apply(log))
+                results.append(self.apply(log))
             else:
                 self.configurations.append(log)
-                answers.append(None)
-        return answers
+                results.append(None)
+        return results
 
 
 class ConfigurationRecordingFSM(RecordingFSM):

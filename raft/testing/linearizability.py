@@ -50,8 +50,8 @@ class Operation:
     def __str__(self) -> str:
         what = repr(self.value)
         if self.kind is Kind.CAS:
-            answer = "?" if self.returned is None else self.swapped
-            what = f"{self.expected!r} -> {what}: {answer}"
+            result = "?" if self.returned is None else self.swapped
+            what = f"{self.expected!r} -> {what}: {result}"
         end = "open" if self.returned is None else str(self.returned)
         return f"[{self.called}, {end}] client {self.client} {self.kind.value} {self.key} {what}"
 

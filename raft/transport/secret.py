@@ -147,8 +147,8 @@ class SecretStream(WrappedStream):
             known = known or [each for each in secrets if _secret_tag(each, start) == name]
             # If no secret matches, reply with zeros, which give the peer nothing to test guesses
             # against.
-            answer = _secret_tag(known[0], mine) if known else bytes(_TAG_BYTES)
-            self._send_raw(_MAGIC + mine + answer, deadline)
+            response = _secret_tag(known[0], mine) if known else bytes(_TAG_BYTES)
+            self._send_raw(_MAGIC + mine + response, deadline)
         if not known:
             raise ProtocolError(f"{self.peer} uses another secret: all servers need the same one")
         nonces = theirs + mine if self._inbound else mine + theirs

@@ -54,9 +54,9 @@ def send_snapshot(
         chunk = reader.read(CHUNK_SIZE)
         if len(chunk) > left:
             raise SnapshotError(f"snapshot is longer than its size of {request.size} bytes")
-        answer = _poll_early_response(connection, timeout)
-        if answer is not None:
-            return answer
+        response = _poll_early_response(connection, timeout)
+        if response is not None:
+            return response
         if not chunk:
             break
         connection.send(CHUNK_FRAME, chunk, timeout)

@@ -7,7 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import Any
 
-from raft.encoding.results import Raised, decode_result, pack_answer
+from raft.encoding.results import Raised, decode_result, dump_result
 from raft.encoding.values import dump_value, load_value
 from raft.errors import FSMError, ProtocolError
 from raft.sessions import parse_retry_fields
@@ -25,7 +25,7 @@ _SWEEP_BYTES, _SWEEP_ROWS = 1 << 18, 256  # received results are deleted when th
 def pack_value(value: Any) -> bytes:
     """Encode what a command returned. Raise `TypeError` if it cannot be stored and read back."""
     try:
-        packed = pack_answer(value)
+        packed = dump_result(value)
         if len(packed) > _MAX_RESULT_BYTES:
             raise ValueError(f"it has more than {_MAX_RESULT_BYTES} bytes")
         if type(value) not in _SCALARS:
@@ -53,7 +53,7 @@ def _reject_rows(value: Any) -> None:
 def pack_failure(error: BaseException) -> tuple[Raised, bytes]:
     """Return the result of a command that raised `error`, and its encoding."""
     try:
-        return Raised(error), pack_answer(Raised(error))
+        return Raised(error), dump_result(Raised(error))
     except Exception:  # noqa: BLE001 - `__str__` is user code, and its text may not be encodable
         return pack_failure(FSMError(f"{type(error).__name__}, whose message cannot be stored"))
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import cbor2
 import pytest
 
-from raft.encoding.results import Raised, decode_result, pack_answer
+from raft.encoding.results import Raised, decode_result, dump_result
 from raft.errors import FSMError, ProtocolError
 
 
@@ -39,18 +39,18 @@ class WrongError(UnicodeDecodeError):
     ],
 )
 def test_plain_data_comes_back(answer):
-    assert decode_result(pack_answer(answer)) == answer
+    assert decode_result(dump_result(answer)) == answer
 
 
 @pytest.mark.parametrize("answer", [object(), datetime(2026, 1, 1), {"a": object()}])
 def test_other_objects_are_refused(answer):
     with pytest.raises(ValueError, match="is not plain data"):
-        pack_answer(answer)
+        dump_result(answer)
 
 
 @pytest.mark.parametrize("error", [ValueError("no", 7), KeyError("x"), NotEnoughError("3 left")])
 def test_an_exception_keeps_its_class_and_arguments(error):
-    returned, raised = (decode_result(pack_answer(each)) for each in (error, Raised(error)))
+    returned, raised = (decode_result(dump_result(each)) for each in (error, Raised(error)))
 
     assert (type(returned), returned.args) == (type(error), error.args)
     assert (type(raised.error), raised.error.args) == (type(error), error.args)
@@ -58,7 +58,7 @@ def test_an_exception_keeps_its_class_and_arguments(error):
 
 def test_no_code_of_an_exception_runs():
     """Its class and arguments may come from a stranger's backup, and some classes do a lot."""
-    packed = pack_answer(WantsTwoError("a", "b"))
+    packed = dump_result(WantsTwoError("a", "b"))
     made = WantsTwoError.made
 
     error = decode_result(packed)
@@ -71,7 +71,7 @@ def test_an_exception_that_cannot_be_made_again_is_named():
     wrong = WrongError()
     wrong.add_note("at shop.py:7")
 
-    error = decode_result(pack_answer(wrong))
+    error = decode_result(dump_result(wrong))
 
     assert type(error) is FSMError
     assert str(error).startswith("WrongError: ")
@@ -79,7 +79,7 @@ def test_an_exception_that_cannot_be_made_again_is_named():
 
 
 def test_an_exception_of_a_module_that_is_not_here_is_named(monkeypatch):
-    packed = pack_answer(NotEnoughError(object()))
+    packed = dump_result(NotEnoughError(object()))
     monkeypatch.delitem(__import__("sys").modules, __name__)
 
     assert str(decode_result(packed)).startswith("NotEnoughError: <object")
@@ -87,7 +87,7 @@ def test_an_exception_of_a_module_that_is_not_here_is_named(monkeypatch):
 
 def test_only_exceptions_are_made():
     """A name in a snapshot calls no other class."""
-    packed = pack_answer(ValueError("x")).replace(b"jValueError", b"jmemoryview")
+    packed = dump_result(ValueError("x")).replace(b"jValueError", b"jmemoryview")
 
     assert type(decode_result(packed)) is FSMError
 
@@ -101,8 +101,8 @@ def test_only_exceptions_are_made():
         ),
         pytest.param(b"\x82\x00\xd8\x1c\x81\xd8\x1d\x00", id="a list in itself"),
         # Any number of them have one hash: to put 40,000 into a dict took half a minute.
-        pytest.param(pack_answer({1: {(-1, -2): 3}}), id="a key that is a list"),
-        pytest.param(pack_answer({1: {2**61 - 1, 2**64}}), id="a member that is a large number"),
+        pytest.param(dump_result({1: {(-1, -2): 3}}), id="a key that is a list"),
+        pytest.param(dump_result({1: {2**61 - 1, 2**64}}), id="a member that is a large number"),
     ],
 )
 def test_bytes_that_are_damaged_or_hold_the_interpreter_are_an_error(data):
@@ -114,4 +114,4 @@ def test_bytes_that_are_damaged_or_hold_the_interpreter_are_an_error(data):
     "result", [None, True, -1, 0, 23, 24, 255, 256, 65535, 65536, 2**32 - 1, 2**32]
 )
 def test_the_shortcut_for_none_and_ids_gives_the_bytes_of_cbor2(result):
-    assert pack_answer(result) == cbor2.dumps([0, result])
+    assert dump_result(result) == cbor2.dumps([0, result])

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from itertools import islice, takewhile
 from typing import Any
 
-from raft.encoding.results import pack_answer
+from raft.encoding.results import dump_result
 from raft.futures import Future
 from raft.runtime import THREADS
 from raft.shared.fsm.keyspace import Keyspace
@@ -377,7 +377,7 @@ def _is_stuck(run: RunRecord) -> bool:
 def _without_payloads(run: RunRecord) -> list[Any]:
     steps = tuple((name, version, b"") for name, version, _ in run.steps)
     return copy_run_fields(
-        run._replace(data=b"", result=run.result and pack_answer(None), steps=steps, answers={})
+        run._replace(data=b"", result=run.result and dump_result(None), steps=steps, answers={})
     )
 
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any
 
-from raft.encoding.results import pack_answer
+from raft.encoding.results import dump_result
 from raft.shared.fsm import run_keys
 from raft.shared.fsm.keyspace import MISSING_ITEM, Item, Keyspace
 from raft.shared.fsm.run_store import (
@@ -573,7 +573,7 @@ class RunCommandHandler:
             if state not in FINAL_STATES:
                 # The cleanup gets its own tries, but a crash on the last try still fails the run.
                 fields = {"tries": 0, "offers": 0} if state == WAITING else {}
-                marker = CANCEL_STEP, keyspace.version, pack_answer(sorted(run.answers))
+                marker = CANCEL_STEP, keyspace.version, dump_result(sorted(run.answers))
                 run, state, delay = run._replace(steps=(*run.steps, marker)), READY, None
         due = 0 if delay is None else max(1, keyspace.clock.now + delay)
         changes: Mapping[str, Any] = {"worker": 0, "awaits": "", "alarm": "", **fields}

@@ -24,7 +24,7 @@ from raft.shared.fsm.run_store import (
 
 DEADLOCK_RETENTION_NS = 30 * 86400 * 10**9  # how long a run is kept after it failed in a deadlock
 _MAX_CHAIN = 1000  # the most waits that the search for a deadlock follows
-_STEP_ERROR = 2, "raft.shared.results", "StepError"  # how `pack_answer` begins a raised `StepError`
+_STEP_ERROR = 2, "raft.shared.results", "StepError"  # how `dump_result` begins a raised `StepError`
 
 
 def settle_turn(store: RunStore, run: RunRecord) -> RunRecord:

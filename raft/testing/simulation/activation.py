@@ -67,8 +67,8 @@ class ActivationTrials(ClientTrials):
         version = server.program.shared
         prefix = b"\0raft.shared %d\n" % version if version else b""
         command = b"%sa-%d" % (prefix, next(self._numbers))
-        _, answer = server.call(lambda node: node.call(command, _CALL_TIMEOUT), 2 * _CALL_TIMEOUT)
-        return isinstance(answer, int)
+        _, result = server.call(lambda node: node.call(command, _CALL_TIMEOUT), 2 * _CALL_TIMEOUT)
+        return isinstance(result, int)
 
     def _expect_writes(self, servers: Sequence[SimServer], why: str) -> None:
         for server in servers:

@@ -112,11 +112,11 @@ class ClientTrials(FaultGroup):
     def write(self, server: SimServer, size: int = 0) -> bool:
         """Send a command padded with `size` bytes. Return True if it succeeded in time."""
         command = b"%s-%d" % (self._command_prefix, next(self._numbers))
-        _, answer = server.call(
+        _, result = server.call(
             lambda node: node.call(command, _RESPONSE_TIMEOUT, extensions=bytes(size)),
             2 * _RESPONSE_TIMEOUT,
         )
-        return isinstance(answer, int)
+        return isinstance(result, int)
 
     def read(self, server: SimServer) -> bool:
         """Return True if a linearizable read on `server` succeeds in time."""

@@ -183,13 +183,13 @@ class MarkedBatchingFSM(MarkedFSM, BatchingRecordingFSM):
 
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
         """Apply a batch, returning exceptions as results because `apply_batch` must not raise."""
-        answers: list[Any] = []
+        results: list[Any] = []
         for log in logs:
             try:
-                answers += super().apply_batch([log])
+                results += super().apply_batch([log])
             except CommandRefusedError as error:
-                answers.append(error)
-        return answers
+                results.append(error)
+        return results
 
 
 class VersionedMarkedFSM(MarkedFSM, VersionedFSM):

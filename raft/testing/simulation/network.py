@@ -61,7 +61,7 @@ class Frame(NamedTuple):
         return cast(Request, message)
 
 
-class Answer(NamedTuple):
+class EncodedResponse(NamedTuple):
     """An encoded RPC result: a response frame, or the kind and text of an error."""
 
     frame: Frame | None
@@ -69,7 +69,7 @@ class Answer(NamedTuple):
     text: str = ""
 
     @classmethod
-    def of(cls, response: Response | None, error: BaseException | None) -> Answer:
+    def of(cls, response: Response | None, error: BaseException | None) -> EncodedResponse:
         """Encode `response`, or `error` if there is no response."""
         if response is not None:
             return cls(Frame(*encode_message(response)))
@@ -93,7 +93,10 @@ class Host(Protocol):
     address: ServerAddress
 
     def receive(
-        self, frame: Frame, respond: Callable[[Answer], None], reader: SnapshotReader | None
+        self,
+        frame: Frame,
+        respond: Callable[[EncodedResponse], None],
+        reader: SnapshotReader | None,
     ) -> None:
         """Handle an incoming request. Called on a task of the host's process."""
 
@@ -268,12 +271,12 @@ class SimNetwork:
         source: Host,
         target: ServerAddress,
         frame: Frame,
-        on_answer: Callable[[Answer], None],
+        on_response: Callable[[EncodedResponse], None],
         stream: Stream | None = None,
     ) -> None:
         """Send a non-pipelined request without blocking.
 
-        `on_answer` is called outside any task, so it must not block. It is never called if the
+        `on_response` is called outside any task, so it must not block. It is never called if the
         request or the response is lost.
         """
         is_exempt = (source.address, target) in self.open_for_reads and isinstance(
@@ -282,16 +285,18 @@ class SimNetwork:
         if not is_exempt and self.is_lost(source.address, target, large=frame.is_large):
             return
 
-        def respond(answer: Answer) -> None:
+        def respond(response: EncodedResponse) -> None:
             if is_exempt or not self.is_lost(target, source.address):
-                self.scheduler.call_later(self.delay(source.address), lambda: on_answer(answer))
+                self.scheduler.call_later(self.delay(source.address), lambda: on_response(response))
 
         def arrive(reader: SnapshotReader | None) -> None:
             host = self.host(target)
             if not is_exempt and not self.is_open(source.address, target):
                 self.lost += 1
             elif host is None:
-                respond(Answer.of(None, PeerUnreachableError(f"nobody answers at {target}")))
+                respond(
+                    EncodedResponse.of(None, PeerUnreachableError(f"nobody answers at {target}"))
+                )
             else:
                 self.start(host, source, lambda: host.receive(frame, respond, reader))
 
@@ -340,13 +345,13 @@ class SimNetwork:
         request: Request,
         response: Response | None,
         error: Exception | None,
-    ) -> Answer:
+    ) -> EncodedResponse:
         """Encode an outgoing response, and report it to the invariant checker."""
         if host not in self.foreign_servers and response is not None:
             if wanted and wanted != host:
                 self.invariants.fail(f"identity: {host} answered a request meant for {wanted}")
             self._check_response(host, request, response)
-        return Answer.of(response, error)
+        return EncodedResponse.of(response, error)
 
     def _check_response(self, host: ServerID, request: Request, response: Response) -> None:
         """Check a granted vote or an acknowledgement against the responder's disk."""

@@ -128,15 +128,15 @@ class Oracle:
 
     # ---- client results ----
 
-    def acknowledged(self, command: bytes, index: int, answer: object = None) -> None:
+    def acknowledged(self, command: bytes, index: int, result: object = None) -> None:
         """Record that a client saw `command` succeed, and check its index and result."""
         if self.is_exactly_once:
             index = min(index, self._applied.get(command, index))
             self.commands.unknown.pop(command, None)
         self.commands.acknowledged[command] = index
-        if answer is not None and self._counts.get(index, answer) != answer:
+        if result is not None and self._counts.get(index, result) != result:
             there = self._counts[index]
-            self._fail(f"oracle: {command!r} returned {answer}, expected {there}")
+            self._fail(f"oracle: {command!r} returned {result}, expected {there}")
         if self._applied.get(command) != index:
             at = self._applied.get(command)
             self._fail(f"oracle: {command!r} was acknowledged at {index}, but was applied at {at}")

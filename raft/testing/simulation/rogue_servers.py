@@ -24,7 +24,7 @@ from raft.messages import (
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.network import Answer, Frame
+from raft.testing.simulation.network import EncodedResponse, Frame
 from raft.types import EMPTY_CONFIGURATION, Configuration, Log, LogType, ServerID
 
 _OUTSIDER_ID: ServerID = "intruder"
@@ -119,7 +119,12 @@ class RogueServerFaults(FaultGroup):
         return requests[self._scheduler.pick(len(requests))]
 
     def _check_rejected(
-        self, node: Raft, request: Request, term: int, check_expires_at: float, answer: Answer
+        self,
+        node: Raft,
+        request: Request,
+        term: int,
+        check_expires_at: float,
+        encoded: EncodedResponse,
     ) -> None:
         """Check that the node rejected the request and did not adopt its term."""
         if self._scheduler.now > check_expires_at or not self._must_be_rejected(
@@ -129,8 +134,8 @@ class RogueServerFaults(FaultGroup):
         text = f"intruder: {node._core.local_id} accepted {request} from a non-voter"
         if node._core.state.term == term:
             self._cluster.invariants.fail(text)
-        elif answer.frame is not None:
-            response = answer.outcome()
+        elif encoded.frame is not None:
+            response = encoded.outcome()
             is_refusal = not getattr(response, "success", False)
             is_refusal &= not getattr(response, "granted", False)
             if not is_refusal or isinstance(request, TimeoutNowRequest):

@@ -27,12 +27,12 @@ from raft.testing.determinism import (
     Commands,
     NotDeterministicError,
     View,
-    answer_of,
     check_interpreters,
     close_replica,
     comparable_bytes,
     new_replica,
     persisted,
+    result_of,
     short,
     with_newest_rules,
 )
@@ -109,7 +109,7 @@ class ReplicaChecker:
         self._commands = commands
         self._check = check
         self._view = view
-        self._answers: dict[HistoryPosition, object] = {}
+        self._results: dict[HistoryPosition, object] = {}
         self._states: dict[HistoryPosition, object] = {}
         self._logs: dict[tuple[int, bytes], Log] = {}  # translated entries, cached for replay
 
@@ -140,13 +140,13 @@ class ReplicaChecker:
             self._logs[key] = log._replace(data=command, checksum=0)
         return self._logs[key]
 
-    def check_result(self, place: HistoryPosition, log: Log, answer: object) -> str | None:
+    def check_result(self, place: HistoryPosition, log: Log, result: object) -> str | None:
         """Compare a result with the first replica's. Return a description of any mismatch."""
-        first = self._answers.setdefault(place, answer)
-        if first == answer:
+        first = self._results.setdefault(place, result)
+        if first == result:
             return None
         return (
-            f"answered {short(answer)} to {log.data!r}, and another replica answered {short(first)}"
+            f"answered {short(result)} to {log.data!r}, and another replica answered {short(first)}"
         )
 
     def check_state(self, place: HistoryPosition, fsm: FSM, when: str) -> str | None:
@@ -185,8 +185,8 @@ class MirroringFSM(MarkedFSM):
     def apply(self, log: Log) -> int:
         """Apply a command to the user's state machine and to the simulation's."""
         theirs = self._replicas.translate(log)
-        answer, place = answer_of(self._fsm, theirs), (self.mark, log.index)
-        self._report(self._replicas.check_result(place, theirs, answer))
+        result, place = result_of(self._fsm, theirs), (self.mark, log.index)
+        self._report(self._replicas.check_result(place, theirs, result))
         self._report(self._replicas.check_state(place, self._fsm, f"after {theirs.data!r}"))
         return super().apply(log)
 
@@ -225,7 +225,7 @@ class MirroringFSM(MarkedFSM):
             self._replicas.release(self._fsm)
             self._fsm = self._replicas.make_fsm()
             for log in self._logs:
-                answer_of(self._fsm, self._replicas.translate(log))
+                result_of(self._fsm, self._replicas.translate(log))
         self._report(self._replicas.check_state(place, self._fsm, "after restoring a snapshot"))
 
 

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from raft.encoding.results import pack_answer
+from raft.encoding.results import dump_result
 from raft.engine.roles.leadership import user_restore
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.engine.snapshotting.writer import copy_snapshot
@@ -325,7 +325,7 @@ def test_a_call_with_an_id_gets_its_own_run_although_its_arguments_differ():
 def finish_children(driver):
     while (row := driver._send(c.ClaimRun(-2, None))) is not True:
         child = RunRecord(*row)
-        fields = 10**9, 1, "", "", pack_answer(1), ""
+        fields = 10**9, 1, "", "", dump_result(1), ""
         driver._send(c.ReportRun(child.number, child.version, "done", *fields))
 
 

@@ -251,8 +251,8 @@ class LeadershipTransfers:
         return None
 
     def _post_result(self, transfer: _Transfer, error: Exception | None) -> None:
-        answered = partial(self._on_timeout_now_result, transfer, error)
-        self._core.inbox.post(LeaderCallback(self._term, answered))
+        on_result = partial(self._on_timeout_now_result, transfer, error)
+        self._core.inbox.post(LeaderCallback(self._term, on_result))
 
     def _on_timeout_now_result(self, transfer: _Transfer, error: Exception | None) -> None:
         """Handle the TimeoutNow result: wait for the target's election, or fail the transfer."""

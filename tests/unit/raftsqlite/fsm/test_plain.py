@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from raft import Raised
-from raft.encoding.results import decode_result, pack_answer
+from raft.encoding.results import decode_result, dump_result
 from raft.encoding.values import dump_value
 from raft.errors import EnqueueTimeoutError, InvalidConfigError
 from raftsqlite import SQLResult, apply_sql, execute_sql
@@ -34,7 +34,7 @@ class RemoteCluster:
     def call(self, command, timeout=None, *, operation_id=None):
         self.commands.append(command)
         (result,) = self.machine.batch(lambda db: apply_sql(db, command))
-        result = decode_result(pack_answer(result))
+        result = decode_result(dump_result(result))
         if isinstance(result, Raised):
             raise result.error
         return result
