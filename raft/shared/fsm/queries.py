@@ -7,6 +7,8 @@ the end map each query's wire name to the method that handles it.
 from __future__ import annotations
 
 import heapq
+import threading
+import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable
@@ -15,9 +17,8 @@ from typing import Any
 
 from raft.encoding.results import dump_result
 from raft.futures import Future
-from raft.runtime import THREADS
+from raft.runtime import THREADS, start_thread
 from raft.shared.fsm.keyspace import Keyspace
-from raft.shared.fsm.reminder import Reminder
 from raft.shared.fsm.run_commands import RunCommandHandler, copy_run_fields
 from raft.shared.fsm.run_keys import describe_lines, with_turn_described
 from raft.shared.fsm.run_store import (
@@ -34,6 +35,7 @@ _MAX_LISTED_RUNS = 10_000
 _MAX_LISTED_KEYS = 20
 _MAX_RESULTS_BYTES = 4 << 20  # of the results in one response
 _HEAD_START = 0.025  # seconds that one worker has to claim a run, before the others hear of it
+_REMINDER_IDLE_SECONDS = 1.0  # a reminder's thread ends after this time without a request
 
 
 class KeyQueries:
@@ -147,6 +149,40 @@ class KeyQueries:
             for worker in self._store.workers.values()
             if function in worker.functions
         ]
+
+
+class Reminder:
+    """A timer that calls a function on its own thread, shortly after each request. Thread-safe.
+
+    Requests that arrive during one delay share its call.
+    """
+
+    def __init__(self, thread_name: str, delay: float, call: Callable[[], None]) -> None:
+        self._thread_name, self._delay, self._call = thread_name, delay, call
+        self._wakeup = THREADS.gate()
+        self._lock = threading.Lock()  # guards the next two attributes
+        self._is_requested = self._has_thread = False
+
+    def request(self) -> None:
+        """Schedule a call of the function, at most `delay` seconds from now."""
+        with self._lock:
+            if not self._has_thread:
+                start_thread(self._thread_name, self._run)
+            elif not self._is_requested:
+                self._wakeup.open()
+            self._is_requested = self._has_thread = True
+
+    def _run(self) -> None:
+        # Starting a thread for each request would cost more than applying a command does.
+        while True:
+            time.sleep(self._delay)
+            self._is_requested = False  # first, so that a later request gets a call of its own
+            self._call()
+            self._wakeup.wait(_REMINDER_IDLE_SECONDS)
+            with self._lock:
+                if not self._is_requested:
+                    self._has_thread = False
+                    return
 
 
 class RunQueries:

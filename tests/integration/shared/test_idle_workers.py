@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from raft.shared.fsm.commands import StartRun, encode, head_of
-from raft.shared.fsm.reminder import Reminder
+from raft.shared.fsm.queries import Reminder
 from raft.shared.fsm.work_exchange import ExchangeWork
 from tests.integration.shared.test_run_commands import MOSTS, TTL, Machine
 
@@ -69,7 +69,7 @@ def test_a_paused_worker_does_not_hold_up_a_run():
 
 @pytest.mark.parametrize("idle_seconds", [0.0, 1.0])
 def test_no_request_for_a_reminder_is_lost(monkeypatch, idle_seconds):
-    monkeypatch.setattr("raft.shared.fsm.reminder._IDLE_SECONDS", idle_seconds)
+    monkeypatch.setattr("raft.shared.fsm.queries._REMINDER_IDLE_SECONDS", idle_seconds)
     calls = threading.Semaphore(0)
     reminder = Reminder("raft-shared-remind", 0.0, calls.release)
     for _ in range(300):

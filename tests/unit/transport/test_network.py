@@ -39,9 +39,9 @@ from raft.messages import (
 from raft.runtime import ThreadRuntime
 from raft.testing.cluster import wait_for
 from raft.testing.transport_contract import Answering, InBackground, Zeros, answer_with, raised_by
-from raft.transport import NetworkTransport, TCPTransport, listener, log_throttle
+from raft.transport import NetworkTransport, TCPTransport, listener
 from raft.transport.connection import KEEPALIVE_FRAME, Connection
-from raft.transport.log_throttle import MAX_LOGS_PER_HOST
+from raft.transport.listener import MAX_LOGS_PER_HOST
 from tests.unit.transport.tools import (
     HEARTBEAT,
     INSTALLED,
@@ -714,7 +714,7 @@ def test_a_reason_that_came_when_the_log_was_full_is_told_later(make, caplog, mo
         b._listener.log_disconnect(f"h:{port}", RaftError("what matters"))
     assert len(complaints(caplog)) == MAX_LOGS_PER_HOST
 
-    monkeypatch.setattr(log_throttle, "_PERIOD", -1.0)  # it is over
+    monkeypatch.setattr(listener, "_LOG_PERIOD", -1.0)  # it is over
     for port in (4, 5):
         b._listener.log_disconnect(f"h:{port}", RaftError("what matters"))
 
