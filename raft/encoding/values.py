@@ -73,12 +73,15 @@ def load_value(data: bytes) -> Any:
     try:
         return cbor2.loads(data, semantic_decoders=_TAG_DECODERS, strict_hashable_types=True)
     # Strict mode also rejects numeric keys, so retry with a slower check.
-    except Exception:  # noqa: BLE001
+    except Exception as first_error:
         try:
             _check_keys(data)
-            return cbor2.loads(data, semantic_decoders=_TAG_DECODERS)
+            value = cbor2.loads(data, semantic_decoders=_TAG_DECODERS)
         except Exception as error:
             raise ProtocolError(f"value is not CBOR: {error}") from error
+        if not isinstance(first_error, cbor2.CBORError):
+            raise  # the data is valid, so a signal handler has raised this
+        return value
 
 
 def _check_keys(data: bytes) -> None:

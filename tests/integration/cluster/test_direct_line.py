@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import SimpleNamespace
 
+import cbor2
 import pytest
 
 from raft.client import RaftClient
@@ -148,6 +149,22 @@ def test_a_signal_handler_may_run_at_any_point_of_a_call_on_the_line(host, actio
 
     assert len(list(itertools.takewhile(check_point, itertools.count(1)))) > 20
     wait_for(lambda: not host.endpoint.io_loop.clients, ANSWER)
+
+
+def test_an_alarm_while_the_result_is_decoded_is_not_taken_for_bad_data(host, monkeypatch):
+    client, loads = with_line(host.connect()), cbor2.loads
+    alarms = [TimeoutError("from the handler")]
+
+    def interrupted_loads(*arguments, **options):
+        value = loads(*arguments, **options)
+        if alarms and threading.current_thread() is threading.main_thread():
+            raise alarms.pop()
+        return value
+
+    monkeypatch.setattr(cbor2, "loads", interrupted_loads)
+
+    with pytest.raises(TimeoutError, match="from the handler"):
+        client.query(b"x", ANSWER)
 
 
 def test_a_command_on_the_line_is_applied_once_if_the_endpoint_restarts(host):
