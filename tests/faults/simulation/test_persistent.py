@@ -135,7 +135,7 @@ class OnePosition(RecordingFSM, PersistentFSM):
 
 
 def test_a_machine_on_sqlite_can_be_simulated(tmp_path):
-    simulate_eventfully(partial(in_new_folder, tmp_path), names, seeds=[1], seconds=3.0)
+    simulate_eventfully(partial(in_new_folder, tmp_path), names, seeds=[2], seconds=3.0)
 
 
 def test_a_machine_on_sqlite_with_its_own_randomness_is_caught(tmp_path):
