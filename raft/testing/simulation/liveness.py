@@ -90,10 +90,11 @@ class LivenessTrials(FaultGroup):
             )  # the full server may be elected first
         cluster.wait_for(self.can_commit, seconds, f"a leader that commits among {names}")
         calm_until = scheduler.now + (_OBSERVATION_SECONDS if is_any_full else 0.0)
+        outage = _MAX_OUTAGE_TIMEOUTS * timeout
+        if _is_departing(cluster.leader()):  # the full server may still be elected after it
+            outage += _FULL_DISK_TRANSFER_TIMEOUTS * timeout
         while scheduler.now < calm_until:
-            cluster.wait_for(
-                self.can_commit, _MAX_OUTAGE_TIMEOUTS * timeout, f"lasting service by {names}"
-            )
+            cluster.wait_for(self.can_commit, outage, f"lasting service by {names}")
             scheduler.sleep(_POLL_INTERVAL)
         return True
 
@@ -204,3 +205,10 @@ class LivenessTrials(FaultGroup):
                 )
             scheduler.sleep(_POLL_INTERVAL)
         return True
+
+
+def _is_departing(leader: SimServer | None) -> bool:
+    """Return True if a leader has just stepped down, or must once its own removal is committed."""
+    if leader is None or leader.node is None:
+        return True
+    return not leader.node._core.membership.latest.has_vote(leader.id)
