@@ -10,6 +10,7 @@ from benchmarks.harness.figures import Figure, Round, Row
 from benchmarks.web.settings import LOADS, OURS
 
 _LABELS = {OURS: "this library", "etcd": "etcd", "postgres": "Postgres"}
+# The multiplication sign is meant, although the linter takes it for a mistyped x.
 _CALLERS = {"1": "one caller", "12x1": "12 processes", "3x8": "3 × 8 threads"}  # noqa: RUF001
 
 
