@@ -26,7 +26,8 @@ from tests.e2e.interop.capture import ANSWERS, TIMEOUT, record
 from tests.faults.torture.reads import read_under_each_leader
 from tests.faults.torture.servers import World
 
-PYTHON = (sys.executable, "-m", "benchmarks.member", "--go")
+PYTHON_NATIVE = (sys.executable, "-m", "benchmarks.member")
+PYTHON = (*PYTHON_NATIVE, "--go")  # speaks the protocol of hashicorp/raft
 WRITES = 20  # by each leader
 PATIENCE = 60.0  # seconds
 Finding = tuple[str, bool]
@@ -214,13 +215,42 @@ def move(bench: Bench) -> Iterator[Finding]:
                 import_go_server(folder, cluster.folder / "new")
                 shutil.rmtree(folder)
                 (cluster.folder / "new").rename(folder)
-                cluster.commands[name] = PYTHON[:-1]  # from now on by the native protocol
+                cluster.commands[name] = PYTHON_NATIVE
                 cluster.start(name)
             counts = settle(cluster)
             yield (
                 f"{store}: {before} commands were taken over by Python: commands={counts}",
                 len(set(counts)) == 1 and counts[0] > before,
             )
+
+
+def switch(bench: Bench) -> Iterator[Finding]:
+    """Python servers replace a Go cluster, stop, and continue with the native protocol."""
+    with bench.cluster("ggg") as cluster:
+        cluster.fill(2_000)
+        for old, new in (("n0", "n3"), ("n1", "n4"), ("n2", "n5")):
+            cluster.add(new, PYTHON, "--joins")
+            for order in ({"do": "add", "id": new}, {"do": "remove", "id": old}):
+                if refusal := cluster.change(**order, address=cluster.addresses[new]):
+                    yield f"replace {old} by {new}: {refusal}", False
+            cluster.nodes.pop(old).stop()
+        before = settle(cluster)[0]
+        cluster.stop()
+        for name in list(cluster.nodes):
+            cluster.commands[name] = PYTHON_NATIVE
+            cluster.start(name)
+        outcomes = Counter[str]()
+        for name in cluster.nodes:
+            transfer(cluster, name)
+            outcomes.update(cluster.nodes[name].ask(do="write") for _ in range(WRITES))
+        counts = settle(cluster)
+        yield (
+            f"ggg -> ppp with {before} commands, then the native protocol:"
+            f" writes={dict(outcomes)} commands={counts}",
+            outcomes == {"acknowledged": 3 * WRITES}
+            and len(set(counts)) == 1
+            and counts[0] >= before + 3 * WRITES,
+        )
 
 
 def read(bench: Bench) -> Iterator[Finding]:
@@ -256,7 +286,7 @@ def capture(bench: Bench) -> Iterator[Finding]:
 
 SCENARIOS: dict[str, Callable[[Bench], Iterator[Finding]]] = {
     each.__name__: each
-    for each in (lead, crash, snapshot, restore, follow, replace, move, read, capture)
+    for each in (lead, crash, snapshot, restore, follow, replace, move, switch, read, capture)
 }
 
 
