@@ -220,9 +220,9 @@ class Connection:
             self.round_trip = self._runtime.monotonic() - began
         except ConnectionLostError as exc:
             raise PeerUnreachableError(
-                f"{self.stream.peer} closed the connection during the handshake ({exc}): it speaks"
-                " another protocol, TLS is on at one end only or refused us, only one end uses a"
-                " secret, or it has too many connections"
+                f"{self.stream.peer} closed the connection during the handshake ({exc}): it has"
+                " just stopped, it speaks another protocol, TLS is on at one end only or refused"
+                " us, only one end uses a secret, or it has too many connections"
             ) from exc
         if self.peer.refusal_text:
             raise remote_error(self.peer.refusal, self.peer.refusal_text)

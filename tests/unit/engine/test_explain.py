@@ -238,7 +238,7 @@ def test_a_machine_that_was_replaced_is_named_and_not_the_member(
 
 
 def test_a_server_is_told_that_its_own_certificate_is_refused() -> None:
-    tail = ": it speaks another protocol, TLS is on at one end only or"
+    tail = ": it has just stopped, it speaks another protocol, TLS is on at one end only or"
     said = add_advice(f"lost (connection lost: sslv3 alert certificate expired){tail}")
 
     assert said.startswith("lost (connection lost: sslv3 alert certificate expired). The cert")

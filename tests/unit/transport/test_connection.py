@@ -1,6 +1,7 @@
 """Test the wire format of one connection: the handshake, frames and malformed input."""
 
 import math
+import socket
 import struct
 import tracemalloc
 import zlib
@@ -122,6 +123,14 @@ def test_a_peer_that_hangs_up_in_the_handshake_counts_as_unreachable():
             ours.client_handshake(identity("a"), "b", PATIENCE)
 
     assert isinstance(caught.value, PeerUnreachableError | ConnectionLostError)
+
+
+def test_the_error_of_a_closed_handshake_says_that_the_peer_may_have_stopped():
+    with bare() as (ours, sock):
+        sock.shutdown(socket.SHUT_WR)
+
+        with pytest.raises(PeerUnreachableError, match="it has just stopped"):
+            ours.client_handshake(identity("a"), "b", PATIENCE)
 
 
 def greeting_of(payload, crc=None, length=None):
