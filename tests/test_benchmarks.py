@@ -1,14 +1,18 @@
 """Test how `make bench` selects systems, and test `make bench-web` with this library alone."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
 import sys
+import threading
+import time
 from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.procfs import family_usage
 from benchmarks.systems import NAMES, select
 from benchmarks.web.settings import Load
 from benchmarks.web.summary import Report, summarize
@@ -70,6 +74,20 @@ def test_the_web_benchmark_measures_this_library_and_fails_a_checkout_that_loses
         "raft": ["write:1", "read:3x2"]
     }
     assert done.stdout.endswith(bench_web("--load", report).stdout)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+def test_the_cpu_time_of_a_process_includes_a_thread_that_has_ended():
+    def spin():
+        while time.thread_time() < 0.05:
+            pass
+
+    before = family_usage(os.getpid(), ignored="")
+    thread = threading.Thread(target=spin)
+    thread.start()
+    thread.join()
+
+    assert family_usage(os.getpid(), ignored="").seconds - before.seconds >= 0.05
 
 
 def test_the_web_summary_gives_the_median_of_the_ratios_within_each_round():

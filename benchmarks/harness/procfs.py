@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -50,24 +51,37 @@ class Usage(NamedTuple):
     wakeups: int = 0
 
 
-def usage_by_thread(pid: int, ignored: str) -> dict[int, Usage]:
-    """Return the usage of the live threads of a process and its descendants, by thread id.
+class FamilyUsage(NamedTuple):
+    """The usage of a process and its descendants."""
 
-    The times are exact, whereas `cpu_seconds` counts ticks. Programs named `ignored` are left out.
+    seconds: float  # includes the threads that have ended
+    threads: dict[int, Usage]  # the live threads, by id
+
+
+def family_usage(pid: int, ignored: str) -> FamilyUsage:
+    """Return the usage of a process and its live descendants, except for programs named `ignored`.
+
+    The times are exact, whereas `cpu_seconds` counts ticks.
     """
     children, _ = _process_tree()
-    usage, family = {}, [pid]
+    seconds, threads, family = 0.0, {}, [pid]
     while family:
         member = family.pop()
         family += children.get(member, [])
         with suppress(OSError):  # the process has exited
             if (_PROC / f"{member}/comm").read_text().strip() == ignored:
                 continue
+            seconds += time.clock_gettime(_cpu_clock(member))
             for thread, wakeups in voluntary_switches([member]).items():
                 with suppress(OSError):
                     times = (_PROC / f"{member}/task/{thread}/schedstat").read_text()
-                    usage[thread] = Usage(int(times.split()[0]) / 1e9, wakeups)
-    return usage
+                    threads[thread] = Usage(int(times.split()[0]) / 1e9, wakeups)
+    return FamilyUsage(seconds, threads)
+
+
+def _cpu_clock(pid: int) -> int:
+    """Return Linux's id for the CPU clock of a process. Python lacks `clock_getcpuclockid`."""
+    return ~pid << 3 | 2
 
 
 def _process_tree() -> tuple[dict[int, list[int]], dict[int, int]]:

@@ -46,14 +46,16 @@ def measure(turn: Turn, load: Load, seconds: float) -> Figures:
     for host in range(HOSTS):
         role = _ROLES[(host - leader) % HOSTS]
         names = dict(statuses[host]["threads"]) if statuses else {}
-        for thread, usage in after[host].items():
-            earlier = before[host].get(thread, procfs.Usage())
+        for part in ("servers", role):
+            figures[f"{part}_cpu_us"] += 1e6 * (after[host].seconds - before[host].seconds) / count
+        for thread, usage in after[host].threads.items():
+            earlier = before[host].threads.get(thread, procfs.Usage())
             parts = ["servers", role]
             if thread in names:
                 name = names[thread].removeprefix("raft-").removeprefix(f"n{host}-")
-                parts.append(f"thread {role} {name}")
-            for part in parts:
+                parts.append(part := f"thread {role} {name}")
                 figures[f"{part}_cpu_us"] += 1e6 * (usage.seconds - earlier.seconds) / count
+            for part in parts:
                 figures[f"{part}_wakeups"] += (usage.wakeups - earlier.wakeups) / count
     figures["cpu_us"] = figures["callers_cpu_us"] + figures["servers_cpu_us"]
     figures["wakeups"] = figures["callers_wakeups"] + figures["servers_wakeups"]
@@ -64,8 +66,8 @@ def measure(turn: Turn, load: Load, seconds: float) -> Figures:
     return dict(figures)
 
 
-def _server_usage(turn: Turn) -> list[dict[int, procfs.Usage]]:
-    return [procfs.usage_by_thread(server.pid, _SYNC_DELAYER) for server in turn.servers.by_host]
+def _server_usage(turn: Turn) -> list[procfs.FamilyUsage]:
+    return [procfs.family_usage(server.pid, _SYNC_DELAYER) for server in turn.servers.by_host]
 
 
 def _cpu_without_relay(turn: Turn) -> float:
