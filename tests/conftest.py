@@ -188,3 +188,15 @@ def _close(leaked: Any) -> None:
             leaked.shutdown().result(_GRACE)
         else:
             leaked.close()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Fail a test if `faulthandler_timeout` would kill the process before its time limit."""
+    marker = item.get_closest_marker("timeout")
+    backstop = float(item.config.getini("faulthandler_timeout"))
+    if marker and 0 < backstop <= marker.args[0]:
+        pytest.fail(
+            f"the time limit of {marker.args[0]} s must be below faulthandler_timeout"
+            f" ({backstop:g} s): lower the limit, or raise that setting in pyproject.toml"
+        )
