@@ -17,8 +17,8 @@ from raft.messages import AppendEntriesResponse
 from raft.persistent import PersistentFSM
 from raft.runtime import Deadline
 from raft.sessions import ExactlyOnce
-from raft.testing.script import ScriptedNode, entries
-from raft.types import Log
+from raft.testing.script import ScriptedNode, configuration_entry, entries
+from raft.types import EntryID, Log
 from tests.unit.roles.test_consent import THREE, Led, Versioned, probe, program
 
 PASSED = 6
@@ -64,8 +64,8 @@ def lead(*headers, own=0, is_new=False, **fields):
 
 def appended(led):
     """Return the version entries, control entries and commands of this leader."""
-    logs = led.core.raft_log.entries(1, led.core.raft_log.last_index(), 1 << 20)
-    own = [log for log in logs if log.term == led.leader.term and log.type is not LogType.NOOP]
+    logs = led.core.raft_log.entries(led.leader.start_index, 1000, 1 << 20)
+    own = [log for log in logs if log.type is not LogType.NOOP]
     return [parse_version_entry(log) or parse_control_entry(log) or log.data for log in own]
 
 
@@ -96,6 +96,46 @@ def test_a_migration_is_not_rehearsed_while_a_voter_runs_0_2_0():
 def test_a_new_cluster_starts_with_the_rules_of_the_voters_that_respond(third, rules):
     led = lead(upgraded("n2", 2), *third, own=2, is_new=True)
     assert appended(led) == [Versions(own=2, rules=rules)]
+
+
+def successor(logs):
+    """Return n1, restarted after earlier leaders have sent it `logs`."""
+    node = ScriptedNode(configuration=THREE, fsm=ExactlyOnce(Machine(2)))
+    node.ask(replace(probe(4, b""), entries=tuple(logs)))
+    return node.restarted(fsm=ExactlyOnce(Machine(2)))
+
+
+def no_ops(*terms):
+    return entries(2, terms=terms, kind=LogType.NOOP)
+
+
+@pytest.mark.parametrize(
+    "logs",
+    [no_ops(3), no_ops(2, 3, 4), [*no_ops(3), configuration_entry(3, 3, THREE)]],
+    ids=["one leader", "three leaders", "a change of members"],
+)
+def test_a_cluster_is_still_new_if_its_leaders_died_before_creating_the_schema(logs):
+    led = Led(upgraded("n2", 2), node=successor(logs))
+    submit(led)
+    assert appended(led) == [Versions(own=2, rules=1), b"x"]
+
+
+@pytest.mark.parametrize("kind", [LogType.COMMAND, LogType.BARRIER])
+@pytest.mark.parametrize("before", [0, 1, 300])
+def test_a_cluster_with_any_other_entry_migrates_only_with_all_voters(kind, before):
+    logs = [*no_ops(*[3] * before), *entries(2 + before, terms=(3,), kind=kind)]
+    led = Led(upgraded("n2", 2), node=successor(logs))
+    submit(led)
+    assert appended(led) == [b"x"]
+
+
+def test_a_cluster_whose_first_entries_are_in_a_snapshot_is_not_new():
+    node = successor(no_ops(3, 3, 3))
+    node.core.raft_log.set_snapshot_boundary(EntryID(3, 3))
+    node.core.raft_log.compact_step(3)
+    led = Led(upgraded("n2", 2), node=node)
+    submit(led)
+    assert appended(led) == [b"x"]
 
 
 @pytest.fixture

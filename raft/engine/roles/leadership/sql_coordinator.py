@@ -34,6 +34,7 @@ _GRACE_ELECTION_TIMEOUTS = 2
 # A failed migration is retried after this multiple of its time, because commands wait for it.
 _RETRY_FACTOR = 100
 _MIN_RETRY_ELECTION_TIMEOUTS = 10
+_STATELESS_TYPES = (LogType.NOOP, LogType.CONFIGURATION)
 
 
 @dataclass(slots=True)
@@ -110,10 +111,22 @@ class SQLCoordinator:
 
     # ---- deciding ----
 
-    def begin_cluster(self) -> None:
-        """Start a new cluster, as soon as every voter has either responded or failed to."""
-        self._is_new_cluster = self._is_new_state = True
-        self.on_tick()
+    def begin(self) -> None:
+        """Start the cluster if it is new, once every voter has either responded or failed to."""
+        if not self._active().rules and self._is_log_unused():
+            self._is_new_cluster = self._is_new_state = True
+            self.on_tick()
+
+    def _is_log_unused(self) -> bool:
+        """Return True if earlier leaders have appended nothing but no-ops and configurations.
+
+        That is so if they died before they could create the schema. Index 1 is the bootstrap's.
+        """
+        read, indexes = self._core.raft_log.entries, range(2, self._start_index)
+        try:
+            return all(read(index, 1, 1)[0].type in _STATELESS_TYPES for index in indexes)
+        except Exception:  # noqa: BLE001 - compacted or corrupt; a custom store may raise anything
+            return False
 
     def after_restore(self) -> None:
         """Forget the replaced state, and let the next tick migrate the restored one."""

@@ -85,8 +85,8 @@ class Upgrades:
         that uses another wire protocol has no incarnation, and cannot report its version.
         """
         core = self._core
-        if self._start_index == _FIRST_LEADER_START_INDEX and self.sql is not None:
-            self.sql.begin_cluster()
+        if self.sql is not None:
+            self.sql.begin()
         elif self._start_index == _FIRST_LEADER_START_INDEX:
             votes = core.feature_records.vote_headers(core.state.term).values()
             versions = [advertised_versions(each).own for each in votes if each.incarnation]
