@@ -46,9 +46,12 @@ def create_tables(db: Any) -> None:
 
 
 def release(db: Any) -> None:
-    """A migration that fails one time in three, depending on the data and on the log entry."""
+    """A migration that fails one time in three, depending on the data and on the log entry.
+
+    It passes on an empty bank, because a new cluster has no rehearsal, and would stop for good.
+    """
     db.execute("insert into releases values (random(), current_timestamp)")
-    if (db["transfers"].count + db.random.randrange(3)) % 3 == 0:
+    if (count := db["transfers"].count) and (count + db.random.randrange(3)) % 3 == 0:
         raise ValueError(FAILURE)
 
 
