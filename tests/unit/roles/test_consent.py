@@ -372,8 +372,8 @@ def test_a_backup_with_a_new_feature_needs_a_majority_and_no_known_objection(pee
 # ---- the application's own version ----
 
 
-@pytest.mark.parametrize("version", [0, 1, 2])
-def test_a_new_cluster_begins_with_the_version_that_the_electors_of_its_leader_have(version):
+def elected(version):
+    """Return n1 of a new cluster, elected by n2, whose state machine has `version`."""
     node = ScriptedNode(fsm=Versioned())
 
     def vote(call):
@@ -386,10 +386,29 @@ def test_a_new_cluster_begins_with_the_version_that_the_electors_of_its_leader_h
     node.transport.respond = vote
     node.play(Candidate)
     node.transport.respond = lambda _: None
+    return node
+
+
+@pytest.mark.parametrize("version", [0, 1, 2])
+def test_a_new_cluster_begins_with_the_version_that_the_electors_of_its_leader_have(version):
+    node = elected(version)
     node.start(Leader)
 
     logs = node.core.raft_log.entries(1, node.core.raft_log.last_index(), 1 << 20)
     assert max((parse_version_entry(log) or Versions()).own for log in logs) == version
+
+
+def test_the_first_no_op_is_not_visible_without_the_first_version(monkeypatch):
+    """A successor that had only the no-op would start the cluster at version 0."""
+    node, batches = elected(2), []
+    append = node.core.raft_log.append
+    monkeypatch.setattr(
+        node.core.raft_log, "append", lambda logs: batches.append(logs) or append(logs)
+    )
+
+    node.start(Leader)
+
+    assert [parse_version_entry(log) for log in batches[0]] == [None, Versions(own=2)]
 
 
 def test_the_own_version_waits_for_a_voter_that_is_silent():

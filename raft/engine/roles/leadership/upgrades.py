@@ -78,20 +78,22 @@ class Upgrades:
         """Return True while commands must wait, because a `SQLiteFSM` is about to migrate."""
         return self.sql is not None and self.sql.is_holding()
 
-    def begin(self) -> None:
+    def first_entries(self) -> list[Apply]:
         """Start a new cluster at the newest FSM version that its electors support.
+
+        The leader appends the result in one batch with its no-op. A successor that had the no-op
+        alone would not know that the cluster is new. For a `SQLiteFSM`, see `SQLCoordinator.begin`.
 
         No entry uses an older version, so the leader does not wait for the other voters. A server
         that uses another wire protocol has no incarnation, and cannot report its version.
         """
         core = self._core
-        if self.sql is not None:
-            self.sql.begin()
-        elif self._start_index == _FIRST_LEADER_START_INDEX:
-            votes = core.feature_records.vote_headers(core.state.term).values()
-            versions = [advertised_versions(each).own for each in votes if each.incarnation]
-            if own := min([core.features.supported.own, *versions]):
-                self._append_version_entry(Versions(own=own))
+        if self._start_index != _FIRST_LEADER_START_INDEX or self.sql is not None:
+            return []
+        votes = core.feature_records.vote_headers(core.state.term).values()
+        versions = [advertised_versions(each).own for each in votes if each.incarnation]
+        own = min([core.features.supported.own, *versions])
+        return [self._next_version_entry(Versions(own=own))] if own else []
 
     def on_tick(self) -> None:
         """Raise the version of the user's state machine to the highest that all voters support."""
@@ -192,8 +194,12 @@ class Upgrades:
         return versions.describe_missing(self._active()) if header.id else ""
 
     def _append_version_entry(self, to: Versions) -> None:
-        self._dispatch(Apply(*make_version_entry(to, self._core.features.in_use()), IndexFuture()))
+        self._dispatch(self._next_version_entry(to))
+
+    def _next_version_entry(self, to: Versions) -> Apply:
+        """Return the entry that activates `to`, which the caller must append."""
         self._appended_versions = self._appended_versions.join(to)
+        return Apply(*make_version_entry(to, self._core.features.in_use()), IndexFuture())
 
     # ---- restores ----
 

@@ -55,6 +55,11 @@ NEWER_DISK_ACCESSES = (
     Change("LeaderClient.read_index", "self.header, self._state.term", "self.header"),
     Change("Leader.on_forward", "self.peers.are_near", "False"),
     Change("Leader._dispatch", "if sender:", "if False:"),
+    Change(
+        "Leader.enter",
+        "self._dispatch([no_op, *self.upgrades.first_entries()])",
+        "[self._dispatch([each]) for each in (no_op, *self.upgrades.first_entries())]",
+    ),
 )
 
 RECORDED = {
