@@ -90,10 +90,10 @@ def open_database(path: str, *, unsafe_no_sync: bool) -> sqlite3.Connection:
         _configure(connection, "OFF" if unsafe_no_sync else "FULL")
         _migrate(connection, path)
         _checkpoint_all(connection, path)
+        sync_directory(os.path.dirname(path))  # make the WAL's directory entry durable
     except BaseException:
         close_and_release(connection)
         raise
-    sync_directory(os.path.dirname(path))  # make the WAL's directory entry durable
     return connection
 
 

@@ -519,6 +519,23 @@ def test_a_store_that_cannot_be_reopened_can_be_tried_again(store, monkeypatch):
     assert store.last_index() == 1
 
 
+def test_a_failed_sync_of_the_directory_does_not_leave_the_file_locked(path, monkeypatch):
+    def fail(_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    with SQLiteStore(path) as store:
+        store.store_logs(entries(1, 1))
+        with monkeypatch.context() as patch:
+            patch.setattr(schema, "sync_directory", fail)
+            with pytest.raises(OSError, match="Input/output error"):
+                store.reopen()
+
+        store.reopen()
+
+        store.store_logs(entries(2, 2))
+        assert store.last_index() == 2
+
+
 def test_a_connection_is_only_closed_on_purpose(path):
     connection = SQLiteStore(path)._database._connection
 
