@@ -85,14 +85,20 @@ def transfer(cluster: Cluster, name: str) -> None:
         cluster.nodes[leader].ask(do="transfer", id=name, address=cluster.addresses[name])
 
 
+def write_under_each_leader(cluster: Cluster) -> Counter[str]:
+    """Let every server lead in turn and take `WRITES` writes. Return their outcomes."""
+    outcomes = Counter[str]()
+    for name in cluster.nodes:
+        transfer(cluster, name)
+        outcomes.update(cluster.nodes[name].ask(do="write") for _ in range(WRITES))
+    return outcomes
+
+
 def lead(bench: Bench) -> Iterator[Finding]:
     """Every server leads in turn, of both kinds, and the others follow it."""
     for kinds in ("ggp", "gpp"):
         with bench.cluster(kinds) as cluster:
-            outcomes = Counter[str]()
-            for name in cluster.nodes:
-                transfer(cluster, name)
-                outcomes.update(cluster.nodes[name].ask(do="write") for _ in range(WRITES))
+            outcomes = write_under_each_leader(cluster)
             counts = settle(cluster)
             yield (
                 f"{kinds}: each server leads in turn: writes={dict(outcomes)} commands={counts}",
@@ -239,10 +245,7 @@ def switch(bench: Bench) -> Iterator[Finding]:
         for name in list(cluster.nodes):
             cluster.commands[name] = PYTHON_NATIVE
             cluster.start(name)
-        outcomes = Counter[str]()
-        for name in cluster.nodes:
-            transfer(cluster, name)
-            outcomes.update(cluster.nodes[name].ask(do="write") for _ in range(WRITES))
+        outcomes = write_under_each_leader(cluster)
         counts = settle(cluster)
         yield (
             f"ggg -> ppp with {before} commands, then the native protocol:"
