@@ -34,6 +34,11 @@ def test_a_script_that_rolls_back_fails(start):
         start("create table t (v); rollback;")
 
 
+def test_the_error_says_how_to_drop_a_migration_that_the_log_already_counts(start):
+    with pytest.raises(FSMHaltError, match=r'Do not remove it.*replace it with "select 1"'):
+        start(SCHEMA, "select missing")
+
+
 def test_a_script_with_its_own_transaction_stays_atomic(start):
     script = """PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; insert into t values (1, 'a');
         -- done
