@@ -6,9 +6,10 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raft import ApplyFuture, Config, LeadershipLostError, NotLeaderError
+from raft import ApplyFuture, Config, LeadershipLostError, NotLeaderError, Raft
 from raft.messages import RPCHeader
-from raft.testing.cluster import SCALE, Cluster, Member
+from raft.observer import FailedHeartbeatObservation, Observation, Observer
+from raft.testing.cluster import SCALE, Cluster, Member, wait_for
 from raft.transport import InmemTransport
 
 HEARTBEAT = 0.1 * SCALE  # heartbeat timeout of `fast_config`, in seconds
@@ -87,3 +88,19 @@ def stays_so(cluster: Cluster, what: str, seconds: float, predicate: Callable[[]
     until = time.monotonic() + seconds
     cluster.wait_for(lambda: not predicate() or time.monotonic() >= until, seconds + 5, what)
     assert predicate(), f"did not stay so: {what}"
+
+
+def wait_until_unreachable(leader: Raft, peer_id: str) -> None:
+    """Wait until compaction no longer keeps the entries that a peer lacks.
+
+    This waits for a failed heartbeat. Unlike a failure to replicate, no new probe resets that.
+    """
+    failed: set[str] = set()
+
+    def note(observation: Observation) -> bool:
+        if isinstance(observation.data, FailedHeartbeatObservation):
+            failed.add(observation.data.peer_id)
+        return False
+
+    leader.register_observer(Observer(None, filter=note))
+    wait_for(lambda: peer_id in failed, what=f"a failed heartbeat to {peer_id}")

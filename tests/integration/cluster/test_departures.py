@@ -24,7 +24,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, Cluster, fast_config
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport, TCPTransport
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+from tests.integration.cluster.helpers import ANSWER, apply_count, setting, wait_until_unreachable
 
 
 def tcp_node(server_id: str, store: InmemStore) -> tuple[Raft, TCPTransport]:
@@ -116,6 +116,7 @@ def test_a_limited_rate_slows_a_snapshot_and_nothing_else() -> None:
     with Cluster(3, configure=setting(trailing_logs=0, snapshot_send_rate=200_000)) as cluster:
         leader, away = cluster.leader(), cluster.followers()[0]
         cluster.disconnect(away)
+        wait_until_unreachable(leader.node, away.id)
         for _ in range(2):
             leader.node.apply(b"x" * 100_000).result(ANSWER)
         leader.node.snapshot().result(ANSWER)

@@ -19,13 +19,13 @@ from raft.messages import (
     RequestVoteRequest,
     RPCHeader,
 )
-from raft.observer import FailedHeartbeatObservation, LeaderObservation, Observation, Observer
+from raft.observer import LeaderObservation, Observation, Observer
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
-from tests.integration.cluster.helpers import ANSWER, HEARTBEAT
+from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, wait_until_unreachable
 
 pytestmark = pytest.mark.slow
 
@@ -128,19 +128,6 @@ def passes(seconds: float) -> Callable[[], bool]:
     return lambda: time.monotonic() >= until
 
 
-def wait_until_unreachable(leader: TCPServer, stopped: TCPServer) -> None:
-    """Wait for a failed heartbeat. Unlike a failure to replicate, no new probe resets that."""
-    failed: set[str] = set()
-
-    def note(observation: Observation) -> bool:
-        if isinstance(observation.data, FailedHeartbeatObservation):
-            failed.add(observation.data.peer_id)
-        return False
-
-    leader.node.register_observer(Observer(None, filter=note))
-    wait_for(lambda: stopped.id in failed, what=f"a failed heartbeat to {stopped.id}")
-
-
 def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Servers) -> None:
     """INT-01, with a second instead of five for the leader's pauses to grow."""
     sent: list[bytes] = []
@@ -178,7 +165,7 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
     apply(size=10_000)
     # Compaction keeps the entries that a reachable peer lacks, and `apply` waits only for a quorum.
     wait_for(lambda: all(p.lag == 0 for p in servers.leader().node.peers() if p.id != away.id))
-    wait_until_unreachable(servers.leader(), away)
+    wait_until_unreachable(servers.leader().node, away.id)
     servers.leader().node.snapshot().result(ANSWER)
     wait_for(passes(1.0 * SCALE))
     behind = away.store.last_index()

@@ -11,7 +11,13 @@ from raft import EnqueueTimeoutError, Log, NothingNewToSnapshotError, NotLeaderE
 from raft.stores import InmemStore, LogCache
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, apply_count, setting
+from tests.integration.cluster.helpers import (
+    ANSWER,
+    HEARTBEAT,
+    apply_count,
+    setting,
+    wait_until_unreachable,
+)
 
 
 def snapshot_all(cluster: Cluster) -> None:
@@ -150,8 +156,10 @@ def test_a_follower_behind_the_log_gets_a_snapshot_and_then_entries() -> None:
     with Cluster(3, configure=setting(trailing_logs=10)) as cluster:
         leader, behind = cluster.leader(), cluster.followers()[0]
         cluster.disconnect(behind)
+        wait_until_unreachable(leader.node, behind.id)
         apply_count(leader, 100)
         snapshot_all(cluster)
+        cluster.wait_for(lambda: leader.logs.first_index() > 10, what="compaction")
         apply_count(leader, 100, b"more")
 
         cluster.heal()

@@ -18,7 +18,14 @@ from raft import (
     NotLeaderError,
 )
 from raft.testing.cluster import SCALE, Cluster, Member
-from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, apply_count, hand_over, setting
+from tests.integration.cluster.helpers import (
+    ANSWER,
+    HEARTBEAT,
+    apply_count,
+    hand_over,
+    setting,
+    wait_until_unreachable,
+)
 
 
 def transfer(cluster: Cluster, target: Member) -> None:
@@ -81,6 +88,7 @@ def test_a_target_that_needs_a_snapshot_gets_it_first() -> None:
         leader = cluster.leader()
         target = cluster.followers()[0]
         cluster.disconnect(target)
+        wait_until_unreachable(leader.node, target.id)
         apply_count(leader, 50)
         leader.node.snapshot().result(ANSWER)
         cluster.wait_for(lambda: leader.logs.first_index() > 10, what="compaction")
