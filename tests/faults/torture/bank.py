@@ -48,7 +48,7 @@ def create_tables(db: Any) -> None:
 def release(db: Any) -> None:
     """A migration that fails one time in three, depending on the data and on the log entry.
 
-    It passes on an empty bank, because a new cluster has no rehearsal, and would stop for good.
+    It passes on an empty bank. A new cluster has no rehearsal, so it would halt at every restart.
     """
     db.execute("insert into releases values (random(), current_timestamp)")
     if (count := db["transfers"].count) and (count + db.random.randrange(3)) % 3 == 0:
