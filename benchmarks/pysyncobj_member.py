@@ -8,23 +8,19 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, batteries, replicated
+from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
-from benchmarks.member import TIMEOUT, Handlers, make_parser, serve_requests
+from benchmarks.member import TIMEOUT, make_parser, serve_requests
 
 
 class Counter(SyncObj):  # type: ignore[misc]
     """A replicated object that counts commands."""
 
-    def __init__(
-        self, own: str | None, others: list[str], folder: Path, *, quick: bool, ttl: float = 0.0
-    ) -> None:
-        """Connect to `others`, as a non-voter if `own` is None. A non-zero `ttl` enables locks."""
+    def __init__(self, own: str, others: list[str], folder: Path, *, quick: bool) -> None:
         config = SyncObjConf(journalFile=str(folder / "journal"), commandsQueueSize=1_000_000)
         if quick:  # poll for new commands every 0.5 ms
             config.autoTickPeriod = config.appendEntriesPeriod = 0.0005
-        self.locks = [batteries.ReplLockManager(ttl)] if ttl else []
-        super().__init__(own, others, config, consumers=self.locks)
+        super().__init__(own, others, config)
         self.commands = 0
 
     @replicated  # type: ignore[untyped-decorator]
@@ -38,16 +34,11 @@ def main() -> None:
     """Run one node until stdin closes."""
     parser = make_parser()
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument(
-        "--ttl", type=float, default=0.0, help="lock TTL in seconds; 0 disables locks"
-    )
     options = parser.parse_args()
     addresses: dict[str, str] = options.addresses
     own = addresses.pop(options.node)
     options.folder.mkdir(parents=True)
-    node = Counter(
-        own, list(addresses.values()), options.folder, quick=options.quick, ttl=options.ttl
-    )
+    node = Counter(own, list(addresses.values()), options.folder, quick=options.quick)
     names = {address: name for name, address in addresses.items()} | {own: options.node}
 
     def leader() -> str:
@@ -73,12 +64,7 @@ def main() -> None:
         node.add(command, callback=answered)
         return wait
 
-    def write(_: object) -> str:
-        begin(b"x")()
-        return "acknowledged"
-
-    others: Handlers = {"write": write, "count": lambda _: node.commands}
-    serve_requests(leader, {"apply": lambda command: begin(command)()}, begin, others)
+    serve_requests(leader, {"apply": lambda command: begin(command)()}, begin)
     node.destroy()
 
 

@@ -230,3 +230,15 @@ def test_a_timeout_ends_a_block_although_its_release_hangs(node, resumed, part):
     resumed.set()
     with other.lock("a", wait=ANSWER), other.queue("a").take(ANSWER):
         assert is_released
+
+
+@pytest.mark.slow
+def test_a_lock_outlives_the_leader():
+    with Cluster(3, make_fsm=SharedMachine) as cluster:
+        owner, other = (Shared(member.node) for member in cluster.followers())
+        with owner.lock("report", ttl=60):
+            cluster.stop(cluster.leader())
+            cluster.followers()
+
+            with pytest.raises(TimeoutError), other.lock("report", wait=0):
+                pass
