@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
+import cbor2
+
 from raft.errors import ProtocolError
+
+# Every module that uses cbor2 imports this one first.
+try:
+    cbor2.loads(b"\xf6", strict_hashable_types=True)
+except TypeError:
+    raise ImportError(
+        "raft requires cbor2 6.2 or later; with the installed version, valid records would appear"
+        " corrupt. Run: pip install --upgrade cbor2"
+    ) from None
 
 
 def reject_tag(_value: Any, _immutable: bool) -> Any:

@@ -12,7 +12,6 @@ from typing import Any
 
 import cbor2
 
-import raft.codec  # noqa: F401 - reports an old cbor2 before this module uses it
 from raft.encoding.cbor_limits import reject_tag
 from raft.errors import ProtocolError
 
