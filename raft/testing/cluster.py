@@ -18,7 +18,6 @@ from __future__ import annotations
 import inspect
 import math
 import os
-import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -67,6 +66,8 @@ _SHUTDOWN_TIMEOUT = 20.0
 
 MakeFSM = Callable[..., FSM]
 
+_runtime = THREADS  # the library's own tests replace this, to run clusters in virtual time
+
 
 def fast_config(server_id: ServerID) -> Config:
     """Return a `Config` with election timeouts of 0.1 seconds, multiplied by `SCALE`."""
@@ -87,10 +88,10 @@ def wait_for(
     Raises `AssertionError` after `timeout` seconds (10 by default), multiplied by `SCALE`.
     """
     seconds = (_DEFAULT_TIMEOUT if timeout is None else timeout) * SCALE
-    deadline = THREADS.monotonic() + seconds
-    pause = threading.Event()
+    deadline = _runtime.monotonic() + seconds
+    pause = _runtime.event()
     while not (value := predicate()):
-        if THREADS.monotonic() >= deadline:
+        if _runtime.monotonic() >= deadline:
             raise AssertionError(f"timed out after {seconds:g} s waiting for {what}")
         pause.wait(_POLL_INTERVAL)
     return value
@@ -130,7 +131,7 @@ class WatchedTransport(InmemTransport):
     """An `InmemTransport` that reports every outgoing request to the invariant checker."""
 
     def __init__(self, address: ServerAddress, timeout: float, invariants: Invariants) -> None:
-        super().__init__(address, timeout)
+        super().__init__(address, timeout, runtime=_runtime)
         self._invariants = invariants
 
     def begin(self, server_id: ServerID, address: ServerAddress, request: Any, *rest: Any) -> Any:
@@ -276,7 +277,7 @@ class Cluster:
         )
         if isinstance(fsm, RecordingFSM):
             fsm.watch(on_apply, on_restore)
-        nodes.append(Raft(config, fsm, *stores, transport))
+        nodes.append(Raft(config, fsm, *stores, transport, runtime=_runtime))
         return Member(server_id, address, config, *stores, make_fsm, fsm, transport, node=nodes[0])
 
     def bootstrap(self, members: Iterable[Member] | None = None) -> None:

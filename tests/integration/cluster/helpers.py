@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from raft import ApplyFuture, Config, LeadershipLostError, NotLeaderError, Raft
+from raft import ApplyFuture, Config, LeadershipLostError, LogStore, NotLeaderError, Raft, RaftState
 from raft.messages import RPCHeader
 from raft.observer import FailedHeartbeatObservation, Observation, Observer
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
@@ -90,11 +90,35 @@ def stays_so(cluster: Cluster, what: str, seconds: float, predicate: Callable[[]
     assert predicate(), f"did not stay so: {what}"
 
 
-def wait_until_unreachable(leader: Raft, peer_id: str) -> None:
-    """Wait until compaction no longer keeps the entries that a peer lacks.
+def leave_behind_snapshot(cluster: Cluster, behind: Member, commands: Iterable[bytes]) -> None:
+    """Disconnect a follower and apply `commands`. Return once only a snapshot can catch it up."""
+    leader = cluster.leader()
+    cluster.disconnect(behind)
+    for future in apply_all(leader, commands):
+        future.result(0)
+    compact(leader.node, leader.logs, without=[behind.id])
+    assert not 0 < leader.logs.first_index() <= behind.logs.last_index() + 1, "too few commands"
 
-    This waits for a failed heartbeat. Unlike a failure to replicate, no new probe resets that.
+
+def compact(node: Raft, logs: LogStore, without: Collection[str] = ()) -> None:
+    """Take a snapshot, and return once the store has lost all but the trailing entries.
+
+    A leader keeps the entries that a reachable peer lacks. So first wait until it has given up on
+    the peers in `without`, and until the others have the whole log.
     """
+    for peer_id in without:
+        _wait_until_unreachable(node, peer_id)
+    if node.state() is RaftState.LEADER:
+        wait_for(lambda: all(p.lag == 0 or p.id in without for p in node.peers()), what="the peers")
+    last = node.last_index()
+    wait_for(lambda: min(node.applied_index(), logs.last_index()) >= last, what="the last entry")
+    node.snapshot().result(ANSWER)
+    deleted = last - node.reloadable_config().trailing_logs
+    wait_for(lambda: not 0 < logs.first_index() <= deleted, what="the compaction")
+
+
+def _wait_until_unreachable(leader: Raft, peer_id: str) -> None:
+    """Wait for a failed heartbeat. Unlike a failure to replicate, no new probe resets that."""
     failed: set[str] = set()
 
     def note(observation: Observation) -> bool:

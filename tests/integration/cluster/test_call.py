@@ -37,6 +37,7 @@ def test_every_server_takes_commands_and_shows_them_at_once() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_many_callers_of_one_follower_get_each_their_own_answer() -> None:
     with Cluster(3) as cluster:
         cluster.leader()
@@ -211,6 +212,7 @@ def test_the_state_machine_must_not_call_its_own_node() -> None:
         assert isinstance(raised.value.__cause__ or raised.value, DeadlockError)
 
 
+@pytest.mark.real_time
 def test_shutting_down_answers_who_waits() -> None:
     with Cluster(3) as cluster:
         cluster.leader()

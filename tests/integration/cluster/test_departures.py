@@ -24,7 +24,12 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, Cluster, fast_config
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport, TCPTransport
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting, wait_until_unreachable
+from tests.integration.cluster.helpers import (
+    ANSWER,
+    apply_count,
+    leave_behind_snapshot,
+    setting,
+)
 
 
 def tcp_node(server_id: str, store: InmemStore) -> tuple[Raft, TCPTransport]:
@@ -36,6 +41,7 @@ def tcp_node(server_id: str, store: InmemStore) -> tuple[Raft, TCPTransport]:
     )
 
 
+@pytest.mark.real_time
 def test_a_node_of_another_cluster_gets_nothing_from_this_one() -> None:
     """Covers cluster id check: old data under a known id and address is not mixed in."""
     first, transport_of_first = tcp_node("n1", InmemStore())
@@ -80,6 +86,7 @@ def test_a_member_with_a_spoiled_entry_gets_it_again_and_is_whole() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_voter_that_was_led_astray_stops_nobody() -> None:
     """Covers conflict truncation: its own looks newer than the others, so it is elected."""
     with Cluster(3) as cluster:
@@ -115,13 +122,7 @@ def test_a_limited_rate_slows_a_snapshot_and_nothing_else() -> None:
 
     with Cluster(3, configure=setting(trailing_logs=0, snapshot_send_rate=200_000)) as cluster:
         leader, away = cluster.leader(), cluster.followers()[0]
-        cluster.disconnect(away)
-        wait_until_unreachable(leader.node, away.id)
-        for _ in range(2):
-            leader.node.apply(b"x" * 100_000).result(ANSWER)
-        leader.node.snapshot().result(ANSWER)
-        # Until its entries are deleted, the log would do without the snapshot.
-        cluster.wait_for(lambda: leader.logs.first_index() != 1, what="the compaction")
+        leave_behind_snapshot(cluster, away, [b"x" * 100_000] * 2)
 
         cluster.heal()
         began = time.monotonic()
@@ -134,6 +135,7 @@ def test_a_limited_rate_slows_a_snapshot_and_nothing_else() -> None:
         assert len(cluster.assert_same_state()) == 22
 
 
+@pytest.mark.real_time
 def test_offline_bootstrap_needs_blank_stores(tmp_path: Path) -> None:
     store, snapshots = InmemStore(), InmemSnapshotStore()
     configuration = Configuration([Server("n1", "n1:1")])

@@ -94,6 +94,7 @@ def test_mixed_clusters_elect_another_leader(with_pre_vote: int, without: int) -
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_non_voter_with_a_higher_term_does_not_break_the_cluster() -> None:
     """ELE-16, MEM-09: the term is raised by a vote request while the node belongs to nobody."""
     with Cluster(3) as cluster:

@@ -25,6 +25,7 @@ def once_in_batches() -> ExactlyOnce:
 @pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("make", [once, once_in_batches])
+@pytest.mark.real_time
 def test_no_caller_is_left_in_doubt_when_leaders_are_lost(make: type[ExactlyOnce]) -> None:
     with Cluster(3, make_fsm=make) as cluster:
         cluster.leader()

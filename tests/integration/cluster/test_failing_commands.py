@@ -117,6 +117,7 @@ class OneSidedFSM(RecordingFSM):
         return super().apply(log)
 
 
+@pytest.mark.real_time
 def test_a_replica_that_alone_raises_is_logged_counted_and_observed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -85,6 +85,7 @@ def test_a_leader_whose_write_fails_leaves_and_another_goes_on() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_leader_whose_write_stalls_leaves_and_another_goes_on() -> None:
     with Cluster(0, configure=setting(disk_stall_timeout=0.3 * SCALE)) as cluster:
         first, store = wilful_leader(cluster)
@@ -161,6 +162,7 @@ def test_a_damaged_newest_snapshot_does_not_keep_a_peer_out(tmp_path: Path) -> N
         assert joiner.fsm.restores == 1
 
 
+@pytest.mark.real_time
 def test_a_log_in_segments_is_opened_anew_after_its_stable_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

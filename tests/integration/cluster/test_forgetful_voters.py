@@ -50,6 +50,7 @@ def test_an_acknowledged_write_is_not_lost_by_a_voter_that_forgot_it() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_leader_does_not_commit_or_read_by_a_voter_that_forgot(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

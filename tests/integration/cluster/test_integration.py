@@ -25,7 +25,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
-from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, wait_until_unreachable
+from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, compact
 
 pytestmark = pytest.mark.slow
 
@@ -163,10 +163,7 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
     away = next(server for server in servers.followers() if server is not first)
     away.stop()
     apply(size=10_000)
-    # Compaction keeps the entries that a reachable peer lacks, and `apply` waits only for a quorum.
-    wait_for(lambda: all(p.lag == 0 for p in servers.leader().node.peers() if p.id != away.id))
-    wait_until_unreachable(servers.leader().node, away.id)
-    servers.leader().node.snapshot().result(ANSWER)
+    compact(servers.leader().node, servers.leader().store, without=[away.id])
     wait_for(passes(1.0 * SCALE))
     behind = away.store.last_index()
     assert servers.leader().store.first_index() > behind + 1

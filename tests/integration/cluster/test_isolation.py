@@ -14,7 +14,7 @@ from raft.engine.state import HardState
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member
 from raft.testing.script import configuration_entry, entries, servers
-from tests.integration.cluster.helpers import ANSWER, apply_count, hand_over, setting
+from tests.integration.cluster.helpers import ANSWER, apply_count, compact, hand_over, setting
 
 
 def has_state(member: Member, state: RaftState) -> Callable[[], bool]:
@@ -160,8 +160,7 @@ def test_a_new_nonvoter_of_a_compacted_log_gets_a_snapshot_and_the_rest() -> Non
     with Cluster(1, configure=setting(trailing_logs=1)) as cluster:
         leader = cluster.leader()
         apply_count(leader, 20)
-        leader.node.snapshot().result(ANSWER)
-        cluster.wait_for(lambda: leader.logs.first_index() > 1)
+        compact(leader.node, leader.logs)
         nonvoter = cluster.add()
         cluster.disconnect(nonvoter)
 

@@ -10,7 +10,7 @@ import pytest
 from raft import Config
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import SCALE, Cluster, Member
-from tests.integration.cluster.helpers import apply_count, setting, wait_until_unreachable
+from tests.integration.cluster.helpers import apply_count, compact, setting
 
 
 def keeps_no_entries(config: Config) -> None:
@@ -43,10 +43,8 @@ def test_a_leader_without_a_snapshot_takes_another_one_for_whom_needs_it(
         leader, behind = cluster.leader(), cluster.followers()[0]
         apply_count(leader, 3)
         cluster.stop(behind)
-        wait_until_unreachable(leader.node, behind.id)
         apply_count(leader, 3, b"missed")
-        leader.node.snapshot().result(10 * SCALE)
-        cluster.wait_for(lambda: leader.logs.first_index() != 1, what="the log to be compacted")
+        compact(leader.node, leader.logs, without=[behind.id])
         harm(tmp_path / leader.id)  # type: ignore[operator]
 
         cluster.restart(behind)

@@ -143,6 +143,7 @@ def patient(config: Config) -> None:
     config.leader_lease_timeout = 0.5 * SCALE
 
 
+@pytest.mark.real_time
 def test_membership_changes_while_commands_flow() -> None:
     with Cluster(3, configure=patient) as cluster:
         stop = threading.Event()

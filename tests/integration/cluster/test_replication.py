@@ -15,8 +15,8 @@ from tests.integration.cluster.helpers import (
     ANSWER,
     HEARTBEAT,
     apply_count,
+    leave_behind_snapshot,
     setting,
-    wait_until_unreachable,
 )
 
 
@@ -28,6 +28,7 @@ def snapshot_all(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_hundred_threads_apply_at_once() -> None:
     """REP-03"""
     with Cluster(3) as cluster:
@@ -61,6 +62,7 @@ class StuckStore(InmemStore):
 
 
 @pytest.mark.parametrize("timeout", [0.001, 0])
+@pytest.mark.real_time
 def test_a_full_queue_times_out(timeout: float) -> None:
     """REP-04: more bytes are unanswered than `max_pending_bytes` allows."""
 
@@ -155,11 +157,7 @@ def test_a_follower_behind_the_log_gets_a_snapshot_and_then_entries() -> None:
     """REP-08, REP-09"""
     with Cluster(3, configure=setting(trailing_logs=10)) as cluster:
         leader, behind = cluster.leader(), cluster.followers()[0]
-        cluster.disconnect(behind)
-        wait_until_unreachable(leader.node, behind.id)
-        apply_count(leader, 100)
-        snapshot_all(cluster)
-        cluster.wait_for(lambda: leader.logs.first_index() > 10, what="compaction")
+        leave_behind_snapshot(cluster, behind, [b"%d" % n for n in range(100)])
         apply_count(leader, 100, b"more")
 
         cluster.heal()

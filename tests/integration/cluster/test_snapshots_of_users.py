@@ -14,7 +14,7 @@ from raft import Configuration, DeadlockError, SnapshotError, recover_cluster
 from raft.interfaces import SnapshotSink
 from raft.testing.cluster import Cluster
 from raft.testing.fsm import ConfigurationRecordingFSM, RecordedSnapshot, RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+from tests.integration.cluster.helpers import ANSWER, apply_count, compact, setting
 
 
 @pytest.mark.slow
@@ -26,8 +26,7 @@ def test_a_configuration_store_hears_the_members_after_an_install_and_after_a_re
         cluster.stop(absent)
         apply_count(leader, 5)
         members = leader.node.get_configuration().result(ANSWER)
-        leader.node.snapshot().result(ANSWER)
-        cluster.wait_for(lambda: leader.logs.first_index() != 1, what="the log to be compacted")
+        compact(leader.node, leader.logs, without=[absent.id])
         absent.make_fsm = ConfigurationRecordingFSM
         absent.logs.delete_range(1, absent.logs.last_index())
 
@@ -133,6 +132,7 @@ class GreedyFSM(RecordingFSM):
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_stall_while_a_snapshot_is_written_names_the_likely_cause(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

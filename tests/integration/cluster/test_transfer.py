@@ -23,8 +23,8 @@ from tests.integration.cluster.helpers import (
     HEARTBEAT,
     apply_count,
     hand_over,
+    leave_behind_snapshot,
     setting,
-    wait_until_unreachable,
 )
 
 
@@ -49,6 +49,7 @@ def test_another_voter_takes_over() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_writer_sees_only_errors_that_tell_it_to_try_again() -> None:
     """XFR-09, XFR-10: while one of seven takes over that was named."""
     expected = (NotLeaderError, LeadershipTransferInProgressError, LeadershipLostError)
@@ -85,13 +86,8 @@ def test_a_target_that_needs_a_snapshot_gets_it_first() -> None:
     """ETC-83"""
 
     with Cluster(3, configure=setting(trailing_logs=5, election_timeout=20 * HEARTBEAT)) as cluster:
-        leader = cluster.leader()
         target = cluster.followers()[0]
-        cluster.disconnect(target)
-        wait_until_unreachable(leader.node, target.id)
-        apply_count(leader, 50)
-        leader.node.snapshot().result(ANSWER)
-        cluster.wait_for(lambda: leader.logs.first_index() > 10, what="compaction")
+        leave_behind_snapshot(cluster, target, [b"x"] * 50)
         cluster.heal()
 
         transfer(cluster, target)
@@ -199,6 +195,7 @@ def patient() -> Iterator[Cluster]:
 @pytest.mark.timeout(90)  # the first election may have to wait for the long timeouts
 @pytest.mark.slow
 @pytest.mark.parametrize("leave", ["shutdown", "with"])
+@pytest.mark.real_time
 def test_a_leader_that_is_shut_down_hands_over_first(patient: Cluster, leave: str) -> None:
     leader = patient.leader(20)
     apply_count(leader, 10)

@@ -24,7 +24,7 @@ from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+from tests.integration.cluster.helpers import ANSWER, apply_count, compact, setting
 
 ROOM = 1 << 24  # for commands that come while a snapshot is copied
 
@@ -152,6 +152,7 @@ def restoring(leader: Member, meta: SnapshotMeta, reader: io.BytesIO) -> Callabl
     return wait
 
 
+@pytest.mark.real_time
 def test_writes_go_on_until_all_of_a_snapshot_is_there() -> None:
     with snapshot_of_five() as (cluster, leader, meta, data):
         reader = HeldReader(data)
@@ -168,6 +169,7 @@ def test_writes_go_on_until_all_of_a_snapshot_is_there() -> None:
 
 
 @pytest.mark.parametrize("cause", ["the members have changed", "3 entries were written"])
+@pytest.mark.real_time
 def test_a_snapshot_whose_place_is_gone_when_it_is_there_changes_nothing(
     cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +193,7 @@ def test_a_snapshot_whose_place_is_gone_when_it_is_there_changes_nothing(
         wait_for_settled(cluster)
 
 
+@pytest.mark.real_time
 def test_writes_are_refused_while_the_state_machine_tries_a_snapshot() -> None:
     is_tried, may_go_on = threading.Event(), threading.Event()
 
@@ -343,6 +346,7 @@ def test_only_a_leader_restores() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
     """Covers user restore: what only the old leader has stored is removed there, too."""
     with Cluster(3) as cluster:
@@ -366,6 +370,7 @@ def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
     """Covers a user restore on an isolated leader: the others' next snapshot replaces it."""
 
@@ -387,8 +392,7 @@ def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
 
         leader = cluster.leader()
         apply_count(leader, 5)
-        take_snapshot(leader)
-        cluster.wait_for(lambda: leader.logs.first_index() == 0, what="compaction")
+        compact(leader.node, leader.logs, without=[old.id])
         cluster.heal()
 
         assert len(cluster.assert_same_state()) == 15
