@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-web bench-tasks bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-tasks bench-stores bench-parts tables docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -92,6 +92,9 @@ wan: $(VENV)/.installed-dev  ## slow and long networks, made up on this machine 
 
 outages: $(VENV)/.installed-dev  ## vanishing hosts and DNS outages: how long do clients pause? (needs root)
 	timeout 3600 $(RUN) -m tests.faults.outages.run $(ARGS)
+
+installed: $(VENV)/.created  ## install as the example image does, and test the oldest dependencies
+	PYTHON=$(abspath $(RUN)) .ci/installed $(if $(RAFT_TEST_FULL),,--quick) $(ARGS)
 
 released: $(VENV)/.installed-dev  ## hold data, programs and API to what earlier commits promised
 	$(RUN) -m tests.released.check $(ARGS)
