@@ -11,11 +11,8 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import tempfile
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -27,10 +24,10 @@ from raft.client import RaftClient
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
+from tests.e2e.processes.hosts import PATIENCE, Host, read_members
 from tests.released.nodes import ROOT, unpack_sources
 
 VOTERS, REPLICA = ("n1", "n2", "n3"), "n4"
-PATIENCE = 40.0  # seconds for each step
 
 
 class Shop:
@@ -58,7 +55,7 @@ class Shop:
 
 def make_node() -> raft.Raft:
     """Start the node of a host; for `raft serve`, with `raft` of either version."""
-    name, members, program = (os.environ[each] for each in ("HOST", "MEMBERS", "PROGRAM"))
+    name, program = os.environ["HOST"], os.environ["PROGRAM"]
     shop = Shop()
     if program == "changed":
 
@@ -70,18 +67,7 @@ def make_node() -> raft.Raft:
 
         shop = Changed()
     machine = ExactlyOnce(shop) if program == "without parts" else SharedMachine(shop)
-    return open_node(f"data/{name}", machine, name, json.loads(members))
-
-
-def until(look: Any, what: str) -> Any:
-    """Return the first true answer of a node, which may still be starting."""
-    end = time.monotonic() + PATIENCE
-    while time.monotonic() < end:
-        with suppress(raft.RaftError, TimeoutError):
-            if found := look():
-                return found
-        time.sleep(0.02)
-    raise AssertionError(f"waited in vain for {what}")
+    return open_node(f"data/{name}", machine, name, read_members())
 
 
 class Hosts:
@@ -90,28 +76,18 @@ class Hosts:
     def __init__(self, folder: Path, released: Path) -> None:
         self.folder, self.then = folder, released
         self.members = {name: free_address() for name in (*VOTERS, REPLICA)}
-        self.services: dict[str, subprocess.Popen] = {}
+        self.services: dict[str, Host] = {}
         self.clients = {name: RaftClient(f"unix://{folder}/{name}.sock") for name in self.members}
         self.sold = [0, 0]  # as it was acknowledged
 
     def start(self, name: str, sources: Path, program: str = "as it was") -> None:
         """Replace the service of a host, and wait for nothing."""
         self.end(name)
-        env = {
-            "HOST": name,
-            "MEMBERS": json.dumps({each: self.members[each] for each in (*VOTERS, name)}),
-            "PROGRAM": program,
-            "RAFT_SOCKET": f"unix://{self.folder}/{name}.sock",
-            "PYTHONPATH": f"{sources}:{ROOT}",
-        }
-        with open(self.folder / f"{name}.log", "w") as log:
-            self.services[name] = subprocess.Popen(
-                [sys.executable, "-m", "raft", "serve", "tests.released.deployment:make_node"],
-                env=os.environ | env,
-                stdin=subprocess.DEVNULL,
-                stderr=log,
-                cwd=self.folder,  # not the checkout, whose `raft` would come first
-            )
+        members = ",".join(f"{n}={at}" for n, at in self.members.items() if n in (*VOTERS, name))
+        factory = "tests.released.deployment:make_node"
+        self.services[name] = Host(
+            self.folder, name, members, factory, sources=sources, PROGRAM=program
+        )
 
     def deploy(self, name: str, sources: Path, program: str = "as it was") -> None:
         self.start(name, sources, program)
@@ -119,18 +95,17 @@ class Hosts:
 
     def end(self, name: str) -> None:
         if service := self.services.pop(name, None):
-            service.terminate()
-            service.wait(PATIENCE)
+            service.stop()
 
     def state(self, name: str) -> list[int]:
         """Return what a host has, with all that was acknowledged before."""
-        return until(lambda: self.clients[name].query(b"", 2.0), f"the state of {name}")
+        return self.services[name].until(lambda client: client.query(b"", 2.0), "a query")
 
     def says(self, name: str, text: str) -> None:
-        until(lambda: text in " ".join(self.clients[name].explain()), f"{name} to say {text!r}")
+        self.services[name].until(lambda client: text in " ".join(client.explain()), repr(text))
 
     def has_ended(self, name: str) -> None:
-        assert self.services[name].wait(PATIENCE), f"{name} goes on, and would differ"
+        assert self.services[name].wait(), f"{name} goes on, and would differ"
 
     def buy(self, name: str) -> int:
         rules = self.clients[name].call(b"buy", PATIENCE)
@@ -189,7 +164,7 @@ def change_rules(hosts: Hosts) -> None:
 
     with hosts.under_writes(*VOTERS):
         hosts.deploy("n3", ROOT, "changed")
-        until(lambda: hosts.state("n3")[1], "the new rules")
+        hosts.services["n3"].wait_for(lambda: hosts.state("n3")[1], "the new rules")
     hosts.has_ended(REPLICA)
     hosts.deploy(REPLICA, ROOT, "changed")
     hosts.agree(REPLICA)

@@ -14,24 +14,21 @@ Ends with 1 if a command is lost or counts twice, if a lock was lost, or if a ru
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import subprocess
 import sys
 import tempfile
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from examples.kv.tour import free_address
 from raft import Raft
 from raft.client import RaftClient
 from raft.folder import open_node
+from tests.e2e.processes.hosts import Host, read_members, start_hosts
 from tests.released.nodes import ROOT, Ledger, machine_for, unpack_sources
 
-NAMES = ("n1", "n2", "n3")
 PATIENCE = 60.0  # seconds for each step, and for each call of a client
 TTL = 45.0  # seconds; a lock is kept if the node is back within two thirds of it
+_ACKNOWLEDGED = "command acknowledged"
 
 
 class Counting(Ledger):
@@ -46,7 +43,7 @@ class Counting(Ledger):
 
 def make_node() -> Raft:
     """Start the node of a host; for `raft serve`."""
-    name, members = os.environ["HOST"], json.loads(os.environ["MEMBERS"])
+    name, members = os.environ["HOST"], read_members()
     how = {"exactly_once": True, "shared": "SHARED" in os.environ}
     return open_node(f"data/{name}", machine_for(how, Counting()), name, members)
 
@@ -61,7 +58,7 @@ def add_two(number: int) -> int:
 
 
 def work(name: str) -> None:
-    """Count until a file is there, and print how many commands were acknowledged."""
+    """Count until a file is there, and print a line for each acknowledged command."""
     count = 0
     with ExitStack() as stack:
         client = stack.enter_context(RaftClient(os.environ["RAFT_SOCKET"]))
@@ -74,7 +71,6 @@ def work(name: str) -> None:
             if "DURABLE" in os.environ:
                 function = shared.durable(add_two)
                 stack.enter_context(shared.work(threads=1))
-        print("up", flush=True)
         while not Path("over").exists():
             client.call(b"%d" % count, PATIENCE, operation_id=f"{name}-{count}")
             count += 1
@@ -82,97 +78,61 @@ def work(name: str) -> None:
                 lock.check()
             if function is not None:
                 assert function.start(count).result(PATIENCE) == count + 2
-    print(count, flush=True)
+            print(_ACKNOWLEDGED, flush=True)
 
 
 # ---- here ----
 
 
-class Hosts:
-    """Three of them, in a folder."""
+def _features(released: Path) -> dict[str, str]:
+    """Return the variables that tell all processes what the release has."""
+    shared = released / "raft" / "shared" / "__init__.py"
+    if not shared.exists():
+        return {}
+    return {"SHARED": "yes"} | ({"DURABLE": "yes"} if "def durable" in shared.read_text() else {})
 
-    def __init__(self, folder: Path, released: Path) -> None:
-        self.folder, self.released = folder, released
-        members = {name: free_address() for name in NAMES}
-        self._env = os.environ | {"MEMBERS": json.dumps(members)}
-        if (released / "raft" / "shared").exists():
-            self._env["SHARED"] = "yes"
-            if "def durable" in (released / "raft" / "shared" / "__init__.py").read_text():
-                self._env["DURABLE"] = "yes"
-        self.services = {name: self.serve(name, released) for name in NAMES}
-        self.workers = {
-            f"{name}-{which}": self._start(
-                name, sources, f"{name}-{which}", "tests.released.hosts", "--work"
-            )
-            for name in NAMES
-            for which, sources in (("then", released), ("now", ROOT))
-        }
 
-    def socket(self, name: str) -> str:
-        return f"unix://{self.folder}/{name}.sock"
+def _applied(host: Host) -> int:
+    """Return how many commands a host has, with all that was acknowledged before."""
+    with RaftClient(host.address) as client:
+        return int(client.query(b"", PATIENCE))
 
-    def _start(self, host: str, sources: Path, last: str, *module: str) -> subprocess.Popen:
-        env = {"HOST": host, "RAFT_SOCKET": self.socket(host), "PYTHONPATH": f"{sources}:{ROOT}"}
-        with open(self.folder / f"{last}.log", "a") as log:
-            return subprocess.Popen(
-                [sys.executable, "-m", *module, last],
-                env=self._env | env,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                cwd=self.folder,  # not the checkout, whose `raft` would come first
-            )
 
-    def serve(self, name: str, sources: Path) -> subprocess.Popen:
-        return self._start(name, sources, "tests.released.hosts:make_node", "raft", "serve")
+def _acknowledged(worker: Host) -> int:
+    return worker.output().count(_ACKNOWLEDGED)
 
-    def count(self, name: str) -> int:
-        """Return how many commands a host has, with all that was acknowledged before."""
-        with RaftClient(self.socket(name)) as client:
-            return int(client.query(b"", PATIENCE))
 
-    def replace(self, name: str, sources: Path) -> None:
-        self.services[name].terminate()
-        self.services[name].wait(PATIENCE)
-        self.services[name] = self.serve(name, sources)
-        self.count(name)
-        time.sleep(1)  # of work for all
-
-    def finish(self) -> tuple[int, list[str]]:
-        """End the clients; return how many commands they had answers to, and who has failed."""
-        (self.folder / "over").touch()
-        count, failed = 0, []
-        for name, worker in self.workers.items():
-            text, _ = worker.communicate(timeout=2 * PATIENCE)
-            count += int((text.split() or ["0"])[-1]) if not worker.returncode else 0
-            if worker.returncode:
-                error = (self.folder / f"{name}.log").read_text().strip().rpartition("\n")[2]
-                failed.append(f"the client {name} has failed: {error}")
-        return count, failed
-
-    def stop(self) -> None:
-        (self.folder / "over").touch()
-        for process in (*self.services.values(), *self.workers.values()):
-            process.terminate()
-        for process in (*self.services.values(), *self.workers.values()):
-            process.communicate(timeout=PATIENCE)
+def _wait_for_work(workers: list[Host]) -> None:
+    """Wait until each client has begun and finished a round with the services as they are now."""
+    for worker, count in [(each, _acknowledged(each) + 2) for each in workers]:
+        worker.wait_for(lambda w=worker, n=count: _acknowledged(w) >= n, f"command {count}")
 
 
 def replace_all(archive: Path, *, back: bool = False) -> tuple[str, list[str]]:
     """Return the figures of a run in a sentence, and what is wrong with them."""
-    with tempfile.TemporaryDirectory() as base:
-        hosts = Hosts(Path(base), unpack_sources(archive, Path(base)))
-        try:
-            for worker in hosts.workers.values():
-                worker.stdout.readline()
-            for sources in (ROOT, hosts.released) if back else (ROOT,):
-                for name in NAMES:
-                    hosts.replace(name, sources)
-            count, wrong = hosts.finish()
-            found = {} if wrong else {name: hosts.count(name) for name in NAMES}
-        finally:
-            hosts.stop()
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        released = unpack_sources(archive, folder)
+        features, workers = _features(released), []
+        hosts = start_hosts(folder, "tests.released.hosts:make_node", released, **features)
+        stack.callback(lambda: [each.kill() for each in (*workers, *hosts)])
+        command = ["-m", "tests.released.hosts", "--work"]
+        for host in hosts:
+            variables = features | {"RAFT_SOCKET": host.address}
+            for name, sources in ((f"{host.name}-then", released), (f"{host.name}-now", ROOT)):
+                workers.append(Host(folder, name, command=command, sources=sources, **variables))
+        _wait_for_work(workers)
+        for sources in (ROOT, released) if back else (ROOT,):
+            for host in hosts:
+                host.restart(sources)
+                _applied(host)
+                _wait_for_work(workers)
+        (folder / "over").touch()
+        wrong = [
+            f"{each.name} has failed: {each.output()[-300:]}" for each in workers if each.wait()
+        ]
+        count = sum(map(_acknowledged, workers))
+        found = {} if wrong else {host.name: _applied(host) for host in hosts}
     wrong += [
         f"{name} has {each} commands, and {count} were acknowledged"
         for name, each in found.items()
@@ -196,6 +156,6 @@ def main() -> int:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--work"]:
-        work(sys.argv[2])
+        work(os.environ["HOST"])
     else:
         sys.exit(main())

@@ -7,11 +7,8 @@ than the client's own server therefore doubles or loses a write.
 
 from __future__ import annotations
 
-import json
-import logging
+import os
 import shutil
-import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -21,11 +18,12 @@ from typing import BinaryIO
 import raft
 from examples.kv.tour import free_address
 from raft.client import RaftClient
-from raft.endpoint import Endpoint
+from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.shared import SharedMachine
-from tests.released.nodes import ROOT, running, spawn
-from tests.released.shop import TIMEOUT, wait_until
+from tests.e2e.processes.hosts import Host, read_members
+from tests.released.nodes import FAST, ROOT
+from tests.released.shop import TIMEOUT
 
 WRAPPERS = {"ExactlyOnce": ExactlyOnce, "SharedMachine": SharedMachine}
 ONCE, SHARED = WRAPPERS
@@ -49,37 +47,20 @@ class Sales:
         self.sold = int(reader.read())
 
 
-def serve(folder: str, name: str, members: dict[str, str], wrapper: str) -> None:
-    """Run a server, and answer each line of the input with a line of JSON."""
-    logging.disable(logging.CRITICAL)
-    machine = WRAPPERS[wrapper](Sales())
-    how = {"by": "open_node"}
-    with (
-        running(Path(folder, name), how, machine, name, members) as node,
-        Endpoint(node, f"unix://{folder}/{name}.sock"),
-    ):
+def make_node() -> raft.Raft:
+    """Start the node of a host; for `raft serve`, with `raft` of either version."""
+    name, machine = os.environ["HOST"], WRAPPERS[os.environ["WRAPPER"]](Sales())
+    return open_node(name, machine, name, read_members(), config=raft.Config(name, **FAST))
 
-        def total() -> int | str:
-            try:
-                return int(node.query(b"", TIMEOUT))
-            except (raft.RaftError, TimeoutError):
-                wait_until(lambda: node.failure, "the node to halt")
-                return str(node.failure)
 
-        def lead() -> None:
-            node.wait_for_leader(TIMEOUT)
-            if node.state() is not raft.RaftState.LEADER:
-                with RaftClient(f"unix://{folder}/{node.leader_with_id()[1]}.sock") as leader:
-                    leader.leadership_transfer()
-            wait_until(lambda: node.state() is raft.RaftState.LEADER, "the transfer")
-
-        def snapshot() -> None:
-            node.snapshot().result(TIMEOUT)
-
-        actions = {each.__name__: each for each in (total, lead, snapshot)}
-        print(flush=True)
-        for line in sys.stdin:
-            print(json.dumps(actions[line.strip()]()), flush=True)
+def sell_after_eviction(address: str) -> None:
+    """Sell 100 through a session that was idle while 64 other sessions were opened."""
+    with RaftClient(address) as worker:
+        worker.call(b"0", TIMEOUT)
+        for _ in range(64):
+            with RaftClient(address) as job:
+                job.call(b"0", TIMEOUT)
+        worker.call(b"100", TIMEOUT)
 
 
 class Servers:
@@ -87,53 +68,54 @@ class Servers:
 
     def __init__(self, stack: ExitStack, count: int) -> None:
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self._members = {f"n{i + 1}": free_address() for i in range(count)}
-        self._processes: dict[str, subprocess.Popen[str]] = {}
-        stack.callback(lambda: [self._stop(name) for name in list(self._processes)])
+        self._members = ",".join(f"n{i + 1}={free_address()}" for i in range(count))
+        self._hosts: dict[str, Host] = {}
+        stack.callback(lambda: [host.kill() for host in self._hosts.values()])
 
     def start(self, **programs: tuple[Path, str]) -> None:
         """Start or restart the named servers."""
+        for name in programs.keys() & self._hosts.keys():
+            self._hosts[name].stop()
         for name, (sources, wrapper) in programs.items():
-            self._stop(name)
-            request = json.dumps([str(self.folder), name, self._members, wrapper])
-            self._processes[name] = spawn(sources, "tests.released.limits", request)
-        for name in programs:
-            self._read(name)
-
-    def _stop(self, name: str) -> None:
-        if process := self._processes.pop(name, None):
-            try:
-                process.communicate("", TIMEOUT)
-            finally:
-                process.kill()
+            self._hosts[name] = Host(
+                self.folder, name, self._members, __name__, sources=sources, WRAPPER=wrapper
+            )
 
     def wipe(self, name: str) -> None:
-        self._stop(name)
+        self._hosts[name].stop()
         shutil.rmtree(self.folder / name)
 
-    def _read(self, name: str) -> str:
-        process = self._processes[name]
-        if line := process.stdout.readline():
-            return str(line)
-        raise RuntimeError(f"{name}: " + process.stderr.read().strip().rpartition("\n")[2])
+    def lead(self, name: str) -> None:
+        """Return once the named one of two servers leads."""
 
-    def ask(self, name: str, action: str) -> object:
-        print(action, file=self._processes[name].stdin, flush=True)
-        return json.loads(self._read(name))
+        def leads(client: RaftClient) -> bool:
+            _, leader = client.leader_with_id()
+            if leader and leader != name:
+                with RaftClient(self._hosts[leader].address) as other:
+                    other.leadership_transfer()
+            return leader == name
+
+        self._hosts[name].until(leads, "its leadership")
+
+    def snapshot(self, name: str) -> None:
+        with RaftClient(self._hosts[name].address) as client:
+            client.snapshot()
 
     def sell_after_eviction(self, name: str) -> None:
-        """Sell 100 through a session that was idle while 64 other sessions were opened."""
-        address = f"unix://{self.folder}/{name}.sock"
-        with RaftClient(address) as worker:
-            worker.call(b"0", TIMEOUT)
-            for _ in range(64):
-                with RaftClient(address) as job:
-                    job.call(b"0", TIMEOUT)
-            worker.call(b"100", TIMEOUT)
+        sell_after_eviction(self._hosts[name].address)
+
+    def total(self, name: str) -> int | str:
+        """Return a server's sales, or its output if it has halted."""
+        host = self._hosts[name]
+
+        def read(client: RaftClient) -> list[int | str]:
+            return [client.query(b"", 0.5) if host.process.poll() is None else host.output()]
+
+        return host.until(read, "a query")[0]
 
     def expect(self, total: int, when: str) -> Iterator[str]:
-        for name in self._processes:
-            if (found := self.ask(name, "total")) != total:
+        for name in self._hosts:
+            if (found := self.total(name)) != total:
                 yield f"{when}: {name} has {found!r}, not {total}"
 
 
@@ -144,14 +126,14 @@ def mix_releases(old: Path, wrapper: str) -> Iterator[str]:
         servers = Servers(stack, 2)
         servers.start(n1=then, n2=now)
         for leader in ("n1", "n2"):
-            servers.ask(leader, "lead")
+            servers.lead(leader)
             servers.sell_after_eviction("n1")
             servers.sell_after_eviction("n2")
         yield from servers.expect(400, f"{wrapper} in a mixed cluster")
         servers.start(n1=now, n2=then)
         yield from servers.expect(400, f"{wrapper} after a replay by the other release")
-        servers.ask("n1", "snapshot")
-        servers.ask("n2", "snapshot")
+        servers.snapshot("n1")
+        servers.snapshot("n2")
         servers.start(n1=then, n2=now)
         servers.sell_after_eviction("n2")
         yield from servers.expect(500, f"{wrapper} from the other release's snapshot")
@@ -162,7 +144,7 @@ def mix_wrappers(old: Path) -> Iterator[str]:
     with ExitStack() as stack:
         servers = Servers(stack, 2)
         servers.start(n1=(old, ONCE), n2=(ROOT, SHARED))
-        servers.ask("n2", "lead")
+        servers.lead("n2")
         servers.sell_after_eviction("n1")
         servers.sell_after_eviction("n2")
         yield from servers.expect(200, f"an old {ONCE} beside a new {SHARED}")
@@ -176,11 +158,11 @@ def change_wrapper(old: Path, first: str, second: str) -> Iterator[str]:
         servers.sell_after_eviction("n1")
         for _ in range(2):  # the first attempt must not erase the evidence
             servers.start(n1=(ROOT, second))
-            if f"Start this server with {first}" not in str(found := servers.ask("n1", "total")):
+            if f"Start this server with {first}" not in str(found := servers.total("n1")):
                 yield f"{second} replays the log of an old {first}, and has {found!r}"
         servers.start(n1=(ROOT, first))
         yield from servers.expect(100, f"back at {first}")
-        servers.ask("n1", "snapshot")
+        servers.snapshot("n1")
         servers.start(n1=(ROOT, second))
         servers.sell_after_eviction("n1")
         yield from servers.expect(200, f"{second} after a snapshot")
@@ -196,7 +178,7 @@ def rebuild_with_other_wrapper(old: Path) -> Iterator[str]:
         servers.sell_after_eviction("n1")
         servers.wipe("n3")
         servers.start(n3=(ROOT, SHARED))
-        if "trailing_logs" not in str(found := servers.ask("n3", "total")):
+        if "trailing_logs" not in str(found := servers.total("n3")):
             yield f"a rebuilt {SHARED} replays the log of an old {ONCE}, and has {found!r}"
 
 
@@ -209,7 +191,3 @@ def check(old: Path) -> list[str]:
         *change_wrapper(old, ONCE, SHARED),
         *rebuild_with_other_wrapper(old),
     ]
-
-
-if __name__ == "__main__":
-    serve(*json.loads(sys.argv[1]))

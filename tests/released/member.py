@@ -2,7 +2,7 @@
 
     python -m tests.released.member ID FOLDER SERVERS CERTIFICATES
 
-Takes requests at the Unix socket FOLDER.socket, and stops when its stdin ends.
+Takes requests at the Unix socket FOLDER.socket, and stops on SIGTERM.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import json
 import pickle
+import signal
 import socketserver
 import sys
 import threading
@@ -102,6 +103,7 @@ class Request(socketserver.StreamRequestHandler):
 
 
 def main(name: str, folder: str, servers: str, certificates: str) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # the threads inherit this
     known = json.loads(servers)
     transport: TCPTransport | TLSTransport
     if certificates:
@@ -122,7 +124,7 @@ def main(name: str, folder: str, servers: str, certificates: str) -> None:
         Requests(f"{folder}.socket", node, numbers) as requests,
     ):
         threading.Thread(target=requests.serve_forever, args=(0.02,), daemon=True).start()
-        sys.stdin.read()
+        signal.sigwait([signal.SIGTERM])
         requests.shutdown()
 
 

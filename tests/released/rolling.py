@@ -14,10 +14,8 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import shutil
 import socket
-import subprocess
 import sys
 import tempfile
 import threading
@@ -29,6 +27,7 @@ from pathlib import Path
 from examples.kv.tour import free_address
 from raft.cli import certificates
 from raft.testing.cluster import wait_for
+from tests.e2e.processes.hosts import Host
 from tests.released.nodes import ROOT, unpack_sources
 
 PATIENCE = 30.0  # seconds for each step
@@ -43,56 +42,24 @@ class RefusedError(Exception):
     """A server answered with an error."""
 
 
-class Member:
+class Member(Host):
     """A process with one server, of either version."""
 
     def __init__(self, name: str, sources: Path, cluster: Cluster) -> None:
-        self.name, self.folder, self.log = name, cluster.temp / name, cluster.temp / f"{name}.log"
-        known = json.dumps(cluster.addresses)
-        arguments = [name, str(self.folder), known, cluster.certificates]
-        with open(self.log, "a") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "tests.released.member", *arguments],
-                env=os.environ | {"PYTHONPATH": f"{sources}:{ROOT}"},
-                stdin=subprocess.PIPE,
-                stderr=log,
-                cwd=cluster.temp,  # not the checkout, whose `raft` would come first
-            )
-        try:
-            wait_for(self._is_up, PATIENCE, name)
-            if self.ask("sources") != str(sources):
-                raise RuntimeError(f"{name} runs with {self.ask('sources')}, not with {sources}")
-        except Exception:
-            self.stop()
-            raise
-
-    def _is_up(self) -> bool:
-        if self.process.poll() is not None:
-            raise RuntimeError(f"{self.name} does not start: {self.log.read_text()[-500:]}")
-        try:
-            return bool(self.ask("state"))
-        except OSError:
-            return False
+        arguments = [name, name, json.dumps(cluster.addresses), cluster.certificates]
+        command = ["-m", "tests.released.member", *arguments]
+        super().__init__(cluster.temp, name, command=command, sources=sources)
 
     def ask(self, *request: object) -> object:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(PATIENCE)
-            connection.connect(f"{self.folder}.socket")
+            connection.connect(f"{self.folder / self.name}.socket")
             connection.sendall(json.dumps(request).encode() + b"\n")
             with connection.makefile() as answers:
                 result, answer = json.loads(answers.readline() or '["gone", ""]')
         if result != "ok":
             raise RefusedError(f"{self.name}: {' '.join(map(str, request))}: {result}: {answer}")
         return answer
-
-    def stop(self) -> None:
-        with self.process as process:
-            process.stdin.close()
-            try:
-                process.wait(PATIENCE)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                raise
 
 
 class Client(threading.Thread):
@@ -138,7 +105,10 @@ class Cluster:
         self.client = Client(self.members)
 
     def start(self, name: str, sources: Path) -> None:
-        self.members[name] = Member(name, sources, self)
+        """Start a server, and wait until it answers."""
+        member = self.members[name] = Member(name, sources, self)
+        if (found := member.wait_for(lambda: member.ask("sources"), "its start")) != str(sources):
+            raise RuntimeError(f"{name} runs with {found}, not with {sources}")
 
     def stop(self, name: str) -> None:
         self.members.pop(name).stop()

@@ -1,4 +1,8 @@
-"""Helpers that run each node in its own `raft serve` process, so that tests can kill it."""
+"""Helpers that run each node in its own process, so that tests can kill it.
+
+Programs in tests/released import this module with the `raft` of a release, so it may use only names
+that those have.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +10,24 @@ import os
 import signal
 import subprocess
 import sys
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Self, TypeVar
 
 from examples.kv.tour import free_address
 from raft.client import RaftClient
 from raft.errors import RaftError
 
 ROOT = Path(__file__).parents[3]
-PATIENCE = 40.0  # seconds to wait for a process to exit
+PATIENCE = 40.0  # seconds to wait for a process to exit, or to reach a state
+_POLL_INTERVAL = 0.02
+
+T = TypeVar("T")
 
 
 class Host:
-    """A restartable `raft serve` process. By default it serves the shared primitives."""
+    """A restartable Python process. By default it is `raft serve` with the shared primitives."""
 
     def __init__(
         self,
@@ -25,12 +35,19 @@ class Host:
         name: str = "n1",
         members: str = "",
         program: str = "raft.shared:make_node",
+        *,
+        command: Sequence[str] = (),
+        sources: Path = ROOT,
         **more: str,
     ) -> None:
-        """Start the node. `more` holds additional environment variables."""
+        """Start the process, which imports `raft` from `sources`.
+
+        `command` holds the arguments of Python, in place of `-m raft serve PROGRAM`. `more` holds
+        additional environment variables.
+        """
         self.name = name
         self.folder = folder
-        self._command = [sys.executable, "-m", "raft", "serve", program]
+        self._command = [sys.executable, *(command or ["-m", "raft", "serve", program])]
         self.address = f"unix://{folder}/{name}.sock"
         self.log = folder / f"{name}.log"
         self.environment = os.environ | {
@@ -38,27 +55,83 @@ class Host:
             "MEMBERS": members or f"{name}={free_address()}",
             "FOLDER": str(folder / name),
             "RAFT_SOCKET": self.address,
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": _python_path(sources),
             **more,
         }
         self.start()
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
     def start(self) -> None:
         """Start the node's process, without waiting for it to become ready."""
         with self.log.open("ab") as log:
+            self._log_offset = log.tell()
             self.process = subprocess.Popen(
                 self._command,
                 cwd=self.folder,
                 env=self.environment,
                 # With a terminal on stdin, the node would handle SIGHUP differently.
                 stdin=subprocess.DEVNULL,
+                stdout=log,
                 stderr=log,
             )
+
+    def restart(self, sources: Path = ROOT, **more: str) -> None:
+        """Stop the process if it runs, and start it with these sources and changed variables."""
+        self.stop()
+        self.environment |= {"PYTHONPATH": _python_path(sources), **more}
+        self.start()
+
+    def output(self) -> str:
+        """Return what the process has printed since its latest start."""
+        return self.log.read_bytes()[self._log_offset :].decode(errors="replace")
+
+    def wait_for(self, predicate: Callable[[], T], what: str) -> T:
+        """Return the first true result of `predicate`. Fail at once if the process exits first.
+
+        Errors of a node that is starting or has no leader count as false.
+        """
+        deadline, error = time.monotonic() + PATIENCE, None
+        while True:
+            status = self.process.poll()
+            try:
+                if found := predicate():
+                    return found
+            except (RaftError, OSError) as raised:
+                error = raised
+            if status is not None or time.monotonic() > deadline:
+                reason = "timed out" if status is None else f"exited with {status}"
+                raise AssertionError(
+                    f"{self.name} {reason} before {what}. Last error: {error!r}."
+                    f" Output: {self.output()[-1000:]}"
+                )
+            time.sleep(_POLL_INTERVAL)
+
+    def until(self, request: Callable[[RaftClient], T], what: str) -> T:
+        """Like `wait_for`, for a request that takes a client of this node."""
+        with RaftClient(self.address) as client:
+            return self.wait_for(lambda: request(client), what)
+
+    def wait(self) -> int:
+        """Return the exit status. If the process does not exit in time, kill it and raise."""
+        try:
+            return self.process.wait(PATIENCE)
+        finally:
+            self.process.kill()
+            self.process.wait()
 
     def end(self, number: int) -> int:
         """Send signal `number` to the node, wait for it to exit, and return its exit status."""
         self.process.send_signal(number)
-        return self.process.wait(PATIENCE)
+        return self.wait()
+
+    def stop(self) -> int:
+        """Stop the process with SIGTERM, wait for it to exit, and return its exit status."""
+        return self.end(signal.SIGTERM)
 
     def kill(self) -> None:
         """Kill the node with SIGKILL, to simulate a crash."""
@@ -78,11 +151,22 @@ class Host:
         return done.stdout
 
 
-def start_hosts(folder: Path, program: str = "raft.shared:make_node") -> list[Host]:
+def _python_path(sources: Path) -> str:
+    return str(ROOT) if sources == ROOT else f"{sources}:{ROOT}"
+
+
+def start_hosts(
+    folder: Path, program: str = "raft.shared:make_node", sources: Path = ROOT, **more: str
+) -> list[Host]:
     """Start a three-node cluster, and return its hosts."""
     names = ["n1", "n2", "n3"]
     members = ",".join(f"{name}={free_address()}" for name in names)
-    return [Host(folder, name, members, program) for name in names]
+    return [Host(folder, name, members, program, sources=sources, **more) for name in names]
+
+
+def read_members() -> dict[str, str]:
+    """In the process of a `Host`, return the members that it was given."""
+    return dict(each.split("=") for each in os.environ["MEMBERS"].split(","))
 
 
 def leader_of(hosts: list[Host]) -> Host | None:

@@ -3,34 +3,20 @@
 from __future__ import annotations
 
 import json
-import os
-import random
 import re
-import signal
 import subprocess
 import sys
 import time
 import urllib.request
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from examples.kv.tour import free_address
 from raft import RaftClient
-from raft.testing.cluster import SCALE, wait_for
-from tests.e2e.processes.hosts import Host
-
-ROOT = Path(__file__).parents[3]
-PATIENCE = 40.0  # seconds
-THREE_HOSTS = """
-export RAFT_APP=shop:Shop MEMBERS=n1={peer}1,n2={peer}2,n3={peer}3
-for n in 1 2 3; do
-    export HOST=n$n RAFT_SOCKET=n$n.sock
-    raft serve &
-    gunicorn --bind {web}$n --workers 4 --threads 4 web:app &
-done"""
+from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
 
 
 def get(address: str, path: str) -> str:
@@ -55,31 +41,18 @@ def sell(address: str, key: str = "") -> int:
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[list[str]]:
+def hosts(guide: str, tmp_path: Path) -> Iterator[list[str]]:
     """Start three hosts with the programs of the guide, and return where the web servers are."""
-    text = (ROOT / "docs" / "servers.md").read_text()
-    peers, web = random.sample(range(2_000, 3_200), 2)  # all but the last digit of the ports
-    files = re.findall(r"```python\n# ((?:shop|web|tasks)\.py)\n(.*?)```", text, re.DOTALL)
-    for name, content in files:
-        (tmp_path / name).write_text(content)
-    script = THREE_HOSTS.format(peer=f"127.0.0.1:{peers}", web=f"127.0.0.1:{web}")
-    with (tmp_path / "log").open("wb") as log:
-        shell = subprocess.Popen(
-            ["bash", "-c", f"{script}\nwait"],
-            cwd=tmp_path,
-            env=os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
-    try:
-        yield [f"127.0.0.1:{web}{n}" for n in (1, 2, 3)]
-    finally:
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            with suppress(ProcessLookupError):
-                os.killpg(shell.pid, number)
-            time.sleep(0.5)
-        shell.wait()
+    members = ",".join(f"n{n}={free_address()}" for n in (1, 2, 3))
+    addresses = [free_address() for _ in range(3)]
+    with ExitStack() as stack:
+        for n, address in enumerate(addresses, 1):
+            serve = ["-m", "raft", "serve"]
+            node = Host(tmp_path, f"n{n}", members, command=serve, RAFT_APP="shop:Shop")
+            stack.callback(node.kill)
+            web = f"-m gunicorn --bind {address} --workers 4 --threads 4 web:app".split()
+            stack.enter_context(Host(tmp_path, f"web{n}", command=web, RAFT_SOCKET=node.address))
+        yield addresses
 
 
 @pytest.mark.timeout(120)
@@ -109,29 +82,13 @@ def test_a_celery_task_that_runs_twice_counts_once(hosts: list[str], tmp_path: P
     assert sell(hosts[0]) == 1
     (tmp_path / "queue").mkdir()
     (tmp_path / "worker.py").write_text(WORKER)
-    environment = os.environ | {
-        "RAFT_SOCKET": f"unix://{tmp_path}/n1.sock",
-        "BROKER": "filesystem://",
-    }
-    log = tmp_path / "celery.log"
-    celery = [sys.executable, "-m", "celery", "-A", "worker", "worker", "--concurrency=2"]
-    with log.open("wb") as output:
-        worker = subprocess.Popen(
-            [*celery, "--loglevel=INFO"],
-            cwd=tmp_path,
-            env=environment,
-            stdout=output,
-            stderr=output,
-        )
-    try:
-        subprocess.run([sys.executable, "-c", SENDER], cwd=tmp_path, env=environment, check=True)
-        wait_for(
-            lambda: log.read_text().count(" succeeded in ") == 3, PATIENCE / SCALE, "the tasks"
-        )
+    celery = ["-m", "celery", "-A", "worker", "worker", "--concurrency=2", "--loglevel=INFO"]
+    variables = {"RAFT_SOCKET": f"unix://{tmp_path}/n1.sock", "BROKER": "filesystem://"}
+    with Host(tmp_path, "celery", command=celery, **variables) as worker:
+        sender = Host(tmp_path, "sender", command=["-c", SENDER], **variables)
+        assert sender.wait() == 0, sender.output()
+        worker.wait_for(lambda: worker.output().count(" succeeded in ") == 3, "the tasks")
         assert get(hosts[0], "/") == "3"
-    finally:
-        worker.terminate()
-        worker.wait()
 
 
 @pytest.fixture
@@ -149,15 +106,12 @@ def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
 ) -> None:
     (peers,) = re.findall(r"```json\n(.*?)```", guide, re.DOTALL)
     (tmp_path / "peers.json").write_text(json.dumps(json.loads(peers)[:1]))  # only n1 exists
-    host = Host(tmp_path, program="node:make_node", HOST="", MEMBERS="", FOLDER="")
-    try:
-        wait_for((tmp_path / "n1.sock").exists, PATIENCE / SCALE, "the socket")
+    with Host(tmp_path, program="node:make_node", HOST="", MEMBERS="", FOLDER="") as host:
+        host.wait_for((tmp_path / "n1.sock").exists, "the socket")
         said = host.command("bootstrap", "--peers", "peers.json")
 
         with RaftClient(host.address) as client:
             assert client.call(b"2", timeout=PATIENCE) == 2, said
-    finally:
-        host.kill()
 
 
 DJANGO_URLS = """
@@ -184,9 +138,8 @@ def test_the_django_view_sells_with_the_printed_settings(guide: str, tmp_path: P
     settings = "".join(blocks).replace("..., ", "")
     (tmp_path / "settings.py").write_text(f"{settings}ROOT_URLCONF = 'urls'\nALLOWED_HOSTS = ['*']")
     (tmp_path / "urls.py").write_text(DJANGO_URLS)
-    host = Host(tmp_path, program="shop:Shop")
-    try:
-        wait_for((tmp_path / "n1.sock").exists, PATIENCE / SCALE, "the socket")
+    with Host(tmp_path, program="shop:Shop") as host:
+        host.wait_for((tmp_path / "n1.sock").exists, "the socket")
         done = subprocess.run(
             [sys.executable, "-c", DJANGO_REQUESTS],
             cwd=tmp_path,
@@ -195,8 +148,6 @@ def test_the_django_view_sells_with_the_printed_settings(guide: str, tmp_path: P
             text=True,
             timeout=PATIENCE,
         )
-    finally:
-        host.kill()
 
     assert done.stdout == "1 2 405\n", done.stderr
     assert "a record" in done.stderr

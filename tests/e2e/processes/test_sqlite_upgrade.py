@@ -2,11 +2,8 @@
 
 import contextlib
 import itertools
-import os
 import shutil
 import sqlite3
-import subprocess
-import sys
 import tempfile
 import threading
 from collections import Counter
@@ -14,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
 from raft import RaftError
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 from raftsqlite import reading
+from tests.e2e.processes.hosts import start_hosts
 from tests.released.nodes import ROOT, unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -56,91 +53,71 @@ SCRIPTS = {
 ENDLESS = "with recursive n(i) as (select 1 union all select i from n) select count(*) from n"
 
 
-class Servers:
-    def __init__(self, root):
-        self.root, self.processes = root, {}
-        self.members = {name: free_address() for name in ("n1", "n2", "n3")}
-        self.old = unpack(ROOT / "tests/released/0.2.0/sources.tar.xz", root)
-        (root / "app.py").write_text(APP)
+def replace(host, sources=ROOT, options="{}"):
+    host.kill()
+    host.restart(sources, OPTIONS=options)
 
-    def start(self, name, sources=ROOT, options="{}"):
-        self.stop(name)
-        variables = {
-            "PYTHONPATH": str(sources),
-            "HOST": name,
-            "FOLDER": str(self.root / name),
-            "MEMBERS": ",".join(map("=".join, self.members.items())),
-            "OPTIONS": options,
-            "RAFT_SOCKET": self.socket(name),
-        }
-        command = [sys.executable, "-m", "raft", "serve", "app:make_node"]
-        with (self.root / f"{name}.log").open("ab") as log:
-            self.processes[name] = subprocess.Popen(
-                command, env=os.environ | variables, cwd=self.root, stdout=log, stderr=log
-            )
 
-    def stop(self, name):
-        if process := self.processes.pop(name, None):
-            process.kill()
-            process.wait()
+def rebuild(host):
+    """Restart a server without its database."""
+    host.kill()
+    shutil.rmtree(host.folder / host.name / "state")
+    replace(host)
 
-    def socket(self, name):
-        return f"unix://{self.root}/{name}.sock"
 
-    def until(self, name, action):
-        """Repeat `action(client)` until it returns something."""
+def write(host, script, operation_id):
+    """Return "done", or the class of the command's error. The host may restart meanwhile."""
 
-        def attempt():
-            with contextlib.suppress(RaftError), RaftClient(self.socket(name)) as client:
-                return action(client)
-
-        return wait_for(attempt, PATIENCE)
-
-    def write(self, name, script, operation_id):
-        """Return "done", or the class of the command's error."""
-
-        def call(client):
+    def call():
+        with contextlib.suppress(RaftError), RaftClient(host.address) as client:
             try:
                 client.call(script.encode(), 5, operation_id=operation_id)
             except sqlite3.Error as error:
                 return type(error).__name__
             return "done"
 
-        return self.until(name, call)
+    return wait_for(call, PATIENCE)
 
-    def finding(self, name, words):
-        return self.until(name, lambda c: next((x for x in c.explain() if words in x), None))
 
-    def rows(self, name):
-        self.until(name, lambda client: client.read_barrier(5).result(5))
-        with reading(self.root / name) as db:
-            return db.execute("select rowid, kind, name from t").fetchall()
+def wait_for_finding(host, words):
+    host.until(lambda client: words in " ".join(client.explain()), repr(words))
 
-    def assert_equal(self):
-        self.until("n1", lambda client: client.compare_replicas(5)[1:] == ((), ()))
-        logs = [(self.root / f"{name}.log").read_text() for name in self.members]
-        assert not any("another outcome" in log or "differs" in log for log in logs)
+
+def read_rows(host):
+    host.until(lambda client: client.read_barrier(5).result(5), "a read barrier")
+    with reading(host.folder / host.name) as db:
+        return db.execute("select rowid, kind, name from t").fetchall()
+
+
+def assert_equal(hosts):
+    hosts[0].until(lambda client: client.compare_replicas(5)[1:] == ((), ()), "equal states")
+    logs = [host.log.read_text() for host in hosts]
+    assert not any("another outcome" in log or "differs" in log for log in logs)
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return unpack(ROOT / "tests/released/0.2.0/sources.tar.xz", tmp_path_factory.mktemp("old"))
 
 
 @pytest.fixture
-def servers():
+def hosts(old):
     with tempfile.TemporaryDirectory() as root:  # short enough for a socket's path
-        servers = Servers(Path(root))
-        try:
-            yield servers
-        finally:
-            for name in list(servers.processes):
-                servers.stop(name)
+        Path(root, "app.py").write_text(APP)
+        hosts = start_hosts(Path(root), "app:make_node", old, OPTIONS="{}")
+        yield hosts
+        for host in hosts:
+            host.kill()
 
 
-def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(servers):
+def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(hosts, old):
     outcomes, stop = {}, threading.Event()
 
-    def write(host):
+    def keep_writing(host):
         for number, kind in enumerate(itertools.cycle(SCRIPTS)):
-            name = f"{host} {number}"
+            name = f"{host.name} {number}"
             script = f"insert into t values ('{kind}', '{name}'); {SCRIPTS[kind]}"
-            outcomes[kind, name] = servers.write(host, script, name)
+            outcomes[kind, name] = write(host, script, name)
             if stop.is_set():
                 return
 
@@ -149,63 +126,56 @@ def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(server
 
     def wait_for_writes(host):
         def count():
-            return sum(name.startswith(host) for _, name in outcomes.copy())
+            return sum(name.startswith(host.name) for _, name in outcomes.copy())
 
         wanted = count() + 5 * len(SCRIPTS)
         wait_for(lambda: count() >= wanted, PATIENCE)
 
-    for name in servers.members:
-        servers.start(name, servers.old)
-    writers = [threading.Thread(target=write, args=[name]) for name in servers.members]
+    writers = [threading.Thread(target=keep_writing, args=[host]) for host in hosts]
     try:
         for each in writers:
             each.start()
-        for name in servers.members:
-            wait_for_writes(name)
-        for name in servers.members:
+        for host in hosts:
+            wait_for_writes(host)
+        for host in hosts:
             assert set(accepted()) == {"plain"}
-            servers.start(name)
-            wait_for_writes(name)
+            replace(host)
+            wait_for_writes(host)
         wait_for(lambda: accepted().keys() == SCRIPTS.keys(), PATIENCE)
     finally:
         stop.set()
         for each in writers:
             each.join()
 
-    servers.stop("n2")
-    shutil.rmtree(servers.root / "n2" / "state")
-    assert not list((servers.root / "n2" / "snapshots").iterdir())  # so it replays the whole log
-    servers.start("n2")
-    rows = [servers.rows(name) for name in servers.members]
+    assert not list((hosts[1].folder / "n2/snapshots").iterdir())  # so it replays the whole log
+    rebuild(hosts[1])
+    rows = [read_rows(host) for host in hosts]
     assert rows[0] == rows[1] == rows[2]
     assert sorted(row[1:] for row in rows[0]) == sorted(
         k for k in outcomes if outcomes[k] == "done"
     )
     assert set(outcomes.values()) == {"done", "NotSupportedError"}
-    servers.assert_equal()
+    assert_equal(hosts)
     print(Counter(outcomes.values()), accepted())
 
-    servers.start("n3", servers.old)
-    servers.finding("n3", "too old")
+    replace(hosts[2], old)
+    wait_for_finding(hosts[2], "too old")
 
 
-def test_a_budget_frees_a_cluster_that_0_2_0_left_in_an_endless_query(servers):
-    for name in servers.members:
-        servers.start(name, servers.old)
-    assert servers.write("n1", "insert into t values (1, 1)", "before") == "done"
-    with RaftClient(servers.socket("n1")) as client, pytest.raises(TimeoutError):
+def test_a_budget_frees_a_cluster_that_0_2_0_left_in_an_endless_query(hosts):
+    n1, n2, n3 = hosts
+    assert write(n1, "insert into t values (1, 1)", "before") == "done"
+    with RaftClient(n1.address) as client, pytest.raises(TimeoutError):
         client.call(ENDLESS.encode(), 1, operation_id="endless")
 
-    for name in servers.members:
-        servers.start(name, options='{"max_steps": 1000000}' if name != "n3" else "{}")
-    servers.finding("n3", "set max_steps")
-    servers.finding("n1", "exceeds max_steps")
-    servers.start("n3", options='{"max_steps": 1000000}')
+    for host in hosts:
+        replace(host, options='{"max_steps": 1000000}' if host is not n3 else "{}")
+    wait_for_finding(n3, "set max_steps")
+    wait_for_finding(n1, "exceeds max_steps")
+    replace(n3, options='{"max_steps": 1000000}')
 
-    assert servers.write("n1", "insert into t values (2, 2)", "after") == "done"
-    assert servers.write("n1", ENDLESS, "endless") == "OperationalError"
-    servers.stop("n2")
-    shutil.rmtree(servers.root / "n2" / "state")
-    servers.start("n2")
-    assert servers.rows("n2") == [(1, 1, 1), (2, 2, 2)]
-    servers.assert_equal()
+    assert write(n1, "insert into t values (2, 2)", "after") == "done"
+    assert write(n1, ENDLESS, "endless") == "OperationalError"
+    rebuild(n2)
+    assert read_rows(n2) == [(1, 1, 1), (2, 2, 2)]
+    assert_equal(hosts)
