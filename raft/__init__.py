@@ -176,7 +176,7 @@ from raft.types import (
     WriteTimes,
 )
 
-__version__ = "0.3.0"
+__version__ = "0.4.0.dev0"
 
 if TYPE_CHECKING:
     from raft.client import RaftClient

@@ -67,7 +67,7 @@ spec:
                 matchLabels: {app: raft}
       containers:
         - name: node
-          image: raft-threads:0.3.0  # the name in your registry
+          image: raft-threads:0.4.0  # the name in your registry
           env:
             - {name: RAFT_APP, value: "board:Board"}
             - name: HOST
