@@ -111,8 +111,15 @@ class Route:
         )
 
     def __str__(self) -> str:
-        test_node = isolation.fresh_node_address() if self._follows_tests else None
+        test_node = self._test_node() if self._follows_tests else None
         return str(test_node or self._own_name())
+
+    def _test_node(self) -> Nodes | None:
+        """Return the running test's fresh node, or the given address if the test serves that."""
+        fresh = isolation.fresh_node_address()
+        if fresh and self._given and isolation.is_served_by_test(self._given):
+            return self.own_address()
+        return fresh
 
     def _own_name(self) -> str:
         return str(self._own[0]) if self._own else default_address()
@@ -133,7 +140,7 @@ class Route:
     def current_address(self) -> Nodes:
         """Return the address to use now. Raise `InvalidConfigError` if a test must not use it."""
         if self._follows_tests:
-            if test_node := isolation.fresh_node_address():
+            if test_node := self._test_node():
                 return test_node
             if isolation.test_runner() or (
                 self._guarded and isolation.share_a_node(self._guarded, self._own_name())

@@ -8,6 +8,7 @@ has RAFT_APP or a `RaftClient()` without an address, which no program for 0.2.0 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -31,20 +32,23 @@ _ADVICE = {
 }
 # The module that gives each test of a runner a fresh node.
 _PROVIDERS = {"pytest": "raft.contrib.pytest", "django": "raft.contrib.django.testing"}
+_LOCAL_HOST = re.compile(r"^tcp://(localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1?\]):")
 
 
 class _Redirect(NamedTuple):
     fresh: Nodes
     real: str  # the address that RAFT_SOCKET had before the test
+    closed: set[str]  # the addresses of the test's own endpoints that it has closed
 
 
 _redirects: list[_Redirect] = []  # a stack, of which the last one counts
+_test_endpoints: dict[object, str] = {}  # the open endpoints of tests and fixtures, with addresses
 
 
 @contextmanager
 def redirect(address: str, real: str) -> Iterator[None]:
     """Send the application's clients to `address` for the duration of the block."""
-    _redirects.append(_Redirect(Nodes(parse_addresses(address)), real))
+    _redirects.append(_Redirect(Nodes(parse_addresses(address)), real, set()))
     try:
         yield
     finally:
@@ -56,6 +60,39 @@ def fresh_node_address() -> Nodes | None:
     for each in _redirects[-1:]:
         return each.fresh
     return None
+
+
+def note_endpoint_opened(endpoint: object, address: str) -> None:
+    """Record an endpoint if a test or fixture opens it.
+
+    One that the application opens at its import or startup serves real data, and does not count.
+    """
+    if _is_in_test() and not _is_importing():
+        _test_endpoints[endpoint] = _canonical(address)
+
+
+def note_endpoint_closed(endpoint: object) -> None:
+    """Forget an endpoint once the running test ends, which may be testing an outage."""
+    if address := _test_endpoints.get(endpoint):
+        for each in _redirects[-1:]:
+            each.closed.add(address)
+        _test_endpoints.pop(endpoint, None)
+
+
+def is_served_by_test(addresses: str) -> bool:
+    """Return True if a test or fixture runs a node of its own at one of the addresses."""
+    served = set(_test_endpoints.copy().values())
+    for each in _redirects.copy():
+        served = (served | each.closed) - {str(each.fresh)}
+    return not served.isdisjoint(map(_canonical, split_addresses(addresses)))
+
+
+def _canonical(address: str) -> str:
+    return _LOCAL_HOST.sub("tcp://localhost:", address)
+
+
+def _is_in_test() -> bool:
+    return "PYTEST_CURRENT_TEST" in os.environ or test_runner() in ("django", "unittest")
 
 
 def test_runner() -> str:
@@ -83,8 +120,7 @@ def is_application_client(address: str, default: Callable[[], str]) -> bool:
     `default` returns the address that a client without one would use.
     """
     redirects = _redirects.copy()
-    is_in_test = "PYTEST_CURRENT_TEST" in os.environ or test_runner() in ("django", "unittest")
-    if not (redirects or is_in_test):
+    if not (redirects or _is_in_test()):
         return True
     usual = [name for each in redirects for name in (str(each.fresh), each.real)] or [default()]
     return any(share_a_node(address, each) for each in usual) or _is_importing()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from examples.kv.tour import free_address
 from raft import ExactlyOnce
 from raft.endpoint import Endpoint
 from raft.service.dev_node import open_dev_node
@@ -139,6 +140,52 @@ def test_both():
 """
     assert project.pytest(RELEASED_CONFTEST, more=more, RAFT_SOCKET="production.sock")[0] == 0
     assert project.real.commands() == [b"own"]
+
+
+OWN_NODE = """
+from contextlib import ExitStack
+from raft import ExactlyOnce
+from raft.endpoint import Endpoint
+from raft.service.dev_node import open_dev_node
+from raft.testing.fsm import RecordingFSM
+
+def serve(stack, address, **options):
+    node = stack.enter_context(open_dev_node("own", ExactlyOnce(own := RecordingFSM())))
+    stack.enter_context(Endpoint(node, address, **options))
+    return own
+"""
+
+
+@pytest.mark.parametrize("scheme", ["unix", "tcp"])
+def test_an_imported_client_keeps_an_address_that_the_test_serves(project, scheme):
+    served = "'own.sock'" if scheme == "unix" else f"'tcp://{free_address()}', secret=b'ab' * 16"
+    more = f"""{OWN_NODE}
+def test_the_own_node_and_its_outage():
+    with ExitStack() as stack:
+        own = serve(stack, {served})
+        web.cluster.call(b"5")
+    assert own.commands() == [b"5"]
+    with pytest.raises(TimeoutError):
+        web.cluster.call(b"5", 0.2)
+
+def test_the_next_test_has_the_fresh_node_again():
+    assert web.cluster.call(b"7") == 7
+"""
+    address = served.replace("127.0.0.1", "localhost")
+    assert project.pytest(RELEASED_CONFTEST, address, more=more)[0] == 0
+
+
+def test_a_node_that_the_application_serves_on_import_counts_as_real(project):
+    embedded = f"{OWN_NODE}\nown = serve(stack := ExitStack(), 'own.sock')"
+    (project.folder / "embedded.py").write_text(embedded)
+    more = """
+def test_the_embedded_node_gets_nothing():
+    import embedded
+    with embedded.stack:
+        assert web.cluster.call(b"7") == 7
+    assert embedded.own.commands() == []
+"""
+    assert project.pytest(RELEASED_CONFTEST, "'own.sock'", more=more)[0] == 0
 
 
 @pytest.mark.parametrize(("address", "app"), [("", ""), ("'real.sock'", "shop:Shop")])
