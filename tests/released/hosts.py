@@ -14,9 +14,11 @@ Ends with 1 if a command is lost or counts twice, if a lock was lost, or if a ru
 from __future__ import annotations
 
 import argparse
+import copy
 import os
 import sys
 import tempfile
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -45,7 +47,12 @@ def make_node() -> Raft:
     """Start the node of a host; for `raft serve`."""
     name, members = os.environ["HOST"], read_members()
     how = {"exactly_once": True, "shared": "SHARED" in os.environ}
-    return open_node(f"data/{name}", machine_for(how, Counting()), name, members)
+    machine = machine_for(how, Counting())
+    if gate := os.environ.get("GATE"):
+        Path(gate).touch()
+        while Path(gate).exists():
+            time.sleep(0.02)
+    return open_node(f"data/{name}", machine, name, members)
 
 
 def add_two(number: int) -> int:
@@ -108,6 +115,20 @@ def _wait_for_work(workers: list[Host]) -> None:
         worker.wait_for(lambda w=worker, n=count: _acknowledged(w) >= n, f"command {count}")
 
 
+def _replace(host: Host, sources: Path) -> None:
+    """Replace a service, and wait until the new one answers.
+
+    The new process loads its code before the old one stops. On a busy machine, the imports can take
+    longer than the clients' leases survive without their node.
+    """
+    gate = host.folder / "gate"
+    with copy.copy(host):  # stops the old process
+        host.start(sources, GATE=str(gate))
+        host.wait_for(gate.exists, "the end of its imports")
+    gate.unlink()
+    _applied(host)
+
+
 def replace_all(archive: Path, *, back: bool = False) -> tuple[str, list[str]]:
     """Return the figures of a run in a sentence, and what is wrong with them."""
     with ExitStack() as stack:
@@ -124,8 +145,7 @@ def replace_all(archive: Path, *, back: bool = False) -> tuple[str, list[str]]:
         _wait_for_work(workers)
         for sources in (ROOT, released) if back else (ROOT,):
             for host in hosts:
-                host.restart(sources)
-                _applied(host)
+                _replace(host, sources)
                 _wait_for_work(workers)
         (folder / "over").touch()
         wrong = [

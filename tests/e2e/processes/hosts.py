@@ -55,10 +55,8 @@ class Host:
             "MEMBERS": members or f"{name}={free_address()}",
             "FOLDER": str(folder / name),
             "RAFT_SOCKET": self.address,
-            "PYTHONPATH": _python_path(sources),
-            **more,
         }
-        self.start()
+        self.start(sources, **more)
 
     def __enter__(self) -> Self:
         return self
@@ -66,8 +64,11 @@ class Host:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def start(self) -> None:
-        """Start the node's process, without waiting for it to become ready."""
+    def start(self, sources: Path | None = None, **more: str) -> None:
+        """Start the process, with any changed sources and variables. Do not wait for it."""
+        if sources:
+            self.environment["PYTHONPATH"] = str(ROOT) if sources == ROOT else f"{sources}:{ROOT}"
+        self.environment |= more
         with self.log.open("ab") as log:
             self._log_offset = log.tell()
             self.process = subprocess.Popen(
@@ -79,12 +80,6 @@ class Host:
                 stdout=log,
                 stderr=log,
             )
-
-    def restart(self, sources: Path = ROOT, **more: str) -> None:
-        """Stop the process if it runs, and start it with these sources and changed variables."""
-        self.stop()
-        self.environment |= {"PYTHONPATH": _python_path(sources), **more}
-        self.start()
 
     def output(self) -> str:
         """Return what the process has printed since its latest start."""
@@ -149,10 +144,6 @@ class Host:
             timeout=PATIENCE,
         )
         return done.stdout
-
-
-def _python_path(sources: Path) -> str:
-    return str(ROOT) if sources == ROOT else f"{sources}:{ROOT}"
 
 
 def start_hosts(

@@ -55,7 +55,7 @@ ENDLESS = "with recursive n(i) as (select 1 union all select i from n) select co
 
 def replace(host, sources=ROOT, options="{}"):
     host.kill()
-    host.restart(sources, OPTIONS=options)
+    host.start(sources, OPTIONS=options)
 
 
 def rebuild(host):
