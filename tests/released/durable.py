@@ -153,8 +153,20 @@ def finish_live(folder: str, numbers: dict[str, int], errors: list[str]) -> dict
     return found
 
 
+def _shorten_tracebacks() -> None:
+    """Keep this host's directories out of the tracebacks that recorded runs store."""
+    format_frame = traceback.StackSummary.format_frame_summary
+
+    def shortened(*arguments: Any, **options: Any) -> str:
+        text = format_frame(*arguments, **options)
+        return text.replace(f"{ROOT}/", "").replace(f"{sys.base_prefix}/", "")
+
+    traceback.StackSummary.format_frame_summary = shortened
+
+
 def main() -> None:
     logging.disable(logging.CRITICAL)
+    _shorten_tracebacks()
     module, name, *arguments = json.loads(sys.argv[1])
     try:
         print(json.dumps(getattr(importlib.import_module(module), name)(*arguments)), flush=True)
