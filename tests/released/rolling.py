@@ -26,11 +26,11 @@ from pathlib import Path
 
 from examples.kv.tour import free_address
 from raft.cli import certificates
-from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import Host
 from tests.released.nodes import ROOT, unpack_sources
+from tests.released.shop import wait_until
 
-PATIENCE = 30.0  # seconds for each step
+PATIENCE = 30.0  # seconds for each request
 
 # Seconds that the client may wait for a write. cef9055 stops a leader without a successor: then the
 # others begin an election after one to two seconds, and again as long after one that nobody won.
@@ -120,7 +120,7 @@ class Cluster:
                     return member
             return None
 
-        return wait_for(find, PATIENCE, "a leader")
+        return wait_until(find, "a leader")
 
     def by_leader(self, *request: object) -> None:
         """Ask the leader, and the next one if it loses its leadership meanwhile."""
@@ -136,7 +136,7 @@ class Cluster:
                 return False
             return True
 
-        wait_for(ask, PATIENCE, " ".join(map(str, request)))
+        wait_until(ask, " ".join(map(str, request)))
 
     def hand_over(self, name: str) -> None:
         def leads() -> bool:
@@ -146,19 +146,18 @@ class Cluster:
                     leader.ask("transfer", name, self.addresses[name])
             return leader.name == name
 
-        wait_for(leads, PATIENCE, f"{name} as the leader")
+        wait_until(leads, f"{name} as the leader")
 
     def wait_for_writes(self) -> None:
         """Wait until the client has written some more, to the servers as they are now."""
         enough = len(self.client.acknowledged) + 100
-        wait_for(lambda: len(self.client.acknowledged) >= enough, PATIENCE, "a hundred writes")
+        wait_until(lambda: len(self.client.acknowledged) >= enough, "a hundred writes")
 
     def wait_until_current(self, name: str) -> None:
         """Wait until a server has applied all that the leader had when this began."""
         target = int(self.leader().ask("state")["last_log_index"])
-        wait_for(
+        wait_until(
             lambda: int(self.members[name].ask("state")["applied_index"]) >= target,
-            PATIENCE,
             f"{name} with entry {target}",
         )
 

@@ -65,12 +65,13 @@ def caught_as(error: BaseException) -> str:
     return next(cls.__name__ for cls in type(error).__mro__ if known.get(cls.__name__) is cls)
 
 
-def wait_until(condition: Callable[[], Any], what: str) -> None:
+def wait_until(condition: Callable[[], Any], what: str) -> Any:
     deadline = time.monotonic() + TIMEOUT
-    while not condition():
+    while not (found := condition()):
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting for {what}")
         time.sleep(0.02)
+    return found
 
 
 class Shop:
