@@ -30,7 +30,7 @@ from tests.released.nodes import ROOT, Ledger, machine_for, unpack_sources
 
 PATIENCE = 60.0  # seconds for each step, and for each call of a client
 TTL = 45.0  # seconds; a lock is kept if the node is back within two thirds of it
-_ACKNOWLEDGED = "command acknowledged"
+_STARTED, _ACKNOWLEDGED = "client started", "command acknowledged"
 
 
 class Counting(Ledger):
@@ -78,6 +78,7 @@ def work(name: str) -> None:
             if "DURABLE" in os.environ:
                 function = shared.durable(add_two)
                 stack.enter_context(shared.work(threads=1))
+        print(_STARTED, flush=True)
         while not Path("over").exists():
             client.call(b"%d" % count, PATIENCE, operation_id=f"{name}-{count}")
             count += 1
@@ -139,9 +140,12 @@ def replace_all(archive: Path, *, back: bool = False) -> tuple[str, list[str]]:
         stack.callback(lambda: [each.kill() for each in (*workers, *hosts)])
         command = ["-m", "tests.released.hosts", "--work"]
         for host in hosts:
+            _applied(host)  # waits for the cluster
             variables = features | {"RAFT_SOCKET": host.address}
             for name, sources in ((f"{host.name}-then", released), (f"{host.name}-now", ROOT)):
                 workers.append(Host(folder, name, command=command, sources=sources, **variables))
+        for worker in workers:
+            worker.wait_for(lambda w=worker: _STARTED in w.output(), "its start")
         _wait_for_work(workers)
         for sources in (ROOT, released) if back else (ROOT,):
             for host in hosts:
