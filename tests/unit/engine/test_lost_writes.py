@@ -253,6 +253,14 @@ def test_uncommitted_entries_are_replaced_without_a_report(restarted):
     assert describe_local_problems(restarted.core) == ""
 
 
+def test_a_running_server_does_not_report_its_uncommitted_entries_as_lost(running):
+    running.ask(append(1, (6, 1), entries(7, terms=(1, 1)), commit=7))
+
+    assert running.ask(append(2, (7, 1), entries(8, terms=(2,)))).response.success
+
+    assert describe_local_problems(running.core) == ""
+
+
 @pytest.mark.parametrize("damage", [lambda _: b"", lambda r: r[:-1], lambda r: r[:-1] + b"\xff"])
 def test_a_damaged_commit_record_is_ignored(running, tmp_path, damage):
     path = tmp_path / "raft.committed"

@@ -4,12 +4,17 @@ import io
 
 import pytest
 
-from raft.engine.inbox_messages import RestoreStored
+from raft.engine.inbox_messages import ReadConfirmed, RestoreStored
 from raft.engine.log.corruption import record_replacing_snapshot
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.engine.state import HardState, load_unfinished_restore
-from raft.errors import LogCorruptError, NothingNewToSnapshotError, SnapshotError
+from raft.errors import (
+    LogCorruptError,
+    NothingNewToSnapshotError,
+    RestoreInProgressError,
+    SnapshotError,
+)
 from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.snapshots import FileSnapshotStore
@@ -226,6 +231,16 @@ def test_readers_do_not_see_it():
     append(node, TERM, INDEX + 5, TERM, entries(INDEX + 6, terms=(2,)), commit=INDEX + 6)
 
     assert future.result(0) == 4
+
+
+def test_a_follower_that_holds_it_refuses_a_confirmed_read():
+    node = holding()
+    future = IndexFuture(node.host)
+
+    node.core.inbox.post(ReadConfirmed(4, (future,)))
+    node.runtime.run()
+
+    assert isinstance(future.error(0), RestoreInProgressError)
 
 
 def asks_for_a_vote(node, last):

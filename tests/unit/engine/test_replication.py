@@ -866,6 +866,16 @@ def test_who_has_new_entries_sends_them_if_there_is_room(with_room):
     assert [sent(r) for r in bench.pipeline.requests[-2:]] == [((2, 3), [3]), ((3, 3), [3])]
 
 
+def test_an_entry_counts_only_once_the_peer_has_acknowledged_it():
+    bench = Bench(1).into_pipeline()
+
+    bench.append(3)
+    assert max(bench.matches) == 1
+    bench.answer_pipeline(yes(), yes())
+
+    assert max(bench.matches) == 2
+
+
 def test_one_thread_sends_at_a_time(with_room):
     """What comes meanwhile leaves with the next request, in order."""
     bench = Bench(1).into_pipeline()

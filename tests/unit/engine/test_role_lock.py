@@ -41,6 +41,21 @@ def test_entries_are_stored_and_answered_by_the_thread_that_brings_them(node):
     assert (asked.response.success, asked.response.last_log) == (True, 3)
 
 
+def test_a_guest_answers_only_after_its_write(node):
+    node.start(Follower)
+    node.store.before_write = lambda _: node.runtime.event().wait()
+
+    assert not bring(node, new_entries(1))[0].is_answered
+
+
+def test_no_guest_is_admitted_while_the_main_thread_waits_for_its_disk(node):
+    node.start(Follower)
+    node.store.before_write = lambda _: node.runtime.event().wait()
+    node.deliver(new_entries(2, term=2))
+
+    assert not bring(node, new_entries())[0].is_answered
+
+
 def test_what_came_before_is_handled_before(node):
     """The main thread has not begun with it yet, so the guest leaves its own to it."""
     node.start(Follower)

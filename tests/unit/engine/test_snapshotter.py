@@ -131,6 +131,16 @@ def test_a_state_machine_may_return_its_state_in_bytes():
         assert reader.read() == b"all of it"
 
 
+def test_a_snapshot_ends_at_the_last_applied_entry():
+    bench = Bench(applies=False)
+    bench.node.core.apply_committed(2)
+    bench.node.runtime.run()
+
+    bench.request()
+
+    assert bench.indexes() == [2]
+
+
 def test_a_snapshot_of_nothing_is_refused():
     """SNP-10"""
     bench = Bench(applies=False)
@@ -404,3 +414,13 @@ def test_a_state_on_disk_is_rewritten_only_after_a_tenth_of_its_size_in_entries(
     bench.node.runtime.advance(2 * INTERVAL)
 
     assert bench.indexes() == ([3, 13] if is_due else [3])
+
+
+def test_the_retained_log_may_be_as_large_as_the_snapshot(monkeypatch):
+    monkeypatch.setattr("raft.engine.snapshotting.compaction._MIN_RETAINED_MIB", 1)
+    log = [each._replace(data=bytes(MIB), checksum=0) for each in entries(2, terms=(1,) * 4)]
+    bench = Bench(fsm=LargeFSM(), log=[each.sealed() for each in log], max_append_entries=1)
+
+    bench.request()
+
+    assert (bench.indexes(), bench.node.store.first_index()) == ([5], 1)

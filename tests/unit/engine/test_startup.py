@@ -37,6 +37,7 @@ from raft.errors import (
 )
 from raft.futures import Future
 from raft.messages import AppendEntriesRequest
+from raft.persistent import PersistentFSM, Position
 from raft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from raft.snapshots.crc64 import crc64
 from raft.testing.fsm import RecordedSnapshot, RecordingFSM
@@ -138,6 +139,22 @@ def test_an_fsm_that_keeps_its_state_is_not_restored(store, snapshots, runtime, 
     node = started(store, snapshots, runtime, config={"no_snapshot_restore_on_start": True})
 
     assert (node.fsm.restores, node.core.state.applied_index) == (was_cut_short, 3)
+
+
+def test_a_state_on_disk_gets_no_entry_that_it_has_applied():
+    class OnDisk(RecordingFSM, PersistentFSM):
+        def load_position(self):
+            return Position(2, 1).encode()
+
+        def store_position(self, position):
+            pass
+
+    node = ScriptedNode(log=entries(2, terms=(1, 1)), fsm=OnDisk())
+
+    node.core.apply_committed(3)
+    node.runtime.run()
+
+    assert node.fsm.commands() == [b"3/1"]
 
 
 def test_a_restore_stays_due_while_the_program_is_too_old_for_it(store, snapshots, runtime):

@@ -163,6 +163,12 @@ def test_an_old_voter_holds_a_feature_back_through_a_short_break_but_not_once_it
     assert led.admit(needed) == ""
 
 
+def test_an_old_nonvoter_does_not_hold_sessions_back():
+    node = follower(servers("n1", "n2", nonvoters=["n3"]))
+
+    assert Led(program("n2"), program("n3", None), node=node).admit(SESSIONS) == ""
+
+
 def test_a_wiped_voter_is_no_part_of_the_majority():
     assert "too few voters" in Led(program("n2", disk="empty")).admit(SESSIONS)
 

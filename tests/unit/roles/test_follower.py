@@ -292,6 +292,15 @@ def test_a_poisoned_fsm_keeps_a_node_from_campaigning():
     assert node.core.state.role is RaftState.FOLLOWER
 
 
+def test_a_node_with_a_lagging_fsm_still_campaigns():
+    node = ScriptedNode()
+    node.core.apply_lag.measure = lambda *_: 3600.0
+
+    node.play(Follower, DEADLINE, DEADLINE)
+
+    assert node.core.state.role is RaftState.CANDIDATE
+
+
 def test_a_failed_disk_keeps_a_node_from_campaigning_until_a_probe_is_durable():
     """Covers disk failure handling."""
     node = ScriptedNode()

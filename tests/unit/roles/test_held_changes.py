@@ -171,6 +171,18 @@ def test_a_wiped_voter_catches_up_without_a_vote_and_then_counts(catch_up):
     assert (future.result(0), members(leader), counts(leader, "n3")) == (None, THREE, True)
 
 
+def test_a_nonvoter_that_is_wiped_just_before_its_promotion_counts():
+    leader = Bench(servers("n1", "n2", "n3", nonvoters=["n4"]), ["n2", "n3", "n4"], **TIMEOUTS)
+    leader.incarnations["n4"] = "old"
+    leader.runtime.advance(0.1)
+    leader.incarnations["n4"] = "new"
+
+    leader.change(ADD, "n4", "n4:1")
+    leader.runtime.advance(0.1)
+
+    assert counts(leader, "n4")
+
+
 def test_a_wipe_that_no_heartbeat_has_shown_yet_is_noticed():
     leader = of_three()
     leader.incarnations["n3"] = "old"

@@ -141,6 +141,28 @@ def test_the_own_match_moves_only_when_the_own_write_has_ended():
     assert bench.leader.commitment.match_indexes()["n1"] == NOOP + 1
 
 
+def test_a_write_does_not_count_for_entries_that_were_appended_during_it():
+    bench = Bench(storing=["n2"])
+    door = bench.shut_disk()
+    bench.node.apply(b"written")
+    bench.node.apply(b"in memory")
+    bench.shut_disk()
+
+    door.set()
+    bench.runtime.run()
+
+    assert bench.state.commit_index == NOOP + 1
+
+
+def test_a_failed_write_does_not_count_toward_a_majority():
+    bench = Bench(storing=["n2"])
+    bench.node.store.before_write = failing
+
+    bench.node.apply(b"x")
+
+    assert bench.leader.commitment.match_indexes()["n1"] == NOOP
+
+
 def test_what_waits_while_the_disk_is_busy_goes_into_one_transaction():
     """Group commit."""
     bench = Bench(storing=["n2"])

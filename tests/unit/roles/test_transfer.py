@@ -3,6 +3,7 @@
 import pytest
 
 from raft.engine.inbox_messages import Apply, NewerTermSeen
+from raft.engine.roles.leader import Leader
 from raft.engine.roles.leadership.transfer import most_up_to_date_voter
 from raft.errors import (
     LeadershipLostError,
@@ -11,7 +12,7 @@ from raft.errors import (
     RPCTimeoutError,
 )
 from raft.futures import IndexFuture
-from raft.messages import TimeoutNowRequest, TimeoutNowResponse
+from raft.messages import AppendEntriesRequest, TimeoutNowRequest, TimeoutNowResponse
 from raft.testing.script import header, servers
 from raft.types import ChangeKind, LogType, RaftState
 from tests.unit.roles.fixtures import NOOP, TERM, Bench
@@ -185,6 +186,20 @@ def test_nothing_new_is_taken_in_while_leadership_is_handed_over():
     assert {type(future.error(0)) for future in refused} == {LeadershipTransferInProgressError}
     assert bench.core.raft_log.last_index() == NOOP
     assert not first.done()
+
+
+def test_a_server_that_leads_again_after_a_transfer_accepts_commands():
+    bench = ready()
+    bench.transfer("n2", "n2:1")
+    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+    assert not bench.is_leading()
+    bench.beating = bench.storing = set()
+    bench.core.adopt_term(TERM + 2)
+
+    bench.node.start(Leader)
+
+    assert not bench.node.apply(b"x").done()
+    assert bench.core.raft_log.last_index() == NOOP + 2
 
 
 def test_changes_that_wait_are_refused_when_a_transfer_begins():

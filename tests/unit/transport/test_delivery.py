@@ -7,7 +7,13 @@ import pytest
 from raft.errors import RaftShutdownError, RemoteError, RPCTimeoutError, WrongServerError
 from raft.messages import RPC, AppendEntriesRequest, RequestVoteRequest, RPCHeader
 from raft.runtime import THREADS
-from raft.transport.delivery import Delivery, check_authenticated_id, error_kind, remote_error
+from raft.transport.delivery import (
+    Delivery,
+    check_authenticated_id,
+    check_server,
+    error_kind,
+    remote_error,
+)
 from raft.types import Log
 
 HEARTBEAT = AppendEntriesRequest(RPCHeader("a", "a:1"), 10)
@@ -66,6 +72,11 @@ def test_all_other_errors_are_the_other_sides(error):
 def test_of_a_text_that_fills_a_frame_only_the_beginning_is_kept():
     assert str(remote_error("other", "x" * 1000)) == "x" * 1000
     assert str(remote_error("other", "x" * 8_000_000)) == "x" * 1000 + "..."
+
+
+def test_a_server_with_another_id_is_refused():
+    with pytest.raises(WrongServerError, match="server b answers at peer:1, where c was"):
+        check_server("c", "b", "peer:1")
 
 
 def test_only_a_proved_id_counts_where_ids_are_proved():
