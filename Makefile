@@ -54,7 +54,7 @@ coverage: $(VENV)/.installed-dev  ## run the tests and report what none of them 
 simulate: $(VENV)/.installed-dev  ## run SEEDS seeds of simulated clusters, and print their figures
 	$(RUN) -m raft.testing.simulation --count $(SEEDS) --jobs 2 --strict $(ARGS)
 
-bugs: $(VENV)/.installed-dev  ## put known bugs in, one by one: does the simulation find each?
+bugs: $(VENV)/.installed-dev  ## put known bugs in, one by one: does its test catch each?
 	$(RUN) -m tests.faults.simulation.bugs.run $(ARGS)
 
 mutants: $(VENV)/.installed-dev  ## break the deciding rules one by one: do the tests notice?

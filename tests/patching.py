@@ -1,12 +1,14 @@
-"""Apply temporary patches to copies of the source tree, and run code against them.
+"""Patch the library, either in a copy of the source tree or in the memory of this process.
 
-Used by the mutation tests (`tests/faults/mutants`) and the seeded bugs
-(`tests/faults/simulation/bugs`).
+The mutation tests (`tests/faults/mutants`) use copies, and the seeded bugs
+(`tests/faults/simulation/bugs`) use `inject`.
 """
 
 from __future__ import annotations
 
 import ast
+import importlib
+import inspect
 import os
 import queue
 import re
@@ -20,6 +22,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from types import CodeType
 from typing import Protocol, TypeVar
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -61,10 +64,7 @@ class Change:
     @property
     def file(self) -> str:
         """Return the path of the file that defines the function."""
-        files = [file for name, file in _functions() if name.endswith(f".{self.function}")]
-        if len(files) != 1:
-            raise WrongCheckError(f"{len(files)} functions are called {self.function}, not one")
-        return files[0]
+        return _locate(self.function)[1]
 
     def apply_to(self, text: str) -> str:
         """Return the file's contents, `text`, with the replacement applied."""
@@ -83,6 +83,34 @@ class Change:
     def check(self) -> None:
         """Raise `WrongCheckError` unless this change applies to the current sources."""
         self.apply_to((ROOT / self.file).read_text())
+
+
+def inject(changes: Sequence[Change]) -> None:
+    """Apply `changes` to the loaded functions, for the rest of this process's life.
+
+    Each function keeps its identity, so dispatch tables and imported names see the change too.
+    """
+    texts = {change.file: (ROOT / change.file).read_text() for change in changes}
+    for change in changes:
+        texts[change.file] = change.apply_to(texts[change.file])
+    for change in changes:
+        name, file = _locate(change.function)
+        target = importlib.import_module(file.removesuffix(".py").replace("/", "."))
+        code = compile(texts[file], f"<changed {file}>", "exec")
+        for part in name.removeprefix(f"{target.__name__}.").split("."):
+            target = inspect.unwrap(vars(target)[part])
+            [code] = (c for c in code.co_consts if isinstance(c, CodeType) and c.co_name == part)
+            if not inspect.isclass(target):
+                break  # a nested function is part of the code of the outer one
+        getattr(target, "fget", target).__code__ = code
+
+
+def _locate(function: str) -> tuple[str, str]:
+    """Return the full dotted name and the file path of a function."""
+    found = [(name, file) for name, file in _functions() if name.endswith(f".{function}")]
+    if len(found) != 1:
+        raise WrongCheckError(f"{len(found)} functions are called {function}, not one")
+    return found[0]
 
 
 def _without_comments(code: str) -> str:

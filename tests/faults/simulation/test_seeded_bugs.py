@@ -1,15 +1,13 @@
 """Test that every seeded bug applies to the sources. `make bugs` checks that each is detected."""
 
-import json
-from contextlib import nullcontext
-from types import SimpleNamespace
+from typing import get_args
 
 import pytest
 
-from tests.faults.simulation.bugs.catalogue import BUGS
-from tests.faults.simulation.bugs.recorded import NEWER_DISK_ACCESSES, RECORDED
-from tests.faults.simulation.bugs.run import search, select
-from tests.patching import Change, WrongCheckError
+from raft.testing.simulation.nemesis import Topic
+from tests.faults.simulation.bugs import run
+from tests.faults.simulation.bugs.catalogue import BUGS, SIMULATED, TOPICS
+from tests.patching import ROOT, Change, WrongCheckError
 
 pytestmark = pytest.mark.quick
 
@@ -33,25 +31,22 @@ def test_every_bug_fits_the_sources(bug):
     assert bug.history
 
 
-def test_the_newer_disk_accesses_fit_the_sources():
-    for change in NEWER_DISK_ACCESSES:
-        change.check()
+@pytest.mark.parametrize("bug", BUGS, ids=str)
+def test_every_bug_names_a_test_that_exists(bug):
+    file, name = bug.caught_by.split("::")
 
-        assert change.file.startswith(("raft/engine/", "raft/testing/simulation/transport.py"))
-
-
-def test_there_are_enough_bugs_and_each_has_a_name_of_its_own():
-    names = {bug.name for bug in BUGS}
-
-    assert len(names) == len(BUGS)
-    assert len(names) >= 30
-    assert RECORDED.keys() == names
+    assert f"\ndef {name}(" in (ROOT / file).read_text()
 
 
-def test_the_ten_samples_of_ci_together_have_each_bug_once():
-    sampled = [bug.name for tenth in range(10) for bug in select([], tenth)]
+def test_each_bug_has_a_name_of_its_own():
+    assert len({bug.name for bug in BUGS}) == len(BUGS)
 
-    assert sorted(sampled) == sorted(bug.name for bug in select([], None)) == sorted(RECORDED)
+
+def test_every_checker_and_topic_must_find_a_bug():
+    topics = {bug.name: TOPICS.get(bug, "") for bug in BUGS}
+
+    assert {topics[name] for name in SIMULATED} == set(get_args(Topic))
+    assert set(SIMULATED.values()) == {"invariant", "oracle", "liveness"}
 
 
 @pytest.mark.parametrize("old", ["is nowhere", "a\n", "b"])
@@ -74,26 +69,19 @@ def test_a_change_belongs_to_one_function(function):
         Change(function, "a", "b").check()
 
 
-def shop_where(*seeds):
-    """Return a workshop in which these seeds fail: one with the bug, the next without it."""
-    answers = iter(seeds)
+def test_a_test_must_fail_with_its_bug_and_only_then(monkeypatch):
+    failures = iter(["", "a lie", "", "", "a lie"])  # in turn without the bug and with it
+    monkeypatch.setattr(run, "in_fork", lambda *_: next(failures))
 
-    def python(*_):
-        answer = {"seed": next(answers), "by": "oracle", "text": "a lie", "crashes": 0}
-        return SimpleNamespace(stdout=json.dumps(answer))
-
-    return SimpleNamespace(changed=lambda _: nullcontext(), python=python)
-
-
-def test_a_bug_is_found_by_a_seed_that_fails_with_it_alone():
-    assert search(shop_where(7, None), BUGS[0], 5, 300, set()).seed == 7
-    with pytest.raises(WrongCheckError, match="seed 7 fails without the bug, too: a lie"):
-        search(shop_where(7, 7), BUGS[0], 5, 300, set())
+    assert run.check_test(BUGS[0], [])
+    assert not run.check_test(BUGS[0], [])
+    with pytest.raises(WrongCheckError, match="fails without the bug, too: a lie"):
+        run.check_test(BUGS[0], [])
 
 
-def test_a_seed_that_passed_without_a_bug_is_not_run_without_one_again():
-    sound = set()
-    shop = shop_where(7, None, 7)  # with a bug, without, with the next
+def test_a_seed_counts_only_for_the_right_checker_and_if_it_passes_without_the_bug(monkeypatch):
+    monkeypatch.setattr(run, "in_fork", lambda *_: ("oracle", "a lie"))
 
-    assert search(shop, BUGS[0], 5, 300, sound).seed == 7
-    assert search(shop, BUGS[1], 5, 300, sound).seed == 7
+    assert not run.search(BUGS[0], ["liveness"], 3)
+    with pytest.raises(WrongCheckError, match="seed 0 fails without the bug, too: a lie"):
+        run.search(BUGS[0], ["oracle"], 3)

@@ -13,6 +13,7 @@ BUGS = (
             Change("Consent.find_objection", "if 2 * len(absent) >= len(headers):", "if False:"),
             Change("Consent.find_objection", " or self._header_before_interruption(server_id)", ""),
         ),
+        caught_by="tests/unit/roles/test_consent.py::test_a_leader_that_hears_no_majority_activates_nothing",
     ),
     bug(
         "consent ends with the connection",
@@ -20,6 +21,7 @@ BUGS = (
         "Consent._absent_objection",
         "if not record.incarnation or verdict is not IncarnationVerdict.KNOWN:",
         "if True:",
+        caught_by="tests/unit/roles/test_consent.py::test_a_voter_that_has_reported_a_version_to_this_leader_may_be_down",
     ),
     bug(
         "consent is not stored",
@@ -27,6 +29,7 @@ BUGS = (
         "FeatureRecords._publish",
         "if is_durable:",
         "if False:",
+        caught_by="tests/unit/roles/test_consent.py::test_a_restarted_server_remembers_what_an_earlier_leader_has_heard",
     ),
     bug(
         "consent outlasts a rollback",
@@ -34,6 +37,7 @@ BUGS = (
         "FeatureRecords.record",
         "_shared_version(header)",
         "max(_shared_version(header), self.get(header.id).shared)",
+        caught_by="tests/unit/roles/test_consent.py::test_a_voter_that_came_back_changed_has_withdrawn_its_consent",
     ),
     Bug(
         "wiped voter consents while it is down",
@@ -50,5 +54,6 @@ BUGS = (
                 "if not record.incarnation:",
             ),
         ),
+        caught_by="tests/unit/roles/test_consent.py::test_a_wiped_voter_consents_only_while_it_responds",
     ),
 )

@@ -1,4 +1,4 @@
-"""The list of all seeded bugs that the simulation must detect."""
+"""The list of all seeded bugs, and of those that the simulation must find."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tests.faults.simulation.bugs import (
     losing,
     majorities,
     members,
+    persistent,
     reads,
     reviewed,
     service,
@@ -27,6 +28,7 @@ TOPICS |= dict.fromkeys(majorities.BUGS, "elections")
 TOPICS |= dict.fromkeys(losing.BUGS, "losing")
 TOPICS |= dict.fromkeys(activation.BUGS, "activation")
 TOPICS |= dict.fromkeys(reads.BUGS, "reads")
+TOPICS |= dict.fromkeys(persistent.BUGS, "persistent")
 
 BUGS = (
     *elections.BUGS,
@@ -41,3 +43,18 @@ BUGS = (
     *reviewed.BUGS,
     *TOPICS,
 )
+
+# One bug for each checker and each topic, with the checker that must find it. So many seeds find
+# these that the search stays short under any schedule.
+SIMULATED = {
+    "vote record in memory only": "invariant",
+    "follower is read before it has come so far": "oracle",
+    "restart forgets the members in the log": "liveness",
+    "snapshot lacks its version": "oracle",
+    "older copy is not noticed": "invariant",
+    "mistyped address stops the cluster": "liveness",
+    "committed entries are truncated silently": "invariant",
+    "consent ends with the connection": "liveness",
+    "asker counts in any term": "oracle",
+    "state on disk gets entries twice": "invariant",
+}

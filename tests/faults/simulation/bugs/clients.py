@@ -11,6 +11,7 @@ BUGS = (
         "Leader.abandon",
         "self.inflight.fail_all(lost)",
         "self.inflight.fail_all(self.core.not_leader_error())",
+        caught_by="tests/unit/roles/test_leader.py::test_a_failed_write_ends_the_leadership_and_its_callers_are_told_unknown",
     ),
     bug(
         "command aborted by a restore is called not applied",
@@ -18,6 +19,7 @@ BUGS = (
         "Leader._abort_pending_for_restore",
         'AbortedByRestoreError("aborted: a snapshot is being restored")',
         'RestoreInProgressError("a snapshot is restored")',
+        caught_by="tests/unit/roles/test_restore.py::test_a_restore_leaves_the_outcome_of_a_pending_command_unknown",
     ),
     bug(
         "answered before it is committed",
@@ -25,6 +27,7 @@ BUGS = (
         "Leader._dispatch",
         "            apply.future.set_index(index)\n",
         "            apply.future.set_index(index)\n            apply.succeed(index)\n",
+        caught_by="tests/unit/roles/test_leader.py::test_the_own_match_moves_only_when_the_own_write_has_ended",
     ),
     bug(
         "read confirmed by an earlier round",
@@ -33,6 +36,7 @@ BUGS = (
         "            if response.success and sequence >",
         "            sequence = context.verify_sequence()\n"
         "            if response.success and sequence >",
+        caught_by="tests/unit/engine/test_heartbeat.py::test_a_round_that_began_before_the_request_confirms_nothing",
     ),
     bug(
         "read without asking anybody",
@@ -40,6 +44,7 @@ BUGS = (
         "Verifications.pop_confirmed",
         "self.sequence if server.id == local_id else self._acked_sequence(server.id, counts)",
         "self.sequence",
+        caught_by="tests/unit/roles/test_reads.py::test_the_contact_that_keeps_the_lease_confirms_no_read",
     ),
     bug(
         "read before the term's no-op",
@@ -47,6 +52,7 @@ BUGS = (
         "ReadQueue.serve_confirmed",
         "            is_known = committed >= self._start_index and core.pending",
         "            is_known = core.pending",
+        caught_by="tests/unit/roles/test_reads.py::test_a_read_waits_for_an_entry_of_the_own_term",
     ),
     bug(
         "read before it is applied",
@@ -54,5 +60,6 @@ BUGS = (
         "ReadQueue.serve_confirmed",
         "                core.fsm.notify_when_applied(committed, read.future)\n",
         "                read.future.respond(committed)\n",
+        caught_by="tests/unit/roles/test_reads.py::test_a_read_waits_until_the_fsm_has_applied",
     ),
 )

@@ -12,6 +12,7 @@ BUGS = (
         "Commitment._recalculate",
         "        if index <= self.commit_index or index < self._start_index:",
         "        if index <= self.commit_index:",
+        caught_by="tests/unit/engine/test_commitment.py::test_entries_of_earlier_terms_do_not_commit_by_counting",
     ),
     bug(
         "commit over unsorted progress",
@@ -19,6 +20,7 @@ BUGS = (
         "commitment.majority_index",
         "    ascending = sorted(match_indexes)",
         "    ascending = list(match_indexes)",
+        caught_by="tests/unit/engine/test_commitment.py::test_the_majority_index_is_what_more_than_half_have",
     ),
     bug(
         "leader that commits nothing leads on",
@@ -26,6 +28,7 @@ BUGS = (
         "CommitStallDetector.on_tick",
         "        if self._stalled_seconds < core.config.commit_stall_timeout:",
         "        if True:",
+        caught_by="tests/unit/roles/test_commit_stall.py::test_a_leader_whose_entries_get_nowhere_gives_up_and_says_why",
     ),
     bug(
         "heartbeats count as progress",
@@ -33,6 +36,7 @@ BUGS = (
         "CommitStallDetector.on_tick",
         "        if self._check_progress(commit_index) or not is_waiting or is_alone:",
         "        if not is_waiting or is_alone or self._peers.last_contacts():",
+        caught_by="tests/unit/roles/test_commit_stall.py::test_a_voter_that_has_the_entry_shows_no_progress",
     ),
     bug(
         "half of an even cluster commits",
@@ -40,6 +44,7 @@ BUGS = (
         "commitment.majority_index",
         "    return ascending[(len(ascending) - 1) // 2]",
         "    return ascending[len(ascending) // 2]",
+        caught_by="tests/unit/engine/test_commitment.py::test_the_majority_index_is_what_more_than_half_have",
     ),
     bug(
         "follower commits what it has",
@@ -48,6 +53,7 @@ BUGS = (
         "    commit = min(request.leader_commit, request.prev_log_index + len(request.entries))",
         "    shown = request.prev_log_index + len(request.entries)\n"
         "    commit = min(request.leader_commit, max(shown, core.raft_log.last_index()))",
+        caught_by="tests/unit/engine/test_append_entries.py::test_only_what_the_request_has_shown_to_match_is_committed",
     ),
     bug(
         "own match moves at once",
@@ -57,6 +63,7 @@ BUGS = (
         "        self.peers.kick()  # first: theirs is the longer way\n",
         "        self.peers.kick()  # first: theirs is the longer way\n"
         "        self.commitment.match(core.local_id, index)\n",
+        caught_by="tests/unit/roles/test_leader.py::test_the_own_match_moves_only_when_the_own_write_has_ended",
     ),
     bug(
         "own match counts the tail",
@@ -64,6 +71,7 @@ BUGS = (
         "Leader._on_tail_written",
         "            self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())",
         "            self.commitment.match(self.core.local_id, self.core.raft_log.last_index())",
+        caught_by="tests/unit/roles/test_leader.py::test_a_write_does_not_count_for_entries_that_were_appended_during_it",
     ),
     bug(
         "own match moves though the write failed",
@@ -75,6 +83,7 @@ BUGS = (
         "            self.core.inbox.post(TailWriteFailed(write.error))\n"
         "        else:\n"
         "            self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())",
+        caught_by="tests/unit/roles/test_leader.py::test_a_failed_write_does_not_count_toward_a_majority",
     ),
     Bug(
         "sent counts as stored",
@@ -87,6 +96,7 @@ BUGS = (
                 "        try:\n            window.pipeline.append_entries(request)\n",
             ),
         ),
+        caught_by="tests/unit/engine/test_replication.py::test_an_entry_counts_only_once_the_peer_has_acknowledged_it",
     ),
     Bug(
         "learners count for a majority",
@@ -105,6 +115,7 @@ BUGS = (
                 " configuration.servers}",
             ),
         ),
+        caught_by="tests/unit/roles/test_leader.py::test_nonvoters_do_not_make_a_majority",
     ),
     bug(
         "uncommitted entries are applied",
@@ -112,6 +123,7 @@ BUGS = (
         "FsmRunner._apply_limit",
         "        return min(self._commit_index, self._log.last_index())",
         "        return self._log.last_index()",
+        caught_by="tests/unit/engine/test_fsm_runner.py::test_what_is_committed_is_applied_and_published_and_no_more",
     ),
     bug(
         "window of one has no room",
@@ -119,5 +131,6 @@ BUGS = (
         "InflightWindow.has_room",
         "len(self.inflight) < self._size",
         "len(self.inflight) + 1 < self._size",
+        caught_by="tests/unit/engine/test_replication.py::test_no_more_requests_are_on_the_way_than_the_window_allows",
     ),
 )

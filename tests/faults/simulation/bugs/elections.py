@@ -11,6 +11,7 @@ BUGS = (
         "Core.save_hard_state",
         'self.write("vote record", lambda: hard_state.save(self.stable))',
         'self.write("vote record", lambda: None)',
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_vote_is_granted_and_durable",
     ),
     bug(
         "term without its vote",
@@ -18,6 +19,7 @@ BUGS = (
         "Core.save_hard_state",
         "lambda: hard_state.save(self.stable)",
         "lambda: HardState(hard_state.term).save(self.stable)",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_vote_is_granted_and_durable",
     ),
     bug(
         "vote given before it is durable",
@@ -27,6 +29,7 @@ BUGS = (
         "        if reason is None:\n"
         "            rpc.respond(RequestVoteResponse(core.header, request.term, granted=True))\n"
         "        if request.term > core.state.term:\n",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_vote_is_durable_before_it_is_given",
     ),
     bug(
         "stepping down erases the vote",
@@ -34,6 +37,7 @@ BUGS = (
         "Core.adopt_term",
         "        if term > self.hard_state.term:\n            self.save",
         "        if term >= self.hard_state.term:\n            self.save",
+        caught_by="tests/unit/engine/test_core.py::test_an_older_or_equal_term_changes_nothing",
     ),
     bug(
         "own candidacy is not a vote",
@@ -41,6 +45,7 @@ BUGS = (
         "Candidate._start_election",
         "core.save_hard_state(HardState(term, core.local_id, core.header.address))",
         "core.save_hard_state(HardState(term))",
+        caught_by="tests/unit/roles/test_candidate.py::test_the_own_vote_is_in_the_record_of_the_new_term_before_any_request_leaves",
     ),
     bug(
         "second vote of a term",
@@ -48,6 +53,7 @@ BUGS = (
         "request_vote.receive_request_vote",
         "reason = _already_voted_rejection(core, request) or _log_rejection(",
         "reason = _log_rejection(",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_term_has_one_vote",
     ),
     bug(
         "vote for a log that is behind",
@@ -55,6 +61,7 @@ BUGS = (
         "request_vote._log_rejection",
         "    if not is_up_to_date(own, last) and not _has_all_committed_entries(core, request):",
         "    if False:",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_log_that_ends_earlier_than_ours_is_refused",
     ),
     bug(
         "longer logs win",
@@ -62,6 +69,7 @@ BUGS = (
         "request_vote.is_up_to_date",
         "    return candidate >= own",
         "    return candidate.index >= own.index",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_log_that_ends_earlier_than_ours_is_refused",
     ),
     bug(
         "late votes count",
@@ -69,6 +77,7 @@ BUGS = (
         "Candidate.on_vote",
         "        if vote.round != self.round:\n            return\n",
         "",
+        caught_by="tests/unit/roles/test_candidate.py::test_votes_of_a_lost_round_do_not_count_in_the_next",
     ),
     bug(
         "elected by less than a majority",
@@ -76,6 +85,7 @@ BUGS = (
         "Candidate._request_votes",
         "self.tally = Tally(core.membership.latest.quorum())",
         "self.tally = Tally(max(1, core.membership.latest.quorum() - 1))",
+        caught_by="tests/unit/roles/test_candidate.py::test_a_majority_of_votes_wins",
     ),
     bug(
         "voter that forgot counts",
@@ -83,6 +93,7 @@ BUGS = (
         "Incarnations.verdict",
         "        return IncarnationVerdict.ANOTHER\n",
         "        return IncarnationVerdict.KNOWN\n",
+        caught_by="tests/unit/engine/test_incarnations.py::test_a_candidate_that_has_forgotten_gets_no_vote",
     ),
     bug(
         "vote of one that forgot counts",
@@ -90,5 +101,6 @@ BUGS = (
         "Candidate.on_vote",
         "if verdict is IncarnationVerdict.ANOTHER and not is_ordinary_refusal:",
         "if False:",
+        caught_by="tests/unit/engine/test_admission.py::test_a_candidate_neither_counts_a_rebuilt_voter_nor_blames_it_for_refusing",
     ),
 )

@@ -11,6 +11,7 @@ BUGS = (
         "Epochs.is_unknown",
         "return bool(epoch) and epoch not in epochs and not is_too_old",
         "return False",
+        caught_by="tests/unit/engine/test_epochs.py::test_a_directory_knows_its_own_runs_however_old_they_are",
     ),
     bug(
         "older copy votes as before",
@@ -18,6 +19,7 @@ BUGS = (
         "rollback_check.mark_rolled_back",
         "incarnation = new_incarnation(core.runtime)",
         "incarnation = core.header.incarnation",
+        caught_by="tests/unit/engine/test_epochs.py::test_a_copy_answers_from_another_incarnation_at_once_and_for_good",
     ),
     bug(
         "runs begin only at starts",
@@ -25,6 +27,7 @@ BUGS = (
         "Epochs.advance_if_due",
         "if term != of_term or is_over:",
         "if of_term == NO_TERM:",
+        caught_by="tests/unit/engine/test_epochs.py::test_a_run_begins_with_each_start_and_each_leader_but_not_without_one",
     ),
     bug(
         "only the leader knows the runs",
@@ -32,6 +35,7 @@ BUGS = (
         "VoterTracker.on_tick",
         "        self._broadcast_if_changed()\n",
         "",
+        caught_by="tests/unit/engine/test_epochs.py::test_a_leader_spreads_runs_and_reminds_each_voter_of_what_it_has",
     ),
     bug(
         "only voter asks nobody",
@@ -39,6 +43,7 @@ BUGS = (
         "StartupProbe.__init__",
         "if is_alone and has_just_started and",
         "if False and",
+        caught_by="tests/unit/roles/test_startup_probe.py::test_it_does_not_lead_beside_a_cluster_that_starts_later_nor_after_a_restart",
     ),
     bug(
         "only voter does not wait for who starts later",
@@ -46,6 +51,7 @@ BUGS = (
         "VoteSender._run",
         "vote._replace(members_index=None)",
         "vote",
+        caught_by="tests/unit/roles/test_startup_probe.py::test_it_does_not_lead_beside_a_cluster_that_starts_later_nor_after_a_restart",
     ),
     bug(
         "emptied one of two never counts",
@@ -53,6 +59,7 @@ BUGS = (
         "Incarnations.verdict",
         "if record is None or self._quorum_needs_all_voters():",
         "if record is None:",
+        caught_by="tests/unit/engine/test_incarnations.py::test_of_two_voters_either_may_come_back_empty_also_after_a_restart",
     ),
     bug(
         "third voter is added behind the back of one",
@@ -60,6 +67,7 @@ BUGS = (
         "Commitment._recalculate",
         "index = min(index, both)",
         "pass",
+        caught_by="tests/unit/roles/test_membership_changes.py::test_a_third_server_gets_its_vote_only_once_both_others_have_the_entry",
     ),
     bug(
         "damaged one of two refuses the whole one",
@@ -67,6 +75,7 @@ BUGS = (
         "request_vote._has_all_committed_entries",
         "not core.corruption.is_intact()",
         "False",
+        caught_by="tests/unit/engine/test_corruption.py::test_of_two_voters_the_whole_one_can_lead_though_its_log_is_shorter",
     ),
     bug(
         "damaged entry is taken for one of the latest term",
@@ -74,6 +83,7 @@ BUGS = (
         "HardState.max_term_at",
         "return self.log_end.term if index <= self.log_end.index else self.term",
         "return self.term",
+        caught_by="tests/unit/engine/test_corruption.py::test_a_damaged_last_entry_is_not_taken_for_one_of_a_term_that_began_after_it",
     ),
     bug(
         "lost members keep a server from starting",
@@ -81,6 +91,7 @@ BUGS = (
         "store_recovery.has_other_voters",
         "bool(core.incarnations.records)",
         "False",
+        caught_by="tests/unit/engine/test_corruption.py::test_a_server_that_has_lost_the_members_knows_by_its_notes_that_there_are_others",
     ),
     bug(
         "removal that ends the cluster is made",
@@ -88,5 +99,6 @@ BUGS = (
         "MembershipChanges._quorum_loss_reason",
         "if not silent or 2 * len(silent) < len(remaining):",
         "if True:",
+        caught_by="tests/unit/roles/test_membership_changes.py::test_a_change_is_refused_after_which_no_majority_answers",
     ),
 )

@@ -12,6 +12,7 @@ BUGS = (
         "                    self._mark_in_doubt(batch, refusal)\n                    return"
         " True\n",
         "                    pass\n",
+        caught_by="tests/unit/engine/test_forwarding.py::test_what_may_have_been_taken_is_never_sent_again",
     ),
     bug(
         "command in a snapshot is forwarded again",
@@ -19,6 +20,7 @@ BUGS = (
         "Forwarder._send_again",
         "        if is_in_doubt and self._session is None:\n            return False\n",
         "",
+        caught_by="tests/unit/engine/test_forwarding.py::test_without_a_session_a_command_that_a_snapshot_covers_is_not_sent_again",
     ),
     bug(
         "forwarded command is called not applied too early",
@@ -26,6 +28,7 @@ BUGS = (
         "Forwarder.time_out",
         "        if call.withdraw():\n",
         "        if True:\n",
+        caught_by="tests/unit/engine/test_client_session.py::test_who_gives_up_is_told_whether_the_command_may_have_an_effect",
     ),
     bug(
         "forwarded commands of two runs have one id",
@@ -33,6 +36,7 @@ BUGS = (
         "Forwarder.__init__",
         'b"/" + runtime.random_bytes(_ID_BYTES)\n',
         'b"/" + bytes(_ID_BYTES)\n',
+        caught_by="tests/unit/engine/test_forwarding.py::test_ids_differ_after_a_restart",
     ),
     bug(
         "follower shows a restore that may not have happened",
@@ -40,6 +44,7 @@ BUGS = (
         "Role.on_read_confirmed",
         "            if core.pending_restore.meta is None:\n",
         "            if True:\n",
+        caught_by="tests/unit/engine/test_pending_restore.py::test_a_follower_that_holds_it_refuses_a_confirmed_read",
     ),
     bug(
         "follower is read before it has come so far",
@@ -47,6 +52,7 @@ BUGS = (
         "Role.on_read_confirmed",
         "                core.fsm.notify_when_applied(message.index, future)\n",
         "                future.respond(message.index)\n",
+        caught_by="tests/unit/roles/test_reads.py::test_a_follower_completes_a_read_once_it_has_applied_the_read_index",
     ),
     bug(
         "snapshot lacks the answers of sessions",
@@ -54,6 +60,7 @@ BUGS = (
         "ExactlyOnce._rows",
         "            for number, cached in session.results.items():\n",
         "            for number, cached in ():\n",
+        caught_by="tests/unit/test_sessions.py::test_sessions_outlive_a_snapshot",
     ),
     bug(
         "restore keeps the sessions that were there",
@@ -62,6 +69,7 @@ BUGS = (
         "        self._now, self._last_timestamp, self._sessions, self._operation_ids = 0, 0, {},"
         " {}\n",
         "",
+        caught_by="tests/unit/test_sessions.py::test_a_restore_brings_other_sessions",
     ),
     bug(
         "command whose answer nobody needs is applied again",
@@ -69,6 +77,7 @@ BUGS = (
         "ExactlyOnce._track_operation",
         "        if operation.number < session.needed_from:\n",
         "        if False:\n",
+        caught_by="tests/unit/test_sessions.py::test_an_answer_that_is_not_needed_any_more_is_forgotten",
     ),
     bug(
         "operation id counts in one session only",
@@ -76,6 +85,7 @@ BUGS = (
         "ExactlyOnce._result_for_operation_id",
         "        if not key:\n",
         "        if True:\n",
+        caught_by="tests/unit/test_sessions.py::test_an_operation_id_counts_in_all_sessions",
     ),
     bug(
         "command that is sent again gets another number",
@@ -83,6 +93,7 @@ BUGS = (
         "ClientSession.assign_sequence_number",
         "        if call.is_numbered:\n",
         "        if call.is_numbered and not (self._name and call.is_in_doubt):\n",
+        caught_by="tests/unit/engine/test_client_session.py::test_what_may_have_been_taken_is_sent_again_as_the_same_operation",
     ),
     bug(
         "command that was sent twice is called not applied",
@@ -90,5 +101,6 @@ BUGS = (
         "ForwardedCall.withdraw",
         "        return not self.is_in_doubt\n",
         "        return True\n",
+        caught_by="tests/unit/engine/test_client_session.py::test_who_gives_up_is_told_whether_the_command_may_have_an_effect",
     ),
 )

@@ -11,6 +11,7 @@ BUGS = (
         "ReadLease._has_valid_promise",
         "        lasts = now < promised.sent_at + promised.seconds * (1 - _CLOCK_DRIFT_MARGIN)",
         "        lasts = promised.seconds > 0",
+        caught_by="tests/unit/roles/test_read_lease.py::test_the_lease_ends_before_the_promises",
     ),
     bug(
         "lease counted from the answer",
@@ -18,6 +19,7 @@ BUGS = (
         "HeartbeatSender.run",
         "PeerPromise(sent_at,",
         "PeerPromise(context.runtime.elapsed(),",
+        caught_by="tests/unit/roles/test_read_lease.py::test_a_promise_counts_from_when_it_was_asked_for",
     ),
     bug(
         "promise ignored for votes",
@@ -25,6 +27,7 @@ BUGS = (
         "request_vote._candidate_rejection",
         "    if core.lease_promise.forbids_vote_for(candidate.id) and not is_transfer:",
         "    if False:",
+        caught_by="tests/unit/engine/test_lease_promise.py::test_a_promise_forbids_to_elect_another_until_it_is_over",
     ),
     bug(
         "promise forgotten by a restart",
@@ -32,6 +35,7 @@ BUGS = (
         "LeasePromise.load",
         '        self._state.lease_promise = ("", self._old_promises_expire_at)',
         '        self._state.lease_promise = ("", 0.0)',
+        caught_by="tests/unit/engine/test_lease_promise.py::test_a_server_that_starts_waits_as_long_as_it_may_have_promised",
     ),
     bug(
         "lease kept when leadership is handed over",
@@ -39,5 +43,6 @@ BUGS = (
         "LeadershipTransfers.on_peer_reached_index",
         "            self._lease.give_up()  # first: the target may win before it has answered\n",
         "",
+        caught_by="tests/unit/roles/test_read_lease.py::test_the_lease_is_given_up_for_good_before_a_server_is_told_to_campaign",
     ),
 )

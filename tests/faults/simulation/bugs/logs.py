@@ -12,6 +12,7 @@ BUGS = (
         "append_entries._store_entries",
         'core.write("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
         'core.disk.submit("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
+        caught_by="tests/unit/engine/test_append_entries.py::test_what_is_acknowledged_is_durable",
     ),
     bug(
         "previous entry is not compared",
@@ -19,6 +20,7 @@ BUGS = (
         "append_entries._matches_previous_entry",
         "    if own_term == term:\n        return True\n",
         "    if own_term >= 0:\n        return True\n",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_previous_entry_that_is_not_ours_is_refused_with_a_hint",
     ),
     bug(
         "overlap is truncated",
@@ -27,6 +29,7 @@ BUGS = (
         "        if own_term != log.term:\n            _reject_committed_conflict(",
         "        if own_term != log.term or position == 0:\n            own_term == log.term or"
         " _reject_committed_conflict(",
+        caught_by="tests/unit/engine/test_append_entries.py::test_only_what_is_not_there_yet_is_written",
     ),
     bug(
         "conflicting suffix stays on disk",
@@ -38,6 +41,7 @@ BUGS = (
         "            self._store.delete_range(first, self._store.last_index())\n"
         "            self._store.store_logs(logs)\n",
         "        else:\n            self._store.store_logs(logs)\n",
+        caught_by="tests/unit/engine/test_raft_log.py::test_a_conflicting_suffix_is_gone_afterwards",
     ),
     bug(
         "leader of the past is followed",
@@ -45,6 +49,7 @@ BUGS = (
         "append_entries.receive_append_entries",
         "    if request.term < core.state.term:  # §5.1: a leader of the past\n",
         "    if False:\n",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_leader_of_the_past_is_refused",
     ),
     bug(
         "nothing is read anew after an error",
@@ -52,13 +57,15 @@ BUGS = (
         "store_recovery._try_reload",
         "        _reload(core, has_failed)\n    except",
         "        pass\n    except",
+        caught_by="tests/unit/engine/test_append_entries.py::test_after_a_half_done_truncation_the_log_is_what_the_store_still_has",
     ),
     bug(
         "tail outlives its leadership",
         "stepping down: what was never durable still counts as the log's end",
         "RaftLog.reload",
-        "                self._recent.reset(EntryID(last_log.term, last), last + 1)",
-        "                pass",
+        "else: self._recent.reset(",
+        "elif self._recent.last.index <= last: self._recent.reset(",
+        caught_by="tests/unit/engine/test_raft_log.py::test_a_dropped_tail_is_not_stored_and_forgotten_when_read_anew",
     ),
     bug(
         "leadership ends before its write",
@@ -66,6 +73,7 @@ BUGS = (
         "Leader.leave",
         "        if not core.inbox.closed:\n            wait_for_writes(core)",
         "        if not core.inbox.closed:\n            core.raft_log.reload()",
+        caught_by="tests/unit/roles/test_leader.py::test_a_batch_that_was_not_begun_when_leadership_ended_is_not_stored",
     ),
     Bug(
         "leader with a failed disk leads on",
@@ -84,6 +92,7 @@ BUGS = (
                 "        if False:\n            # Departure 8",
             ),
         ),
+        caught_by="tests/unit/roles/test_leader.py::test_a_stalled_disk_ends_the_leadership_and_the_heartbeats",
     ),
     bug(
         "commit index kept for what no quorum has",
@@ -91,6 +100,7 @@ BUGS = (
         "RaftLog._stage_commit_index",
         "self._commit_tracking_store.stage_commit_index(min(commit_index, logs[-1].index))",
         "self._commit_tracking_store.stage_commit_index(logs[-1].index)",
+        caught_by="tests/unit/engine/test_commit_tracking.py::test_a_leader_stores_what_a_quorum_has",
     ),
     bug(
         "heartbeat of an old leader is answered",
@@ -101,6 +111,7 @@ BUGS = (
         "            if self._leader != (address, leader_id):\n"
         "                return False\n",
         "            if self.role is not RaftState.FOLLOWER:\n                return False\n",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_heartbeat_that_would_change_something_goes_to_the_main_thread",
     ),
     bug(
         "spoiled entries are read",
@@ -108,6 +119,7 @@ BUGS = (
         "RaftLog._read",
         "            if not log.is_intact():\n                if position == 0:",
         "            if False:\n                if position == 0:",
+        caught_by="tests/unit/engine/test_raft_log.py::test_an_entry_that_the_disk_has_changed_is_found_when_read",
     ),
     bug(
         "damage is forgotten",
@@ -115,5 +127,6 @@ BUGS = (
         "CorruptionTracker.record_former_end",
         "        if end > self.former_end:\n",
         "        if False:\n",
+        caught_by="tests/unit/engine/test_corruption.py::test_a_damaged_node_votes_by_where_its_log_once_ended",
     ),
 )

@@ -11,6 +11,7 @@ BUGS = (
         "append_entries.receive_append_entries",
         "    check_leader_history(core, request)\n",
         "",
+        caught_by="tests/unit/engine/test_lost_writes.py::test_committed_entries_are_saved_before_they_are_truncated",
     ),
     bug(
         "snapshot replaces committed entries silently",
@@ -18,6 +19,7 @@ BUGS = (
         "SnapshotReceiver.begin",
         "        check_leader_history(core, request)\n",
         "",
+        caught_by="tests/unit/engine/test_lost_writes.py::test_committed_entries_are_saved_before_a_snapshot_replaces_them",
     ),
     bug(
         "commit record is written only at shutdown",
@@ -25,6 +27,7 @@ BUGS = (
         "CommitHistory.before_apply",
         "if self.files is None:",
         "if True:",
+        caught_by="tests/unit/engine/test_lost_writes.py::test_the_commit_record_is_not_synced_while_entries_commit",
     ),
     bug(
         "unsaved entries are truncated",
@@ -32,6 +35,7 @@ BUGS = (
         "lost_writes._save",
         "return not error",
         "return True",
+        caught_by="tests/unit/engine/test_lost_writes.py::test_entries_that_cannot_be_saved_are_kept_until_they_can",
     ),
     bug(
         "ordinary truncation is reported as a loss",
@@ -39,6 +43,7 @@ BUGS = (
         "Core.apply_committed",
         "self.raft_log.cached(upto))",
         "self.raft_log.cached(self.state.published().last_log.index))",
+        caught_by="tests/unit/engine/test_lost_writes.py::test_a_running_server_does_not_report_its_uncommitted_entries_as_lost",
     ),
     bug(
         "healthy server is taken for an older copy",
@@ -46,5 +51,6 @@ BUGS = (
         "Epochs.is_unknown",
         "epoch not in epochs and",
         "epoch != epochs[-1] and",
+        caught_by="tests/unit/engine/test_epochs.py::test_a_directory_knows_its_own_runs_however_old_they_are",
     ),
 )

@@ -12,6 +12,7 @@ BUGS = (
         "Incarnations.was_readmitted",
         "if known is None or self.is_distrusted(server_id):",
         "if True:",
+        caught_by="tests/unit/engine/test_admission.py::test_only_a_later_admission_of_the_candidate_gets_the_vote",
     ),
     bug(
         "admission is lost in a restart",
@@ -19,6 +20,7 @@ BUGS = (
         "Admission.reset",
         "= stored, None, stored is not None",
         "= None, None, False",
+        caught_by="tests/unit/engine/test_admission.py::test_it_presents_the_leaders_record_after_a_restart",
     ),
     Bug(
         "wiped voter inherits an admission",
@@ -35,6 +37,7 @@ BUGS = (
                 "record._replace(has=NO_INDEX, incarnation=own.incarnation)",
             ),
         ),
+        caught_by="tests/unit/engine/test_admission.py::test_a_wiped_server_does_not_inherit_the_admission_of_its_former_disk",
     ),
     bug(
         "outdated server keeps the longest log to itself",
@@ -42,6 +45,7 @@ BUGS = (
         "request_vote.reason_not_to_campaign",
         "needs_fsm=not is_blocking",
         "needs_fsm=True",
+        caught_by="tests/unit/roles/test_caretaker.py::test_it_campaigns_once_it_has_refused_shorter_logs_for_five_timeouts",
     ),
     bug(
         "outdated server campaigns at once",
@@ -49,6 +53,7 @@ BUGS = (
         "request_vote.reason_not_to_campaign",
         "needs_fsm=not is_blocking",
         "needs_fsm=False",
+        caught_by="tests/unit/roles/test_caretaker.py::test_it_does_not_campaign_while_it_is_in_nobodys_way",
     ),
     bug(
         "caretaker never hands over",
@@ -56,6 +61,7 @@ BUGS = (
         "CaretakerHandover.on_tick",
         "if ready:",
         "if False:",
+        caught_by="tests/unit/roles/test_caretaker.py::test_it_hands_over_to_the_first_voter_that_catches_up",
     ),
     bug(
         "sole voter steps down after a clock step",
@@ -63,6 +69,7 @@ BUGS = (
         "Leader._continue_in_next_term",
         "if is_alone and",
         "if False and",
+        caught_by="tests/unit/roles/test_clock_jump.py::test_commands_in_flight_succeed_in_the_next_term",
     ),
     bug(
         "non-voter hides the lagging voters",
@@ -70,6 +77,7 @@ BUGS = (
         "Peers.responsive_voters",
         "if self._core.membership.latest.has_vote(i)",
         "",
+        caught_by="tests/unit/roles/test_health.py::test_a_healthy_nonvoter_does_not_hide_lagging_voters_from_a_transfer",
     ),
     bug(
         "slow vote is discarded",
@@ -77,6 +85,7 @@ BUGS = (
         "Candidate._request_votes",
         "if not is_pre_vote:",
         "if False:",
+        caught_by="tests/unit/roles/test_candidate.py::test_an_election_waits_for_the_vote_of_a_server_that_has_granted_the_pre_vote",
     ),
     bug(
         "wiped voter is reported to have a vote",
@@ -84,6 +93,7 @@ BUGS = (
         "MembershipChanges.advance",
         "if released.is_wiped else",
         "if False else",
+        caught_by="tests/unit/roles/test_held_changes.py::test_a_wiped_voter_catches_up_without_a_vote_and_then_counts",
     ),
     bug(
         "promotion names a former data directory",
@@ -91,6 +101,7 @@ BUGS = (
         "HeldChanges.pop_released",
         "self._peers.voters.forget(message.server_id, unless=probe.incarnation)",
         "pass",
+        caught_by="tests/unit/roles/test_held_changes.py::test_a_nonvoter_that_is_wiped_just_before_its_promotion_counts",
     ),
     bug(
         "mistyped address stops the cluster",
@@ -98,5 +109,6 @@ BUGS = (
         "HeldChanges._is_needed_for_quorum",
         "return 2 * len(",
         "return False and 2 * len(",
+        caught_by="tests/unit/roles/test_held_changes.py::test_a_sole_voter_keeps_working_until_the_second_one_responds",
     ),
 )

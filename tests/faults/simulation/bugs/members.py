@@ -13,6 +13,7 @@ BUGS = (
         "        is_ready = core.membership.is_stable() and core.state.commit_index >="
         " self.start_index\n",
         "        is_ready = core.state.commit_index >= self.start_index\n",
+        caught_by="tests/unit/roles/test_leader.py::test_a_change_waits_until_the_one_before_is_committed",
     ),
     bug(
         "change before an entry of the term",
@@ -21,6 +22,7 @@ BUGS = (
         "        is_ready = core.membership.is_stable() and core.state.commit_index >="
         " self.start_index\n",
         "        is_ready = core.membership.is_stable()\n",
+        caught_by="tests/unit/roles/test_leader.py::test_a_change_waits_for_the_no_op_of_the_own_term",
     ),
     bug(
         "old majority commits a change",
@@ -28,6 +30,7 @@ BUGS = (
         "MembershipChanges._append_configuration",
         "        self._commitment.set_configuration(configuration)\n",
         "",
+        caught_by="tests/unit/roles/test_leader.py::test_a_change_counts_by_its_own_majority_as_soon_as_it_is_appended",
     ),
     bug(
         "cluster id is not stored",
@@ -36,6 +39,7 @@ BUGS = (
         'self.write( "cluster id",'
         " lambda: self.stable.set(CLUSTER_ID_KEY, sender_cluster_id.encode()) )",
         "pass",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_node_without_a_cluster_takes_its_leaders_before_it_acknowledges",
     ),
     bug(
         "answer of another server counts",
@@ -43,6 +47,7 @@ BUGS = (
         "delivery.check_server",
         "    if wanted and actual and wanted != actual:\n",
         "    if False:\n",
+        caught_by="tests/unit/transport/test_delivery.py::test_a_server_with_another_id_is_refused",
     ),
     bug(
         "every server that claims to lead is followed",
@@ -50,6 +55,7 @@ BUGS = (
         "Role.check_sender",
         "            check_leader(core, request)\n",
         "            pass\n",
+        caught_by="tests/unit/engine/test_sender_check.py::test_a_server_that_cannot_lead_changes_nothing",
     ),
     bug(
         "non-voter raises the term",
@@ -57,6 +63,7 @@ BUGS = (
         "request_vote._candidate_rejection",
         "    if not is_trusted_sender(core, candidate.id):\n",
         "    if core.membership.latest.server(candidate.id) is None:\n",
+        caught_by="tests/unit/engine/test_request_vote.py::test_who_is_no_voter_is_refused_and_cannot_raise_the_term",
     ),
     bug(
         "anybody hands leadership over",
@@ -64,6 +71,7 @@ BUGS = (
         "request_vote.receive_timeout_now",
         "    if not leader_id or request.header.id != leader_id:\n",
         "    if False:\n",
+        caught_by="tests/unit/engine/test_sender_check.py::test_only_the_leader_hands_leadership_over",
     ),
     bug(
         "unknown leader is never followed",
@@ -71,6 +79,7 @@ BUGS = (
         "sender_check.is_trusted_sender",
         "    return is_known_voter(core, server_id) or core.state.leaderless_seconds() > timeout\n",
         "    return is_known_voter(core, server_id)\n",
+        caught_by="tests/unit/engine/test_sender_check.py::test_after_a_long_time_without_a_leader_everybody_is_believed",
     ),
     bug(
         "truncated configuration stays",
@@ -78,6 +87,7 @@ BUGS = (
         "append_entries._store_entries",
         "    members.truncate(first)\n",
         "",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_truncated_configuration_is_out_of_force",
     ),
     Bug(
         "transfer flag outlives leadership",
@@ -97,5 +107,6 @@ BUGS = (
                 "            return None\n        return LeadershipTransferInProgressError",
             ),
         ),
+        caught_by="tests/unit/roles/test_transfer.py::test_a_server_that_leads_again_after_a_transfer_accepts_commands",
     ),
 )

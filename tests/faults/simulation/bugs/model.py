@@ -9,16 +9,17 @@ from tests.patching import Change
 
 @dataclass(frozen=True)
 class Bug:
-    """One bug: its name, what it stands for, and what it changes."""
+    """One bug: its name, what it stands for, what it changes, and the test that catches it."""
 
     name: str
     history: str
     changes: tuple[Change, ...]
+    caught_by: str  # a pytest id, without parameters
 
     def __str__(self) -> str:
         return self.name
 
 
-def bug(name: str, history: str, function: str, old: str, new: str) -> Bug:
+def bug(name: str, history: str, function: str, old: str, new: str, *, caught_by: str) -> Bug:
     """Return a bug of one change."""
-    return Bug(name, history, (Change(function, old, new),))
+    return Bug(name, history, (Change(function, old, new),), caught_by)

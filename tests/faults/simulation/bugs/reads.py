@@ -11,6 +11,7 @@ BUGS = (
         "Leader.on_read_index",
         "request.seen_term == self.term and",
         "",
+        caught_by="tests/unit/roles/test_reads.py::test_a_request_confirms_no_read_if_its_sender",
     ),
     bug(
         "asker counts without a term",
@@ -18,6 +19,7 @@ BUGS = (
         "Leader.on_read_index",
         "request.seen_term == self.term",
         "request.seen_term <= self.term",
+        caught_by="tests/unit/roles/test_reads.py::test_a_request_confirms_no_read_if_its_sender",
     ),
     bug(
         "asker sends a cached term",
@@ -26,6 +28,7 @@ BUGS = (
         "request = ReadIndexRequest(self.header, self._state.term)",
         "request = ReadIndexRequest(self.header, getattr(self, 'cached', self._state.term));"
         " self.cached = self._state.term",
+        caught_by="tests/unit/roles/test_reads.py::test_a_follower_sends_its_term_and_its_present_incarnation",
     ),
     bug(
         "asker counts with any disk",
@@ -33,6 +36,7 @@ BUGS = (
         "ReadQueue.is_quorum_with",
         "return counts and",
         "return",
+        caught_by="tests/unit/roles/test_reads.py::test_a_request_confirms_no_read_if_its_sender",
     ),
     bug(
         "asker keeps its first incarnation",
@@ -40,6 +44,7 @@ BUGS = (
         "Core.advertise_incarnation",
         "self.leader_client.header = replace(self.leader_client.header, incarnation=incarnation)",
         "pass",
+        caught_by="tests/unit/roles/test_reads.py::test_a_follower_sends_its_term_and_its_present_incarnation",
     ),
     bug(
         "asker and leader are any majority",
@@ -47,6 +52,7 @@ BUGS = (
         "ReadQueue.is_quorum_with",
         "latest.quorum()",
         "min(2, latest.quorum())",
+        caught_by="tests/unit/roles/test_reads.py::test_the_follower_that_asks_confirms_its_read_if_two_are_a_majority",
     ),
     bug(
         "asker counts without a vote",
@@ -54,6 +60,7 @@ BUGS = (
         "ReadQueue.is_quorum_with",
         "if latest.has_vote(each)",
         "if each == peer.id or latest.has_vote(each)",
+        caught_by="tests/unit/roles/test_reads.py::test_a_request_counts_by_the_latest_configuration_even_if_that_is_uncommitted",
     ),
     bug(
         "asker counts a demoted leader",
@@ -61,6 +68,7 @@ BUGS = (
         "ReadQueue.is_quorum_with",
         "if latest.has_vote(each)",
         "if each == core.local_id or latest.has_vote(each)",
+        caught_by="tests/unit/roles/test_reads.py::test_a_request_counts_by_the_latest_configuration_even_if_that_is_uncommitted",
     ),
     bug(
         "asker confirms other reads",
@@ -70,5 +78,6 @@ BUGS = (
         "self.reads.add_confirmed(ReadBarrier(future, sender));"
         " self.reads.confirm(sender, self.reads.verifications.sequence,"
         " request.header.incarnation)",
+        caught_by="tests/unit/roles/test_reads.py::test_a_request_does_not_confirm_the_reads_of_others",
     ),
 )

@@ -12,6 +12,7 @@ BUGS = (
         "store_recovery._end_log_before",
         "    core.raft_log.cut_off_at_corruption(corrupt_index)\n",
         "    core.log_store.delete_range(corrupt_index, last.index)\n",
+        caught_by="tests/unit/engine/test_corruption.py::test_the_log_ends_before_what_is_spoiled_and_nothing_is_deleted",
     ),
     bug(
         "damaged server has no vote",
@@ -19,6 +20,7 @@ BUGS = (
         "request_vote._log_rejection",
         "    own, last =",
         '    if not core.corruption.is_intact():\n        return "log is damaged"\n    own, last =',
+        caught_by="tests/unit/engine/test_corruption.py::test_a_damaged_node_votes_by_where_its_log_once_ended",
     ),
     bug(
         "backup that killed the process is tried at each start",
@@ -27,6 +29,7 @@ BUGS = (
         "            return meta.index < first\n",
         "            last = logs.get_log(logs.last_index())\n"
         "            return meta.index < first or last.term <= meta.term\n",
+        caught_by="tests/unit/engine/test_pending_restore.py::test_a_restore_that_the_log_has_not_given_way_to_never_happened",
     ),
     bug(
         "log is compacted while a snapshot is sent",
@@ -34,6 +37,7 @@ BUGS = (
         "Compaction.compact",
         "        elif behind:\n",
         "        elif False:\n",
+        caught_by="tests/unit/roles/test_missing_snapshot.py::test_what_follows_a_snapshot_on_its_way_is_kept",
     ),
     bug(
         "server halts over a restore that others lack",
@@ -44,6 +48,7 @@ BUGS = (
         "            from raft.errors import RaftInternalError\n\n"
         '            raise RaftInternalError(f"{unsettled.id} was never committed")\n'
         "        return index == NO_INDEX  # departure 19",
+        caught_by="tests/unit/engine/test_pending_restore.py::test_a_later_leader_with_its_whole_log_is_refused_until_it_sends_a_snapshot",
     ),
     bug(
         "lost snapshot keeps a server from starting",
@@ -51,6 +56,7 @@ BUGS = (
         "startup.load_state",
         "                _repair_log_at_startup(core, meta, missing)\n",
         "                raise missing\n",
+        caught_by="tests/unit/engine/test_startup.py::test_a_gap_is_filled_by_a_leader_if_there_are_other_voters",
     ),
     bug(
         "old snapshot brings old members back",
@@ -58,6 +64,7 @@ BUGS = (
         "Membership.restore",
         "        if index < self.committed_index:\n            return\n",
         "",
+        caught_by="tests/unit/engine/test_membership.py::test_a_snapshots_configuration_is_committed",
     ),
     bug(
         "sessions are not read with a state that was kept",
@@ -65,6 +72,7 @@ BUGS = (
         "StateMachine.resume_at",
         "        if any(self.program.supported):\n",
         "        if False:\n",
+        caught_by="tests/unit/engine/test_state_machine.py::test_the_sessions_of_one_that_keeps_its_state_come_from_the_snapshot",
     ),
     Bug(
         "data directory of a removed server is remembered",
@@ -81,6 +89,7 @@ BUGS = (
                 "        pass\n",
             ),
         ),
+        caught_by="tests/unit/roles/test_membership_changes.py::test_who_lost_its_vote_may_have_another_directory_though_it_had_none",
     ),
     bug(
         "server with a full disk is preferred",
@@ -88,6 +97,7 @@ BUGS = (
         "Core.advertise_health",
         "        priority=0 if is_unhealthy else self.config.priority,\n",
         "        priority=self.config.priority,\n",
+        caught_by="tests/unit/roles/test_health.py::test_it_ends_when_space_is_back_without_a_write",
     ),
     bug(
         "leader that was a non-voter is not believed",
@@ -97,6 +107,7 @@ BUGS = (
         "    is_new = core.membership.latest.server(server_id) is None\n"
         "    timeout = (LEADERLESS_TRUST_TIMEOUTS if is_new else 3600) *"
         " core.config.heartbeat_timeout\n",
+        caught_by="tests/unit/engine/test_sender_check.py::test_after_a_long_time_without_a_leader_everybody_is_believed",
     ),
     bug(
         "server of a much later term cannot join",
@@ -106,6 +117,7 @@ BUGS = (
         "        has_vote = self.core.membership.latest.has_vote(sender)\n"
         "        is_member &= has_vote or message.newer_term <= self.term + 1000\n"
         "        if message.term == self.term and is_member and",
+        caught_by="tests/unit/roles/test_leader.py::test_the_newer_term_of_a_member_alone_ends_the_leadership",
     ),
     bug(
         "restore that was cut short counts as done",
@@ -113,5 +125,6 @@ BUGS = (
         "startup._restore_newest",
         "not core.config.no_snapshot_restore_on_start or unfinished != NO_ENTRY",
         "not core.config.no_snapshot_restore_on_start",
+        caught_by="tests/unit/engine/test_startup.py::test_an_fsm_that_keeps_its_state_is_not_restored",
     ),
 )

@@ -1,132 +1,164 @@
-"""Inject known bugs one at a time, and check that the simulation detects each (`make bugs`).
+"""Inject known bugs one at a time, and check that the tests and the simulation detect them.
 
-Each bug in the catalogue is applied to a copy of the tree. Up to 300 seeds are tried, starting at
-the recorded one, until one detects the bug. `--from-zero` starts at seed 0 instead, and prints the
-values to put in `recorded.py`. `--tenth N` takes every tenth bug, as CI does for each commit.
+The test that a bug names must pass without the bug, and fail with it. The simulation must also find
+the bugs in `SIMULATED`, in a search from seed 0. Each attempt runs in a forked process, with no
+other change to the library.
 
 Exit status: 0 if all bugs were detected, 1 if one was not, 2 if the check itself is broken (a patch
-no longer applies, or a seed also fails without the bug).
+no longer applies, or a test or seed also fails without the bug).
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import logging
+import multiprocessing
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
-from tests.faults.simulation.bugs.catalogue import BUGS, TOPICS
+import pytest
+from _pytest.runner import runtestprotocol
+
+from raft.testing.simulation.nemesis import Topic
+from raft.testing.simulation.scenario import DEFAULT_FAULT_SECONDS, SeedFailedError, run_seed
+from tests.faults.simulation.bugs.catalogue import BUGS, SIMULATED, TOPICS
 from tests.faults.simulation.bugs.model import Bug
-from tests.faults.simulation.bugs.recorded import NEWER_DISK_ACCESSES, RECORDED
-from tests.patching import AT_ONCE, Edit, Workshop, WrongCheckError, try_all
+from tests.patching import Change, WrongCheckError, inject
 
-MOST_SEEDS = 300
-
-
-@dataclass(frozen=True)
-class Found:
-    """What came of the search for one bug."""
-
-    bug: Bug
-    seed: int | None  # that found it
-    by: str
-    text: str
-    tried: int
-    crashes: int
-    seconds: float
-
-    def row(self) -> str:
-        """Return a line of the table."""
-        where = f"seed {self.seed}" if self.seed is not None else "NOT FOUND"
-        return (
-            f"{self.bug.name:34} {self.by:10} {where:>10} {self.tried:4} tried"
-            f" {self.crashes:3} crashed {self.seconds:6.1f} s  {self.text[:90]}"
-        )
+CHECKERS = ("invariant", "oracle", "liveness", "halt")  # a crash is only a side effect of a patch
+NODES = (3, 5)  # seeds alternate between these sizes, because most bugs need three voters
+SECONDS = 12.0  # of faults in a required search, whose bugs show early
+TIMEOUT = 900  # seconds for one test or seed, which CI runs at the lowest priority
 
 
-def search(
-    shop: Workshop,
-    bug: Bug,
-    first: int,
-    most: int,
-    sound: set[tuple[int, str]],
-    baseline: Sequence[Edit] = (),
-) -> Found:
-    """Run seeds with a bug in place, and the one that finds it without the bug.
+def in_fork(changes: Sequence[Change], function: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the result of `function`, called in a child process that has `changes` applied."""
 
-    `sound` has the seeds that passed without a bug, and what the run was about: many
-    bugs are found by the same seed. The edits in `baseline` are applied to both runs.
-    """
-    began, about = time.monotonic(), TOPICS.get(bug, "")
-    with shop.changed((*baseline, *bug.changes)):
-        answer = _hunt(shop, first, most, about)
-    seed = answer["seed"]
-    if seed is not None and (seed, about) not in sound:
-        with shop.changed(baseline):
-            without_bug = _hunt(shop, seed, 1, about)
-        if without_bug["seed"] is not None:
-            raise WrongCheckError(
-                f"{bug}: seed {seed} fails without the bug, too: {answer['text']}"
-            )
-        sound.add((seed, about))
-    tried = most if seed is None else seed - first + 1
-    text = answer["text"].splitlines()[0] if answer["text"] else ""
-    seconds = time.monotonic() - began
-    return Found(bug, seed, answer["by"], text, tried, answer["crashes"], seconds)
+    def work() -> None:
+        inject(changes)
+        writer.send(function(*arguments))
 
-
-def _hunt(shop: Workshop, first: int, most: int, about: str) -> dict[str, Any]:
-    ran = shop.python("-m", "tests.faults.simulation.bugs.hunt", str(first), str(most), about)
+    reader, writer = multiprocessing.Pipe(duplex=False)
+    child = multiprocessing.get_context("fork").Process(target=work)
+    with writer:
+        child.start()
     try:
-        answer: dict[str, Any] = json.loads(ran.stdout.strip().splitlines()[-1])
-    except (ValueError, IndexError):
-        raise WrongCheckError(f"the hunt failed:\n{ran.stdout[-3000:]}") from None
-    return answer
+        if not reader.poll(TIMEOUT):
+            raise WrongCheckError(f"{arguments} hangs with the changes {changes}")
+        return reader.recv()
+    except EOFError:
+        raise WrongCheckError(f"{arguments} crashed with the changes {changes}") from None
+    finally:
+        reader.close()
+        child.kill()
+        child.join()
 
 
-def select(names: Sequence[str], tenth: int | None) -> list[Bug]:
-    """Return the bugs whose name contains one of `names`, if any are given, or a tenth of them."""
-    bugs = [bug for bug in BUGS if not names or any(name in bug.name for name in names)]
-    return bugs if tenth is None else bugs[tenth::10]
+def run_cases(cases: Sequence[pytest.Item]) -> str:
+    """Return the first failure in the body of a test, or "" if there is none."""
+    for case in cases:
+        case.repr_failure = lambda error: error.exconly()  # much faster than a traceback
+        for report in runtestprotocol(case, log=False):
+            if report.failed and report.when == "call":
+                return str(report.longrepr)
+    return ""
+
+
+def check_test(bug: Bug, cases: Sequence[pytest.Item]) -> bool:
+    """Return True if one of a test's cases fails with `bug`, and print a row of the table."""
+    if failure := in_fork((), run_cases, cases):
+        raise WrongCheckError(f"{bug.caught_by} fails without the bug, too: {failure}")
+    failure = in_fork(bug.changes, run_cases, cases)
+    _print_row(bug, "test" if failure else "NOT CAUGHT", failure or f"{bug.caught_by} did not fail")
+    return bool(failure)
+
+
+def try_seed(seed: int, about: Topic, seconds: float) -> tuple[str, str] | None:
+    """Return the checker that fails a seed and its message, or None if the seed passes."""
+    logging.disable(logging.CRITICAL)
+    try:
+        run_seed(seed, NODES[seed % len(NODES)], seconds, about=about)
+    except SeedFailedError as error:
+        return error.found_by, str(error.__cause__)
+    return None
+
+
+@cache
+def _require_pass(seed: int, about: Topic, seconds: float) -> None:
+    if failure := in_fork((), try_seed, seed, about, seconds):
+        raise WrongCheckError(f"seed {seed} fails without the bug, too: {failure[1]} ({about=})")
+
+
+def search(bug: Bug, checkers: Sequence[str], most: int, seconds: float = SECONDS) -> bool:
+    """Return True if one of `checkers` finds `bug` within `most` seeds, and print a row."""
+    about = TOPICS.get(bug, "")
+    for seed in range(most):
+        checker, message = in_fork(bug.changes, try_seed, seed, about, seconds) or ("", "")
+        if checker in checkers:
+            _require_pass(seed, about, seconds)
+            _print_row(bug, f"{checker}, seed {seed}", message)
+            return True
+    _print_row(bug, "NOT FOUND", f"in {most} seeds, by {' or '.join(checkers)}")
+    return False
+
+
+def _print_row(bug: Bug, verdict: str, detail: str) -> None:
+    first_line = detail.partition("\n")[0]
+    print(f"{bug.name:54} {verdict:19} {first_line[:160]}", flush=True)
+
+
+class BugCheck:
+    """A pytest plugin that checks bugs with the collected tests, instead of running these."""
+
+    def __init__(self, bugs: Sequence[Bug], most: int) -> None:
+        self._bugs, self._most = bugs, most
+
+    def pytest_runtestloop(self, session: pytest.Session) -> bool:
+        began, results = time.monotonic(), []
+        try:
+            for bug in self._bugs:
+                cases = [
+                    each for each in session.items if each.nodeid.split("[")[0] == bug.caught_by
+                ]
+                is_detected = check_test(bug, cases)
+                if bug.name in SIMULATED:
+                    is_detected &= search(bug, [SIMULATED[bug.name]], self._most)
+                results.append(is_detected)
+        except WrongCheckError as error:
+            pytest.exit(str(error), 2)
+        print(f"{sum(results)} of {len(results)} bugs detected in {time.monotonic() - began:.0f} s")
+        session.testsfailed = results.count(False)
+        return True
 
 
 def main() -> int:
-    """Search for all bugs, or some; print the table."""
+    """Check all bugs, or some, and print the table."""
     parser = argparse.ArgumentParser(prog="make bugs", description=__doc__.splitlines()[0])
-    parser.add_argument("only", nargs="*", help="parts of the names of those to search for")
-    parser.add_argument("--from-zero", action="store_true", help="all bugs, from seed 0 on")
-    parser.add_argument("--most", type=int, default=MOST_SEEDS, help="seeds to try for each")
-    parser.add_argument("--jobs", type=int, default=AT_ONCE, help="searches at a time")
-    parser.add_argument("--tenth", type=int, choices=range(10), help="only this tenth of the bugs")
+    parser.add_argument("only", nargs="*", default=[""], help="parts of the names of the bugs")
+    parser.add_argument(
+        "--from-zero", action="store_true", help="only report which bugs the simulation finds"
+    )
+    parser.add_argument("--most", type=int, default=300, help="seeds to try for each bug")
     options = parser.parse_args()
-    bugs = select(options.only, options.tenth)
-
-    sound: set[tuple[int, str]] = set()
-
-    def attempt(shop: Workshop, bug: Bug) -> Found:
-        first = 0 if options.from_zero else RECORDED[bug.name][0]
-        is_unchanged = options.from_zero or TOPICS.get(bug) in ("elections", "reads")
-        return search(
-            shop, bug, first, options.most, sound, () if is_unchanged else NEWER_DISK_ACCESSES
-        )
-
-    began = time.monotonic()
-    found = 0
+    bugs = [bug for bug in BUGS if any(part in bug.name for part in options.only)]
+    if not bugs:
+        parser.error(f"no bug has any of {options.only} in its name")
     try:
         for bug in bugs:
             for change in bug.changes:
                 change.check()
-        for outcome in try_all(bugs, attempt, at_once=options.jobs):
-            print(outcome.row(), flush=True)
-            found += outcome.seed is not None
+        if options.from_zero:
+            found = sum(search(bug, CHECKERS, options.most, DEFAULT_FAULT_SECONDS) for bug in bugs)
+            print(f"the simulation found {found} of {len(bugs)} bugs")
+            return 0
     except WrongCheckError as error:
         print(error, file=sys.stderr)
         return 2
-    print(f"{found} of {len(bugs)} bugs found in {time.monotonic() - began:.0f} s")
-    return 0 if found == len(bugs) else 1
+    files = sorted({bug.caught_by.partition("::")[0] for bug in bugs})
+    return min(2, pytest.main(["-qq", *files], [BugCheck(bugs, options.most)]))
 
 
 if __name__ == "__main__":

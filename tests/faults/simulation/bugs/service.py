@@ -12,6 +12,7 @@ BUGS = (
         "ReadQueue.serve_confirmed",
         'if read.origin in ("", core.local_id):',
         "if True:",
+        caught_by="tests/unit/roles/test_forwarded.py::test_others_are_read_although_the_leader_s_state_machine_hangs",
     ),
     bug(
         "writes wait for the leader's machine",
@@ -20,6 +21,7 @@ BUGS = (
         "    for apply in forwarded:\n        apply.succeed()\n"
         "    own = [each for each in committed if each[1].origin in ours]",
         "    own = committed",
+        caught_by="tests/unit/roles/test_forwarded.py::test_others_write_although_the_leader_s_state_machine_hangs",
     ),
     bug(
         "leader with a late machine leads on",
@@ -27,6 +29,7 @@ BUGS = (
         "HealthHandover.on_tick",
         "self._core, self._core.is_apply_lagging()",
         "self._core, False",
+        caught_by="tests/unit/roles/test_health.py::test_who_is_late_with_its_state_machine_lets_somebody_lead_who_is_not",
     ),
     bug(
         "late server says that it is well",
@@ -34,6 +37,7 @@ BUGS = (
         "explain.update_advertised_health",
         "core.is_apply_lagging(0.5)",
         "False",
+        caught_by="tests/unit/roles/test_health.py::test_who_is_late_with_its_state_machine_lets_somebody_lead_who_is_not",
     ),
     bug(
         "late server does not campaign",
@@ -41,6 +45,7 @@ BUGS = (
         "request_vote.reason_not_to_lead",
         "    if not core.corruption.is_intact():",
         "    if core.is_apply_lagging() or not core.corruption.is_intact():",
+        caught_by="tests/unit/roles/test_follower.py::test_a_node_with_a_lagging_fsm_still_campaigns",
     ),
     bug(
         "lateness is that of the moment",
@@ -48,6 +53,7 @@ BUGS = (
         "ApplyLag.measure",
         "max(self._previous_wait, now - self._tracked_since)",
         "now - self._tracked_since",
+        caught_by="tests/unit/roles/test_health.py::test_a_slow_machine_that_has_just_got_somewhere_is_still_slow",
     ),
     bug(
         "full disk deletes nothing",
@@ -55,6 +61,7 @@ BUGS = (
         "Compaction.free_disk_space",
         "if self._pending_restore.meta is not None:",
         "if True:",
+        caught_by="tests/unit/roles/test_health.py::test_what_a_snapshot_covers_gives_way_to_commands",
     ),
     bug(
         "snapshot is due by entries alone",
@@ -62,6 +69,7 @@ BUGS = (
         "Snapshotter._should_snapshot",
         "self._has_grown(self._growth_threshold())",
         "False",
+        caught_by="tests/unit/engine/test_snapshotter.py::test_a_log_that_grows_fast_does_not_wait_for_the_next_look",
     ),
     Bug(
         "failed snapshot waits for the interval",
@@ -74,6 +82,7 @@ BUGS = (
             ),
             Change("Compaction.free_disk_space", "and self._snapshotter.failure:", "and False:"),
         ),
+        caught_by="tests/unit/roles/test_health.py::test_a_snapshot_that_found_no_room_is_taken_as_soon_as_there_is_some",
     ),
     bug(
         "size of the snapshot is not known",
@@ -81,6 +90,7 @@ BUGS = (
         "Compaction.update_size_limit",
         "max(_MIN_RETAINED_MIB, meta.size // MIB)",
         "_MIN_RETAINED_MIB",
+        caught_by="tests/unit/engine/test_snapshotter.py::test_the_retained_log_may_be_as_large_as_the_snapshot",
     ),
     bug(
         "writes wait for a backup",
@@ -88,6 +98,7 @@ BUGS = (
         "UserRestores.rejection",
         "self._current is None or not self._current.is_stored",
         "self._current is None",
+        caught_by="tests/unit/roles/test_restore.py::test_commands_succeed_while_a_backup_is_copied",
     ),
     bug(
         "tail has no bound",
@@ -95,6 +106,7 @@ BUGS = (
         "Leader.enter",
         "        core.budget.track_unwritten(core.raft_log.bytes_over_cache_limit)\n",
         "",
+        caught_by="tests/unit/roles/test_forwarded.py::test_what_waits_for_the_leader_s_own_disk_counts_until_it_is_stored",
     ),
     bug(
         "old replica stops all writes",
@@ -106,6 +118,7 @@ BUGS = (
         "            said.lacks_sessions for said in self._core.peer_headers()\n"
         "        ):\n"
         '            return "a server lacks ExactlyOnce"\n',
+        caught_by="tests/unit/roles/test_consent.py::test_an_old_nonvoter_does_not_hold_sessions_back",
     ),
     bug(
         "version is raised for the leader alone",
@@ -113,6 +126,7 @@ BUGS = (
         "Upgrades.on_tick",
         "known = min(",
         "known = max(",
+        caught_by="tests/unit/roles/test_consent.py::test_the_own_version_waits_for_a_voter_that_is_silent",
     ),
     bug(
         "silent voter does not hold a version back",
@@ -120,6 +134,7 @@ BUGS = (
         "Upgrades.on_tick",
         "if said else 0 for said in self.consent.voter_headers().values()",
         "for said in self.consent.voter_headers().values() if said",
+        caught_by="tests/unit/roles/test_consent.py::test_the_own_version_waits_for_a_voter_that_is_silent",
     ),
     bug(
         "version is never raised",
@@ -127,6 +142,7 @@ BUGS = (
         "Upgrades.on_tick",
         "if known > used:",
         "if False:",
+        caught_by="tests/unit/roles/test_consent.py::test_the_own_version_waits_for_a_voter_that_is_silent",
     ),
     bug(
         "snapshot lacks its version",
@@ -134,6 +150,7 @@ BUGS = (
         "VersionTracker.add_version_header",
         "if self._activated.breaks_old_releases() else",
         "if False else",
+        caught_by="tests/unit/engine/test_versions.py::test_a_snapshot_brings_its_version",
     ),
     bug(
         "old program restores a newer snapshot",
@@ -141,6 +158,7 @@ BUGS = (
         "VersionTracker._check_snapshot",
         "if lacking := self._describe_lacking(needed):",
         "if lacking := False:",
+        caught_by="tests/unit/engine/test_versions.py::test_a_snapshot_that_needs_more_does_not_count",
     ),
     bug(
         "old program passes a raised version",
@@ -148,6 +166,7 @@ BUGS = (
         "VersionTracker.next_batch",
         "if lacking := self._describe_lacking(needed):",
         "if lacking := False:",
+        caught_by="tests/unit/engine/test_versions.py::test_a_program_applies_all_before_an_entry_that_needs_more",
     ),
     bug(
         "kept state forgets its version",
@@ -155,5 +174,6 @@ BUGS = (
         "StateMachine.resume_at",
         "if any(self.program.supported):",
         "if self.program.sessions:",
+        caught_by="tests/unit/engine/test_versions.py::test_a_snapshot_brings_its_version",
     ),
 )

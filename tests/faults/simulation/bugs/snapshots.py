@@ -12,6 +12,7 @@ BUGS = (
         "SnapshotReceiver._log_contains",
         "            return self._core.raft_log.term_at(last.index) == last.term",
         "            return self._core.raft_log.term_at(last.index) > 0",
+        caught_by="tests/unit/engine/test_install_snapshot.py::test_a_log_that_does_not_hold_it_is_dropped_whole",
     ),
     bug(
         "start keeps a conflicting log",
@@ -19,6 +20,7 @@ BUGS = (
         "RaftLog.is_superseded_by_snapshot",
         "        return log.term != boundary.term\n",
         "        return False\n",
+        caught_by="tests/unit/engine/test_raft_log.py::test_at_start_the_log_is_kept_only_if_it_holds_the_snapshots_last_entry",
     ),
     Bug(
         "stale snapshot is installed",
@@ -36,6 +38,7 @@ BUGS = (
                 "        core.fsm.restore(meta)\n",
             ),
         ),
+        caught_by="tests/unit/engine/test_install_snapshot.py::test_a_snapshot_of_what_is_committed_is_acknowledged_and_not_installed",
     ),
     bug(
         "snapshot claims more than it holds",
@@ -43,6 +46,7 @@ BUGS = (
         "Snapshotter._write",
         'SnapshotMeta("", last.index, ',
         'SnapshotMeta("", self._log.durable_index(), ',
+        caught_by="tests/unit/engine/test_snapshotter.py::test_a_snapshot_ends_at_the_last_applied_entry",
     ),
     bug(
         "start does not read the snapshot",
@@ -50,6 +54,7 @@ BUGS = (
         "FsmRunner.start_from",
         "self._machine.restore(meta, self._runtime)",
         "self._machine.set_position(meta)",
+        caught_by="tests/unit/engine/test_startup.py::test_the_newest_snapshot_is_restored_and_counts_as_committed",
     ),
     bug(
         "half restored state machine goes on",
@@ -59,6 +64,7 @@ BUGS = (
         "            self._report_failed_trial(error)\n"
         "            raise\n",
         "            self._machine.set_position(meta)\n",
+        caught_by="tests/unit/engine/test_fsm_runner.py::test_a_restore_that_fails_poisons",
     ),
     bug(
         "backup is not tried first",
@@ -66,6 +72,7 @@ BUGS = (
         "on_snapshot_stored.begin",
         "                core.fsm.restores.start_trial(trial)\n",
         "                self._on_test_load_done(current, None)\n",
+        caught_by="tests/unit/roles/test_restore.py::test_a_backup_that_the_fsm_cannot_read_is_refused_and_removed",
     ),
     bug(
         "refused backup stays on the disk",
@@ -73,6 +80,7 @@ BUGS = (
         "UserRestores._on_test_load_done",
         "            error = self._remove_failed_snapshot(restore.meta, error)\n",
         "            pass\n",
+        caught_by="tests/unit/roles/test_restore.py::test_a_backup_that_the_fsm_cannot_read_is_refused_and_removed",
     ),
     Bug(
         "no snapshot in place of a lost one",
@@ -89,6 +97,7 @@ BUGS = (
                 "",
             ),
         ),
+        caught_by="tests/unit/roles/test_missing_snapshot.py::test_a_snapshot_is_taken_at_once_and_then_no_more_than_now_and_then",
     ),
     bug(
         "restart forgets the members in the log",
@@ -96,6 +105,7 @@ BUGS = (
         "startup._load_log",
         "    scan_configurations(core, core.raft_log.snapshot_boundary().index + 1)\n",
         "",
+        caught_by="tests/unit/engine/test_startup.py::test_a_configuration_behind_the_snapshot_is_the_latest",
     ),
     bug(
         "installed snapshot brings no members",
@@ -104,6 +114,7 @@ BUGS = (
         "            core.membership.reset(meta.configuration_index, meta.configuration)\n"
         "            core.incarnations",
         "            core.incarnations",
+        caught_by="tests/unit/engine/test_install_snapshot.py::test_the_configurations_of_a_dropped_log_are_forgotten",
     ),
     Bug(
         "user restore at a used index",
@@ -121,6 +132,7 @@ BUGS = (
                 "False",
             ),
         ),
+        caught_by="tests/unit/roles/test_restore.py::test_a_restore_is_sent_as_uncommitted_at_an_unused_index",
     ),
     bug(
         "user restore counts at once",
@@ -128,6 +140,7 @@ BUGS = (
         "UserRestores.begin",
         "            unsettled=True,\n",
         "            unsettled=False,\n",
+        caught_by="tests/unit/roles/test_restore.py::test_a_restore_is_sent_as_uncommitted_at_an_unused_index",
     ),
     bug(
         "user restore counts at its receivers",
@@ -135,6 +148,7 @@ BUGS = (
         "SnapshotSender._send",
         "                unsettled=meta.unsettled,\n",
         "                unsettled=False,\n",
+        caught_by="tests/unit/roles/test_restore.py::test_a_restore_is_sent_as_uncommitted_at_an_unused_index",
     ),
     bug(
         "user restore counts after a restart",
@@ -142,6 +156,7 @@ BUGS = (
         "startup.load_state",
         "        if meta.unsettled:\n            core.pending_restore.meta = meta\n",
         "        if False:\n            core.pending_restore.meta = meta\n",
+        caught_by="tests/unit/engine/test_pending_restore.py::test_a_restore_that_took_hold_outlives_a_crash",
     ),
     Bug(
         "reads show an uncommitted restore",
@@ -158,5 +173,6 @@ BUGS = (
                 "        if True:\n            self._complete_readers()",
             ),
         ),
+        caught_by="tests/unit/engine/test_pending_restore.py::test_readers_do_not_see_it",
     ),
 )
