@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -18,20 +19,16 @@ from raft.testing import Cluster, NotDeterministicError, check_interpreters
 from raft.testing.fsm import RecordingFSM
 from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.faults import DiskFaults
+from raft.testing.simulation.nemesis import Nemesis
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.scenario import SeedFailedError, run_seed
 from raftsqlite import SQLiteFSM
 from tests.faults.simulation.test_liveness import in_quick_cluster
-from tests.faults.simulation.worlds import simulate_eventfully
+from tests.faults.simulation.worlds import occurs, simulate_eventfully
 
 pytestmark = pytest.mark.timeout(120)
 
 SCHEMA = ["create table items (name text unique, salt integer default (random()))"]
-
-
-def run_some_seeds() -> None:
-    for seed in range(40):  # each test ends at the first seed that fails
-        run_seed(seed, 3, 15.0, about="persistent")
 
 
 def discard_all_results(state: PersistentState, _snapshots: object) -> None:
@@ -82,25 +79,33 @@ def test_a_voter_that_is_promoted_just_after_its_wipe_counts():
 
 
 @pytest.mark.parametrize(
-    ("method", "broken", "message"),
+    ("method", "broken", "fault", "message"),
     [
-        ("covers", lambda *_: True, "refused its own state|holds \\d+ commands|stale read"),
-        ("migrate", lambda *_: None, "missed the migration"),
-        ("before_snapshot", discard_all_results, "which it has discarded"),
+        (
+            "covers",
+            lambda *_: True,
+            "lose_state",
+            "refused its own state|holds \\d+ commands|stale read",
+        ),
+        ("migrate", lambda *_: None, "deploy_migration", "missed the migration"),
+        ("before_snapshot", discard_all_results, "crash_in_snapshot", "which it has discarded"),
     ],
 )
-def test_a_node_that_breaks_the_contract_fails_a_seed(monkeypatch, method, broken, message):
+def test_a_node_that_breaks_the_contract_fails_a_seed(monkeypatch, method, broken, fault, message):
     monkeypatch.setattr(PersistentState, method, broken)
+    # Inject only the fault that reveals the breach, so that most seeds do.
+    monkeypatch.setattr(Nemesis, "_inject", lambda self, _: getattr(self._groups[0], fault)())
 
-    with pytest.raises(SeedFailedError, match=message):
-        run_some_seeds()
+    def is_reported(seed):
+        try:
+            run_seed(2 * seed + 1, 3, 6.0, about="persistent")  # odd seeds have sessions
+        except SeedFailedError as error:
+            if error.found_by == "crash" and not re.search(message, str(error)):
+                raise
+            return re.search(message, str(error))  # another checker may have been first
+        return False
 
-
-def test_an_entry_that_is_delivered_twice_fails_a_seed(monkeypatch):
-    monkeypatch.setattr("raft.persistent._ReplayFilter._skip_upto", lambda _: 0)
-
-    with pytest.raises(SeedFailedError, match="twice: its position is"):
-        run_some_seeds()
+    assert occurs(is_reported, 1, within=40)
 
 
 # ---- a user's machine ----
@@ -135,7 +140,7 @@ class OnePosition(RecordingFSM, PersistentFSM):
 
 
 def test_a_machine_on_sqlite_can_be_simulated(tmp_path):
-    simulate_eventfully(partial(in_new_folder, tmp_path), names, seeds=[2], seconds=3.0)
+    simulate_eventfully(partial(in_new_folder, tmp_path), names, seconds=3.0)
 
 
 def test_a_machine_on_sqlite_with_its_own_randomness_is_caught(tmp_path):

@@ -102,7 +102,11 @@ def test_a_slow_vote_does_not_delay_the_next_election():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_transfer_waits_for_slow_disks(seed):
+def test_a_transfer_waits_for_slow_disks(seed, monkeypatch):
+    # The leader estimates the target's disk from its own, so all writes must take equally long.
+    for bound in ("_MIN_SYNC_SECONDS", "_MAX_SYNC_SECONDS"):
+        monkeypatch.setattr(f"raft.testing.simulation.disk.{bound}", 0.0025)
+
     def story(cluster, leader):
         for server in cluster.servers.values():
             server.disk.vote_seconds, server.disk.slowness = 1.5, 400.0

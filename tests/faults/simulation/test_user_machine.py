@@ -122,11 +122,11 @@ def commands(chance: random.Random) -> bytes:
 
 
 def test_a_deterministic_machine_passes() -> None:
-    simulate_eventfully(Tags, commands, seeds=range(amount(1, full=3)))
+    simulate_eventfully(Tags, commands, at_least=amount(1, full=3))
 
 
 def test_a_machine_with_versions_is_tried_by_its_newest_rules() -> None:
-    simulate_eventfully(VersionedTags, commands, seeds=range(1))
+    simulate_eventfully(VersionedTags, commands)
 
 
 @pytest.mark.parametrize("machine", [RandomTags, ClockTags, DateTags, SetOrderTags])
@@ -140,7 +140,7 @@ def test_what_only_snapshots_show_is_found_in_a_cluster(machine: Any) -> None:
     check_interpreters(machine, commands)
 
     with pytest.raises(NotDeterministicError, match=r"(?s)a replica .*seeds=\[\d+\], nodes=3"):
-        simulate(machine, commands)
+        simulate(machine, commands, seeds=range(40))
 
 
 class MisspeltTags(Tags):
@@ -198,7 +198,7 @@ def test_a_view_takes_the_place_of_the_snapshots_bytes() -> None:
     with pytest.raises(NotDeterministicError, match="the state of two interpreters"):
         check_interpreters(Shuffled, commands)
 
-    simulate_eventfully(Shuffled, commands, view=count_of, seeds=range(amount(1, full=2)))
+    simulate_eventfully(Shuffled, commands, view=count_of, at_least=amount(1, full=2))
 
 
 def test_what_another_interpreter_cannot_import_is_an_error() -> None:

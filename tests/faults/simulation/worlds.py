@@ -2,6 +2,7 @@
 
 import inspect
 from functools import wraps
+from itertools import islice
 from unittest.mock import patch
 
 from raft.testing.simulation import simulate, user_machine
@@ -57,14 +58,20 @@ def in_led_cluster(story, count=3, *, seed=1, commands=1, configure=lambda _: No
     return found[0]
 
 
-def simulate_eventfully(*arguments, **options):
-    """Call `simulate`, and fail unless its seeds had faults, commands and installed snapshots."""
-    results = []
+def occurs(case, times, within):
+    """Return True as soon as `case(seed)` has held for `times` of the first `within` seeds."""
+    return len(list(islice(filter(case, range(within)), times))) == times
+
+
+def simulate_eventfully(*arguments, at_least=1, **options):
+    """Call `simulate` with seeds from 0, until they had faults, commands and snapshot installs."""
+    missing = {"faults", "acknowledged", "installs"}
 
     def run_and_record(*arguments):
-        results.append(run_seed(*arguments))
+        result = run_seed(*arguments)
+        missing.difference_update([name for name in missing if getattr(result, name)])
 
+    seeds = (seed for seed in range(40) if missing or seed < at_least)
     with patch.object(user_machine, "run_seed", run_and_record):
-        simulate(*arguments, **options)
-    for name in ("faults", "acknowledged", "installs"):
-        assert any(getattr(each, name) for each in results), f"no {name}: choose other seeds"
+        simulate(*arguments, seeds=seeds, **options)
+    assert not missing
