@@ -8,7 +8,6 @@ that are in flight when a connection closes are still delivered.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
@@ -49,9 +48,6 @@ class Frame(NamedTuple):
     target_id: ServerID = ""
     is_large: bool = False  # True if the request carries entries or starts a snapshot transfer
     may_duplicate: bool = True  # False for forwarded commands, which must not be duplicated
-    # Bytes of `payload` that take no time to send. These are the leader's term ranges, whose size
-    # would otherwise shift the schedule of every recorded seed.
-    untimed_bytes: int = 0
 
     def request(self) -> Request:
         """Decode the frame as a request, or raise `ProtocolError`."""
@@ -300,7 +296,7 @@ class SimNetwork:
             else:
                 self.start(host, source, lambda: host.receive(frame, respond, reader))
 
-        way = self.transit_time(source.address, target, len(frame.payload) - frame.untimed_bytes)
+        way = self.transit_time(source.address, target, len(frame.payload))
         if self.duplication and self.scheduler.rng.random() < self.duplication:
             late = self.delay(target) * 4.0 ** (
                 1.0 + _LATE_DELAY_EXPONENT * self.scheduler.rng.random()
@@ -329,14 +325,7 @@ class SimNetwork:
             isinstance(request, AppendEntriesRequest) and bool(request.entries)
         )
         may_repeat = not isinstance(request, ForwardRequest)
-        frame = Frame(*encode_message(request), cluster_id, wanted, is_large, may_repeat)
-        if (
-            isinstance(request, AppendEntriesRequest | InstallSnapshotRequest)
-            and request.term_ranges
-        ):
-            _, timed = encode_message(replace(request, term_ranges=()))
-            return frame._replace(untimed_bytes=len(frame.payload) - len(timed))
-        return frame
+        return Frame(*encode_message(request), cluster_id, wanted, is_large, may_repeat)
 
     def pack_response(
         self,
