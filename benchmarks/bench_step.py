@@ -1,4 +1,4 @@
-"""Measure the CPU time of a step of a durable function, in turns with release 0.1.0.
+"""Measure the CPU time of a step of a durable function, in turns with release 0.3.0.
 
     python -m benchmarks.bench_step
 
@@ -37,7 +37,7 @@ CASES = {
     "replays": "a step and a sleep, with the replays that follow",
     "rows": "a step with 10,000 rows as argument and a sleep, with the reading and the replays",
 }
-LIMITS = {"numbers": 1.1, "order": 1.1, "replays": 1.1, "rows": 3.0}  # of the ratios
+LIMITS = {"numbers": 1.1, "order": 1.1, "replays": 1.1, "rows": 1.1}  # of the ratios
 
 
 def charge(*_: Any) -> str:
@@ -97,7 +97,7 @@ def compare(rounds: int, cases: list[str]) -> dict[str, float]:
     ratios = {}
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-bench-")))
-        with tarfile.open(ROOT / "tests" / "released" / "0.1.0" / "sources.tar.xz") as archive:
+        with tarfile.open(ROOT / "tests" / "released" / "0.3.0" / "sources.tar.xz") as archive:
             archive.extractall(folder, filter="data")
             release = folder / archive.getnames()[0]
         old, new = _start(stack, release, folder / "old"), _start(stack, ROOT, folder / "new")
@@ -111,7 +111,7 @@ def compare(rounds: int, cases: list[str]) -> dict[str, float]:
             low, ratios[case], high = statistics.quantiles(samples)
             print(
                 f"{CASES[case]}: {1e6 * statistics.median(after):.0f} us, against"
-                f" {1e6 * statistics.median(before):.0f} us with 0.1.0;"
+                f" {1e6 * statistics.median(before):.0f} us with 0.3.0;"
                 f" ratio {ratios[case]:.3f} (quartiles {low:.2f} and {high:.2f})",
                 flush=True,
             )
