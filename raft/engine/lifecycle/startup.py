@@ -9,6 +9,7 @@ from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import save_incarnation
 from raft.engine.fsm.faults import halted_at, record_halt, safe_repr
 from raft.engine.fsm.resuming import PersistentState
+from raft.engine.fsm.thread import Caller, call_directly
 from raft.engine.lifecycle.legacy_sessions import load_legacy_limit
 from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
 from raft.engine.state import (
@@ -47,8 +48,10 @@ from raft.types import (
 _log = get_logger(__name__)
 
 
-def load_state(core: Core) -> None:
+def load_state(core: Core, call: Caller = call_directly) -> None:
     """Load a new node's state from its stores. Runs on the thread that constructs the node.
+
+    Whatever reaches the state machine goes through `call`.
 
     Raises:
         IncompatibleLogStoreError: the log store does not support `restore_committed_logs`.
@@ -66,7 +69,7 @@ def load_state(core: Core) -> None:
     core.publish_cluster_id(load_cluster_id(core.stable))
     for record in (core.incarnations, core.epochs, core.feature_records, core.last_backup):
         record.load()
-    meta, lost = _restore_newest(core)
+    meta, lost = _restore_newest(core, call)
     if meta is not None:
         last = meta.last
         core.raft_log.set_snapshot_boundary(last)
@@ -101,7 +104,7 @@ def load_state(core: Core) -> None:
     settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
     core.commit_history.load(core.header.incarnation, settled, core.raft_log)
     core.halted_index = halted_at(core.stable)
-    _apply_committed(core)
+    _apply_committed(core, call)
     _check_sole_voter_version(core)
     core.publish_log()
     core.logger.info(
@@ -215,18 +218,18 @@ def _load_term(core: Core) -> None:
     core.publish_hard_state(hard_state)
 
 
-def _apply_committed(core: Core) -> None:
+def _apply_committed(core: Core, call: Caller) -> None:
     """Apply entries up to the stored commit index, before the application can read the FSM."""
     upto = core.raft_log.tracked_commit_index()
     if upto > core.state.commit_index:
         try:
-            core.fsm.apply_upto(upto)
+            call(partial(core.fsm.apply_upto, upto))
         except FSMFailedError as error:
             raise record_halt(core.stable, lambda action: action(), error) from error.__cause__
         core.apply_committed(upto)
 
 
-def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
+def _restore_newest(core: Core, call: Caller) -> tuple[SnapshotMeta | None, EntryID | None]:
     """Restore the newest readable snapshot, and return `(restored, lost)`.
 
     `restored` is None if there is no snapshot. `lost` is the last entry of a newer snapshot that is
@@ -238,12 +241,12 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     # deletion.
     listed = core.snapshots.list()
     usable = usable_snapshots(listed, core.log_store, read_replacing_snapshot(core.stable))
-    start: Callable[[SnapshotMeta], None] = partial(core.fsm.start_from, read=read)
+    start: Callable[[SnapshotMeta], None] = partial(_start_from, core, call, read=read)
     if (persistent := core.fsm.persistent) is not None:
         is_valid = unfinished == NO_ENTRY or not usable
         own_ids = load_own_cluster_ids(core.stable)
-        persistent.load(lambda: core.cluster_id, own_ids, is_valid=is_valid)
-        start = partial(_start_persistent_machine, core, persistent)
+        call(partial(persistent.load, lambda: core.cluster_id, own_ids, is_valid=is_valid))
+        start = partial(_start_persistent_machine, core, call, persistent)
     for meta in listed:
         if meta not in usable:
             core.logger.warning("ignoring uncommitted user restore id=%s", meta.id)
@@ -258,14 +261,20 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     return restored, None if is_newest or newest == NO_ENTRY else newest
 
 
-def _start_persistent_machine(core: Core, persistent: PersistentState, meta: SnapshotMeta) -> None:
+def _start_from(core: Core, call: Caller, meta: SnapshotMeta, *, read: bool) -> None:
+    call(partial(core.fsm.start_from, meta, read=read))
+
+
+def _start_persistent_machine(
+    core: Core, call: Caller, persistent: PersistentState, meta: SnapshotMeta
+) -> None:
     """Start from a snapshot, and restore it only if the machine's own state is behind it."""
     if persistent.covers(meta.last):
-        core.fsm.start_from(meta, read=False)
+        _start_from(core, call, meta, read=False)
         return
     mark_restore_started(core.stable, meta.last)
     persistent.before_restore()  # if this restore fails, an older snapshot must be restored too
-    core.fsm.start_from(meta, read=True)
+    _start_from(core, call, meta, read=True)
     if core.fsm.restores.failure is None:
         mark_restore_finished(core.stable, meta.last)
 
