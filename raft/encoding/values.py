@@ -35,7 +35,7 @@ def find_unsupported_type(value: object) -> type | None:
         found.append(type(item))
         encoder.encode(None)
 
-    with suppress(cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError):
+    with suppress(Exception):  # encoding may run the user's code
         cbor2.dumps(value, default=note)
     return next(iter(found), None)
 
@@ -62,19 +62,20 @@ def _encode_frozen_date(encoder: cbor2.CBOREncoder, value: Any) -> None:
         encoder.encode(cbor2.CBORTag(0, value.isoformat().replace("+00:00", "Z")))
 
 
-def load_value(data: bytes) -> Any:
+def load_value(data: bytes, *, any_keys: bool = False) -> Any:
     """Decode an application value, including tagged types such as dates.
 
     Raise `ProtocolError` if the data is invalid. Map keys and set members must be strings, bytes or
     64-bit numbers. With other types, an attacker could craft thousands of keys with the same hash,
-    and building the dict would take minutes.
+    and building the dict would take minutes. Pass `any_keys` only for data from a trusted node.
     """
     try:
         return cbor2.loads(data, semantic_decoders=_TAG_DECODERS, strict_hashable_types=True)
     # Strict mode also rejects numeric keys, so retry with a slower check.
     except Exception as first_error:
         try:
-            _check_keys(data)
+            if not any_keys:
+                _check_keys(data)
             value = cbor2.loads(data, semantic_decoders=_TAG_DECODERS)
         except Exception as error:
             raise ProtocolError(f"value is not CBOR: {error}") from error

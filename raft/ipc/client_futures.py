@@ -9,7 +9,7 @@ from concurrent import futures
 from typing import Any
 
 from raft.compat.texts import is_unknown_method
-from raft.encoding.results import Raised, decode_result, undecodable_result
+from raft.encoding.results import Raised, decode_answer, undecodable_result
 from raft.errors import ForkedProcessError, NotAppliedError, ProtocolError
 from raft.futures import STANDALONE, IndexFuture
 from raft.runtime import THREADS, start_thread
@@ -61,7 +61,7 @@ def complete_from_reply(future: IndexFuture[Any], reply: futures.Future[Any]) ->
     index, packed = reply.result(0)
     future.set_index(index)
     try:
-        outcome = decode_result(packed)
+        outcome = decode_answer(packed)
     except (ProtocolError, ValueError, TypeError) as unreadable:
         outcome = Raised(undecodable_result(unreadable))
     if isinstance(outcome, Raised):

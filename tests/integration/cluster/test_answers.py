@@ -1,0 +1,151 @@
+"""Test what a client in another process receives from the state machine."""
+
+import datetime
+import decimal
+import enum
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pydantic
+import pytest
+from django.core.exceptions import ValidationError
+from pydantic_core import PydanticCustomError
+
+from raft import ExactlyOnce, FSMError, Log, RaftClient
+from raft.encoding.results import Raised, decode_result, dump_answer
+from raft.encoding.values import dump_value
+from raft.endpoint import Endpoint
+from raft.ipc.admin import encode_result
+from raft.ipc.batching import ClientBatcher
+from raft.sessions import Operation, encode_open_session
+from raft.testing.cluster import Cluster
+from tests.integration.cluster.helpers import ANSWER
+
+
+class Tickets:
+    def __init__(self):
+        self.event = {"sold": 0}
+
+    def apply(self, log):
+        self.event["sold"] += 1
+        return self.query(b"")
+
+    def query(self, question):
+        return self.outcome()
+
+    def outcome(self):
+        return self.event
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, reader):
+        pass
+
+
+@pytest.fixture(params=[ExactlyOnce, lambda fsm: fsm], ids=["sessions", "plain"])
+def served(request, tmp_path):
+    fsm = Tickets()
+    with (
+        Cluster(1, make_fsm=lambda: request.param(fsm)) as cluster,
+        Endpoint(node := cluster.leader().node, tmp_path / "s"),
+        RaftClient(tmp_path / "s") as client,
+    ):
+        key = "id" if request.param is ExactlyOnce else None
+
+        def call():
+            return client.call(b"x", ANSWER, operation_id=key)
+
+        ways = call, call, lambda: client.apply(b"x").result(ANSWER), lambda: client.query(b"")
+        yield SimpleNamespace(fsm=fsm, node=node, client=client, ways=ways)
+
+
+def test_each_caller_gets_the_record_as_its_own_command_left_it(served):
+    applied = [served.client.apply(b"buy") for _ in range(100)]
+    with ThreadPoolExecutor(8) as pool:
+        results = list(pool.map(served.client.call, [b"buy"] * 100))
+    results += [future.result(ANSWER) for future in applied]
+
+    assert sorted(each["sold"] for each in results) == list(range(1, 201))
+    assert served.node.call(b"buy") is served.fsm.event
+
+
+def test_an_answer_that_is_sent_late_shows_no_later_command(served):
+    future, _ = ClientBatcher(served.node).query(b"", ANSWER, False)
+    future.result(ANSWER)
+    served.node.call(b"buy")
+
+    assert decode_result(encode_result(future)) == {"sold": 0}
+
+
+def test_decimals_dates_and_uuids_can_be_keys(served):
+    day, now = datetime.date(2026, 1, 1), datetime.datetime.now(datetime.UTC)
+    sales = dict.fromkeys([decimal.Decimal("9.99"), day, now, uuid.UUID(int=7), (1, 2)], 1)
+    served.fsm.outcome = lambda: sales
+
+    assert [way() for way in served.ways] == [sales] * 4
+
+
+class Reason(enum.Enum):
+    CLOSED = 1
+
+
+class RefusedError(Exception):
+    def __init__(self):
+        self.reason, self.poll, self.count = Reason.CLOSED, SimpleNamespace(name="tea"), 3
+
+    def __str__(self):
+        return f"{self.poll.name} is closed"
+
+
+class Order(pydantic.BaseModel):
+    count: int = pydantic.Field(gt=0)
+    name: str
+    size: str
+
+    @pydantic.field_validator("name", "size")
+    @classmethod
+    def check(cls, value):
+        raise ValueError("taken") if value else PydanticCustomError("empty", "is empty")
+
+
+def throw(error):
+    raise error
+
+
+ERRORS = {
+    "enum": (lambda: throw(RefusedError()), lambda e: (e.reason, e.count)),
+    "django": (
+        lambda: throw(ValidationError("%s is %s", "late", ("it", "over"))),
+        lambda e: (e.messages, e.code),
+    ),
+    "fields": (lambda: throw(ValidationError({"a": ["x", "y"]})), lambda e: e.message_dict),
+    "pydantic": (lambda: Order(count=0, name="a", size=""), lambda e: e.json()),
+    "decimal": (lambda: decimal.Decimal("x"), lambda e: e.args),
+    "group": (lambda: throw(ExceptionGroup("all", [KeyError(1)])), lambda e: repr(e.exceptions)),
+}
+
+
+@pytest.mark.parametrize(("fail", "content"), ERRORS.values(), ids=ERRORS)
+def test_an_exception_that_is_not_plain_data_keeps_its_class(served, fail, content):
+    served.fsm.outcome = fail
+    original = served.node.apply(b"x").exception(ANSWER)
+
+    for way in served.ways:
+        with pytest.raises(type(original)) as caught:
+            way()
+        assert (str(caught.value), content(caught.value)) == (str(original), content(original))
+        assert [__file__ in note for note in caught.value.__notes__] == [True]
+
+
+def test_earlier_releases_get_the_same_stored_bytes_and_can_read_the_answer():
+    fsm = ExactlyOnce(Tickets())
+    fsm.fsm.outcome = ERRORS["enum"][0]
+    session = fsm.apply(Log(1, 1, extensions=encode_open_session("n1", b"1234", 60)))
+    with pytest.raises(RefusedError):
+        fsm.apply(Log(2, 1, extensions=Operation(session, 1, 1).encode()))
+
+    stored = [2, __name__, "RefusedError", "tea is closed", None, {"__notes__": []}]
+    assert list(fsm._rows())[-1] == ("answer", 1, 2, dump_value(stored))
+    assert type(decode_result(dump_answer(Raised(RefusedError()))).error) is FSMError
