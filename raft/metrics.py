@@ -223,6 +223,9 @@ METRICS: Mapping[str, Metric] = {
     "raft.replica.diverged": _counter(
         "comparisons in which a server's state differed from the others", "peer_id"
     ),
+    "raft.fsm.resultsDiffer": _gauge(
+        "1 while results differ between servers (on the leader), or since a restart"
+    ),
     "raft.fsm.failedCommands": _counter("commands for which FSM.apply raised an exception"),
     "raft.fsm.pending": _gauge("entries that are committed but not yet applied"),
     "raft.runs.count": _gauge(

@@ -69,7 +69,13 @@ groups:
         expr: raft_replica_diverged_total unless raft_replica_diverged_total == raft_replica_diverged_total offset 1h
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.peer_id }} has another state than the others. `raft doctor` says what to do."
+          summary: "{{ $labels.peer_id }} differs from another server. `raft doctor` says what to do."
+
+      - alert: RaftResultsDiffer
+        expr: raft_fsm_results_differ > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node_id }} has seen two results of one command. `raft doctor` names the entry."
 
       - alert: RaftCertificateEnds
         expr: raft_certificate_seconds_left < 14 * 86400

@@ -60,6 +60,7 @@ tests:
       - {series: 'raft_snapshot_failed_total{job="raft", instance="a", node_id="n1"}', values: _x10 1x10}
       - {series: 'raft_voter_replaced_total{job="raft", instance="a", node_id="n1"}', values: 1x65 2x10}
       - {series: 'raft_replica_diverged_total{job="raft", instance="a", node_id="n1", peer_id="n3"}', values: _x10 1x10}
+      - {series: 'raft_fsm_results_differ{job="raft", instance="a", node_id="n1"}', values: 0x10 1x10}
       - {series: 'raft_certificate_seconds_left{job="raft", instance="a", node_id="n1"}', values: 86400x20}
     alert_rule_test:
       - eval_time: 15m
@@ -84,10 +85,15 @@ tests:
           - exp_labels: {severity: warning, job: raft, instance: a, node_id: n1}
             exp_annotations: {summary: "n1 has met a voter that lost its data, and does not count its vote. `raft doctor` names it."}
       - eval_time: 15m
+        alertname: RaftResultsDiffer
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raft, instance: a, node_id: n1}
+            exp_annotations: {summary: "n1 has seen two results of one command. `raft doctor` names the entry."}
+      - eval_time: 15m
         alertname: RaftStatesDiffer
         exp_alerts:
           - exp_labels: {severity: critical, job: raft, instance: a, node_id: n1, peer_id: n3}
-            exp_annotations: {summary: "n3 has another state than the others. `raft doctor` says what to do."}
+            exp_annotations: {summary: "n3 differs from another server. `raft doctor` says what to do."}
       - eval_time: 15m
         alertname: RaftServerDown
         exp_alerts:

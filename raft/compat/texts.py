@@ -20,6 +20,9 @@ METHOD_NOT_OFFERED = "this endpoint does not offer"
 NOT_RESTORED_YET = "the FSM was not restored yet"
 """The `SnapshotError` of a query that meets a pending restore. Shared parts then ask again."""
 
+DEVELOPMENT_ADDRESS = "dev:0"
+"""The address of a development node, which its folder stores."""
+
 UNEXPECTED_COMMAND = "unexpected command"
 """The error with which hashicorp/raft rejects an unknown RPC, such as a pre-vote."""
 

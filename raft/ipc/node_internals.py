@@ -13,6 +13,7 @@ from raft.config import Config
 from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
+from raft.engine.fsm.result_checks import ACCEPT
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.versions import VersionTracker
 from raft.engine.membership.feature_records import FeatureRecords
@@ -20,7 +21,9 @@ from raft.errors import NotLeaderError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
 from raft.messages import RPC, RPCHeader, SnapshotReader
 from raft.node import Raft
-from raft.types import ServerID, SnapshotMeta
+from raft.types import LogType, ServerID, SnapshotMeta
+
+_ACCEPT_TIMEOUT = 30.0  # seconds
 
 
 class NodeInternals(Protocol):
@@ -56,6 +59,13 @@ def restore_after_backup(node: Raft, meta: SnapshotMeta, reader: SnapshotReader)
     If the restore fails, the node loads that snapshot and replays the entries after it.
     """
     node._restore(meta, reader, None, can_roll_back=True)
+
+
+def accept_results(node: Raft) -> int:
+    """End the findings about different results on all servers. Return the barrier's index."""
+    barrier = node._submit_apply(LogType.BARRIER, b"", ACCEPT, _ACCEPT_TIMEOUT)
+    barrier.result(_ACCEPT_TIMEOUT)
+    return barrier.index()
 
 
 def supported_shared_versions(node: Raft) -> dict[ServerID, int | None]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raft.compat.texts import DEVELOPMENT_ADDRESS
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
 from raft.transport import InmemTransport
 
 _NAME = "dev"
-_ADDRESS = "dev:0"
 _LOCK_TIMEOUT = 3.0  # seconds to wait for a previous process to release the data directory
 
 
@@ -19,5 +19,7 @@ def open_dev_node(folder: str | Path, fsm: FSM) -> Raft:
 
     It opens no port, so several can run on one machine, and other users cannot connect to it.
     """
-    transport = InmemTransport(_ADDRESS)
-    return open_node(folder, fsm, _NAME, {_NAME: _ADDRESS}, transport=transport, wait=_LOCK_TIMEOUT)
+    transport = InmemTransport(DEVELOPMENT_ADDRESS)
+    return open_node(
+        folder, fsm, _NAME, {_NAME: DEVELOPMENT_ADDRESS}, transport=transport, wait=_LOCK_TIMEOUT
+    )

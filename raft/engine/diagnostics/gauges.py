@@ -62,6 +62,8 @@ class Gauges:
             emit("raft.replication.lag", lag, (("peer_id", peer),))
         self._lags = lags
         leads = now.role is RaftState.LEADER
+        finding = (leads and core.result_finding) or core.fsm.checks.record.findings.changed
+        emit("raft.fsm.resultsDiffer", float(bool(finding)))
         if leads or self._was_leader:
             emit("raft.leader.oldestLogAge", self._oldest_log_age() if leads else 0.0)
         self._was_leader = leads

@@ -69,7 +69,9 @@ class Snapshotter:
         self.failure = ""  # the error of the latest snapshot, or empty if it succeeded
         self._reloaded = False
         self._stopped = False
+        self._is_taking = False
         fsm.on_growth = self._wakeup.open
+        fsm.checks.hasher.is_taking_snapshot = lambda: self._is_taking
 
     def request(self, future: SnapshotFuture) -> None:
         """Request a snapshot now, regardless of the threshold. Thread-safe."""
@@ -242,6 +244,7 @@ class Snapshotter:
             self._logger.exception("snapshot failed")
 
     def _take(self) -> SnapshotMeta:
+        self._is_taking = True
         try:
             with measure(self._world.metrics, "raft.snapshot.takeSnapshot"):
                 meta = self._capture_and_write()
@@ -251,6 +254,8 @@ class Snapshotter:
             self.failure = describe_error(error)
             count(self._world.metrics, "raft.snapshot.failed")
             raise
+        finally:
+            self._is_taking = False
         self.failure = ""
         return meta
 

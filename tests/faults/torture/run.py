@@ -116,7 +116,7 @@ class Round:
                 "share with a leader": world.looks_with_leader / max(1, world.looks),
                 "starts": sum(server.starts for server in world.servers.values()),
                 "installs": [server.installs() for server in world.servers.values()],
-                "wrong": nemesis.wrong + wrong,
+                "wrong": nemesis.wrong + wrong + _false_alarms(world),
                 "waits": nemesis.waits,
             }
 
@@ -152,12 +152,18 @@ def _check_bank(world: World, book: Book, faults: Counter[str]) -> list[str]:
     print(f"servers={len(logs)}", *(f"{name}={count}" for name, count in figures.items()))
     print(" ", *(f"{name}={count}" for name, count in sorted(faults.items())), flush=True)
     wrong = [f"{name} refused its state" for name in logs if "StateMismatchError" in logs[name]]
-    wrong += [f"{name} saw another outcome" for name in logs if "another outcome" in logs[name]]
+    wrong += _false_alarms(world)
     try:
         text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
     except TortureError as error:
         return [*wrong, *book.wrong, str(error)]
     return wrong + book.violations(json.loads(text))
+
+
+def _false_alarms(world: World) -> list[str]:
+    """Return the logged findings about results, which no deterministic program may cause."""
+    lines = [line for server in world.servers.values() for line in server.log().splitlines()]
+    return [line for line in lines if "had one result" in line or "has another result" in line]
 
 
 def _common_state(world: World) -> str | None:

@@ -111,6 +111,7 @@ def test_a_folder_that_an_application_never_wrote_to_is_free():
 def test_an_older_folder_starts_with_a_warning_and_takes_no_snapshot(caplog):
     sell()
     remove_record()
+    next(Path().rglob("raft.results")).unlink()  # an older folder lacks this too
 
     with start_node("") as node:
         assert "no application is named" in caplog.text

@@ -22,7 +22,7 @@ _HERE = Path(__file__).parent
 _VIRTUAL_TIME = {
     *("call", "departures", "elections", "exactly_once", "failing_commands", "failing_disk"),
     *("forgetful_voters", "isolation", "lost_snapshots", "membership", "peers", "preferred_leader"),
-    *("replication", "restart", "snapshots_of_users", "transfer", "user_restore"),
+    *("replication", "restart", "result_checks", "snapshots_of_users", "transfer", "user_restore"),
 }
 
 

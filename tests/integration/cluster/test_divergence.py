@@ -266,6 +266,6 @@ def test_versions_that_answer_a_command_differently_are_named_without_a_digest(
 
         leader.node.apply(b"new").error(ANSWER)
 
-        cluster.wait_for(lambda: any("different versions" in s for s in leader.node.explain()))
-        said = next(s for s in leader.node.explain() if "different versions" in s)
+        cluster.wait_for(lambda: any("had one result" in s for s in leader.node.explain()))
+        said = next(s for s in leader.node.explain() if "had one result" in s)
         assert is_old or odd.id in said

@@ -39,6 +39,7 @@ def test_a_configuration_store_hears_the_members_after_an_install_and_after_a_re
         cluster.leader()
 
 
+@pytest.mark.real_time
 def test_a_configuration_store_hears_of_the_members_that_a_recovery_gives_it() -> None:
     with Cluster(1) as cluster:
         member = cluster.leader()

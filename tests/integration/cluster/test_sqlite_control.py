@@ -233,13 +233,15 @@ def test_an_aborted_command_fails_again_in_a_replay_without_a_budget(servers, mo
 
 
 @pytest.mark.slow
-def test_a_server_with_other_results_is_noticed_until_the_data_is_compared(servers):
-    servers.deploy([USERS], [servers.followers()[0]], apply=lambda db, command: 7)
-    servers.sql("select 1", servers.leader())
+def test_a_server_that_changes_other_rows_is_noticed_although_its_results_are_equal(servers):
+    def apply(db, command):
+        db.execute("create table t (v)")
+        db.execute("insert into t select 1 where ?", [threading.current_thread().name < "raft-n3"])
 
-    servers.wait_for_finding("had another outcome")
-    servers.assert_equal()
-    wait_for(lambda: not servers.findings("had another outcome"), PATIENCE)
+    servers.deploy([USERS], apply=apply)
+    servers.leader().node.call(b"x", PATIENCE)
+
+    servers.wait_for_finding("had one result on n1 and n2, another on n3")
 
 
 def test_different_versions_of_sqlite_are_reported(servers, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 
 from raft import LogType
 from raft.codec import decode_message, encode_message
-from raft.encoding.sql_control import FAILED, Action, Outcomes, Report, parse_control_entry
+from raft.encoding.sql_control import FAILED, Action, Report, parse_control_entry
 from raft.engine.fsm.versions import Versions, make_version_entry, parse_version_entry
 from raft.engine.inbox_messages import Apply, NewerTermSeen
 from raft.engine.roles.follower import Follower
@@ -45,7 +45,8 @@ class Machine(Versioned, PersistentFSM):
     def load_position(self, *_):
         return None
 
-    store_position = checksum_at = start_rules = set_budget = load_position
+    changed_rows = property(lambda _: {})
+    store_position = start_rules = set_budget = load_position
 
 
 def upgraded(name, own=0, **fields):
@@ -215,7 +216,7 @@ def test_a_large_version_of_the_application_is_not_taken_for_rules(own):
 
 @pytest.mark.parametrize("versions", [(0, 0), (0, 3, 64), (4, 3, 1024, 1)])
 def test_a_report_survives_the_wire(versions):
-    report = Report(1, 3_040_001, 2**63 - 1, 5, Outcomes(4, -1, 2**32 - 1), 3, 2**32 - 1, 2)
+    report = Report(1, 3_040_001, 2**63 - 1, 5, 3, 2**32 - 1, 2)
     header = replace(program("n2"), versions=versions, sql=report.encode())
     message = AppendEntriesResponse(header, 1, 1, True)
 

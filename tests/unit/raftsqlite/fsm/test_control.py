@@ -157,50 +157,9 @@ def test_different_scripts_have_different_verdicts(machine):
     assert rehearse(machine, "select 1") != rehearse(machine, "select 2")
 
 
-# ---- the running hash ----
+def test_the_changed_rows_of_each_command_are_reported(start):
+    machine = start()
+    machine.control.changed_rows.clear()
+    machine.batch(insert("a"), insert("b"), "select 1", "delete from t")
 
-
-def checksum(machine):
-    return machine.control.report().outcomes.checksum
-
-
-def test_the_hash_ignores_batches_restarts_and_restores(start):
-    commands = [insert("a"), insert("a"), "update t set v = 1", "select * from t", insert("b")]
-    batched, single, restored = start(), start(), start()
-    batched.batch(*commands)
-    for command in commands[:-1]:
-        single.batch(command)
-        single.restart()
-    restored.restore(single.snapshot())
-    restored.index = single.index
-    for each in (single, restored):
-        each.batch(commands[-1])
-
-    assert checksum(batched) == checksum(single) == checksum(restored) != 0
-
-
-@pytest.mark.parametrize(
-    ("one", "other"),
-    [
-        ("select 1", "select 2"),
-        ("select 1", "select missing"),
-        (insert("a"), "select missing"),
-        ("delete from t", "delete from t where 0"),
-    ],
-)
-def test_the_hash_shows_another_result_error_or_count_until_it_restarts(start, one, other):
-    first, second = start(SCHEMA, insert("a")), start(SCHEMA, insert("a"))
-    first.batch(one, "select 1")
-    second.batch(other, "select 1")
-    theirs = second.control.report().outcomes
-    assert first.control.checksum_at(theirs) not in (None, theirs.checksum)
-
-    for each in (first, second):
-        each.control.restart_outcomes(each.log())
-    assert first.control.report().outcomes == second.control.report().outcomes
-
-
-def test_the_hash_ignores_the_order_of_a_set(start):
-    first, second = start(), start()
-    assert list(first.run(lambda _: {0, 8})) != list(second.run(lambda _: {8, 0}))
-    assert checksum(first) == checksum(second)
+    assert list(machine.control.changed_rows.values()) == [1, 1, 0, 2]

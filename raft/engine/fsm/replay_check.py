@@ -1,0 +1,114 @@
+"""Notices a replay that changes a result which this server has acknowledged.
+
+A reworded result, or one with a duration, changes without harm. So a clean stop stores a hash of
+the state, and a replay that reaches the same state is not reported. Results that other servers
+have acknowledged are left to those, because this replay may have repaired a wrong state.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from raft.engine.fsm.marks import RAISED, differ
+from raft.engine.fsm.result_record import ResultRecord
+from raft.engine.fsm.state_hash import StateHasher, are_comparable
+from raft.logs import Logger
+from raft.types import NO_INDEX, Log, ServerID
+
+
+class ReplayCheck:
+    """Compares replayed entries with the record. FSM thread only, except for `describe`."""
+
+    def __init__(
+        self, server_id: ServerID, record: ResultRecord, hasher: StateHasher, logger: Logger
+    ) -> None:
+        self._server_id, self._record = server_id, record
+        self._hasher, self._logger = hasher, logger
+        self.keep_copy: Callable[[], str] = str  # copies the stores, and returns the folder
+        self.is_development = False  # there the code changes all day, so only log
+        self.has_acknowledged = False
+        self.suspects: list[int] = []  # the changed entries that have not been judged yet
+        self._has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
+
+    def compare(self, log: Log, mark: int, acknowledged: int) -> None:
+        """Note the replay of an entry that this server has acknowledged."""
+        self.has_acknowledged = self._has_compared = True
+        self._is_repeated |= log.index == self._record.findings.changed
+        if differ(mark, acknowledged):
+            self.suspects.append(log.index)
+
+    def at_last_stop(self) -> None:
+        """Compare the state, now that the replay has reached the position of the last stop."""
+        before = self._record.findings.stopped_state
+        if self.suspects and are_comparable(before, now := self._hasher.hash_and_wait()):
+            self._is_confirmed = now != before
+            if now == before:
+                self._excuse(self.suspects)
+
+    def _excuse(self, indexes: list[int]) -> None:
+        for index in indexes:
+            self._record.accept(index)
+            self._has_varied = True
+        self.suspects = sorted(set(self.suspects) - set(indexes))
+
+    def finish(self, end: int) -> None:
+        """Judge a replay that has reached `end`, the last entry that was applied before it."""
+        record, found = self._record, self._record.findings
+        if self.is_development and self.suspects:
+            self._logger.info("the replay has changed a result index=%d", self.suspects[0])
+            self._excuse(self.suspects)
+        elif found.results_vary and not self._is_confirmed:
+            varied = [i for i in self.suspects if RAISED not in record.slot(i)[2:]]
+            self._excuse(varied)
+        if self._has_compared:
+            found.results_vary = self._has_varied
+        if self.suspects and not found.changed:
+            found.copy_name, found.copy_end = self._copy_stores(), end
+        if self._is_repeated or not found.changed:  # or else a snapshot has the changed state
+            found.changed = self.suspects[0] if self.suspects else NO_INDEX
+        self.reset()
+        record.save()
+        if found.changed:
+            self._logger.error("%s", self.describe())
+
+    def reset(self) -> None:
+        """Forget the replay so far."""
+        self.suspects = []
+        self._has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
+
+    def _copy_stores(self) -> str:
+        """Keep the snapshots and the log. On this thread, no snapshot can replace them first."""
+        try:
+            return os.path.basename(self.keep_copy())
+        except Exception as error:  # noqa: BLE001 - any error of a store; the node must go on
+            self._logger.error("failed to keep a copy of the snapshots and the log error=%s", error)
+            return ""
+
+    def on_stop(self, position: int) -> None:
+        """Store the hash of the state at a clean stop."""
+        record, found = self._record, self._record.findings
+        is_needed = self.has_acknowledged and record.path and not self.is_development
+        if is_needed and position == record.highest and not found.changed:
+            found.stopped, found.stopped_state = position, self._hasher.hash_and_wait()
+            record.save()
+
+    def describe(self) -> str:
+        """Return the finding, or "" if there is none. For any thread."""
+        found, path, own = self._record.findings, self._record.path, self._server_id
+        if not found.changed:
+            return ""
+        way_back = "restore a backup"
+        if found.copy_name and path is not None:
+            way_back = (
+                f"run `raft backup earlier.raft --before {found.copy_end + 1} --from"
+                f" {path.with_name(found.copy_name)}` on {own} with that code, and `raft restore"
+                " earlier.raft`"
+            )
+        return (
+            f"Since a restart, entry {found.changed} has another result than {own} had"
+            " acknowledged: `apply` has changed or is not deterministic, or snapshots lack a part"
+            " of the state. To undo a change, restart all servers with the earlier code. If this"
+            f" finding stays, {way_back}, which drops later writes. If the present state is right,"
+            " run `raft accept-results`, and keep durations and host names out of results."
+        )

@@ -1,0 +1,259 @@
+"""A server's part in comparing results. The leader's is in `leadership/result_comparison.py`.
+
+Results may differ in a correct program, and so may the snapshots of equal states. So results select
+the entry, and the state confirms it:
+
+1. Each header has a `Report`, with checksums of the server's recent marks.
+2. If one differs from its own, the leader appends a `CHECK` with its marks. Each server reports the
+   first entry at which it differs, and a hash of its state.
+3. The leader appends a `VERDICT`. If the states differ too, each server stores its mark of that
+   *disputed* entry, and reports it from then on. So every later leader has the finding.
+
+These entries are barriers, which other releases skip. None changes a state or a decision.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import pairwise
+from operator import mul
+from typing import NamedTuple
+
+from raft.codec import loads
+from raft.engine.fsm.marks import NOT_APPLIED, RAISED, differ
+from raft.engine.fsm.replay_check import ReplayCheck
+from raft.engine.fsm.result_record import WINDOW, ResultRecord
+from raft.engine.fsm.state_hash import PENDING, StateHasher
+from raft.errors import ProtocolError
+from raft.futures import AnyFuture
+from raft.logs import Logger
+from raft.types import NO_INDEX, Log, LogType, ServerID, SnapshotMeta
+
+# The extensions of the barriers. Their data is a list of the arguments of their handlers.
+CHECK, VERDICT, ACCEPT = b"results check", b"results verdict", b"results accept"
+BARRIERS = (CHECK, VERDICT, ACCEPT)
+_BARRIER = LogType.BARRIER  # looking up an enum's member costs as much as a call
+MAX_COMPARED = WINDOW // 2  # entries; the rest of the ring allows for the age of a report
+# Servers have marks from different entries on. So the checksums are of ever longer ranges, which
+# end this far before the applied entry.
+_DISTANCES = (MAX_COMPARED, 4096, 512, 64, 16, 4, 1, 0)
+_REPORT = struct.Struct(f">8Q{len(_DISTANCES)}I")
+_MODULUS = (1 << 30) - 35  # a prime
+
+
+class Report(NamedTuple):
+    """The content of `RPCHeader.results`. Ranges of entries exclude their start."""
+
+    start: int  # the server has the marks after this entry
+    applied: int
+    checked: int  # this and the next two are those of `Findings`
+    disputed: int
+    disputed_mark: int
+    answered: int  # the latest `CHECK`
+    differing: int  # the first entry that differed from the leader's there, or 0
+    state: int  # the hash of the state there
+    checksums: tuple[int, ...] = ()
+
+    def ranges(self) -> list[tuple[int, int]]:
+        """Return the range of each checksum."""
+        bounds = [*(self.applied - each for each in _DISTANCES), min(self.checked, self.applied)]
+        return list(pairwise(sorted(max(self.start, each) for each in bounds)))
+
+    @classmethod
+    def decode(cls, data: bytes) -> Report | None:
+        """Parse a report, and ignore any fields that later releases have added."""
+        if len(data) < _REPORT.size:
+            return None
+        fields = _REPORT.unpack_from(data)
+        return cls._make((*fields[:8], fields[8:]))
+
+
+class _Answer(NamedTuple):
+    check: int
+    start: int
+    marks: tuple[int, ...]  # the ring may have lost them when the verdict comes
+    differing: int
+    state: AnyFuture[int]
+
+
+def _unpack(marks: bytes) -> tuple[int, ...]:
+    return struct.unpack(f"<{len(marks) // 8}Q", marks)
+
+
+class ResultChecks:
+    """Records one server's results, and answers the leader's barriers."""
+
+    def __init__(
+        self, server_id: ServerID, record: ResultRecord, hasher: StateHasher, logger: Logger
+    ) -> None:
+        self._server_id, self.record, self.hasher = server_id, record, hasher
+        self.replay = ReplayCheck(server_id, record, hasher, logger)
+        self.on_news: Callable[[], None] = lambda: None  # makes the node send a new report
+        # Returns True if the machine has not really applied a replayed entry with this mark.
+        self.was_skipped: Callable[[int, int], bool] = lambda _index, _mark: False
+        self.startup_index = NO_INDEX  # the last entry that may have been applied before the start
+        self._start = self._applied = NO_INDEX
+        self._is_replaying = record.highest > NO_INDEX
+        self._answer: _Answer | None = None
+
+    # ---- for any thread ----
+
+    def report(self) -> Report | None:
+        """Return the report without checksums, or None during a replay."""
+        applied, found, answer = self._applied, self.record.findings, self._answer
+        if self._is_replaying:
+            return None
+        answered = NO_INDEX, NO_INDEX, 0
+        if answer is not None:
+            state = answer.state.result() if answer.state.done() else PENDING
+            answered = answer.check, answer.differing, state
+        start = max(self._start, applied - MAX_COMPARED)
+        return Report(start, applied, found.checked, found.disputed, found.disputed_mark, *answered)
+
+    def encoded_report(self) -> bytes:
+        """Return the value for `RPCHeader.results`."""
+        if (report := self.report()) is None or not report.applied:
+            return b""
+        return _REPORT.pack(*report[:8], *(self.checksum(*each) or 0 for each in report.ranges()))
+
+    def checksum(self, start: int, end: int) -> int | None:
+        """Return the checksum of a range of marks, or None if some are unknown."""
+        if not (self._start <= start < end <= self._applied):
+            return None
+        # `zlib` would release the GIL, and a busy node's main thread would wait to get it back.
+        found = int.from_bytes(self.record.marks(start, end)) % _MODULUS
+        return found if self.record.mark(start + 1) else None
+
+    def outcome(self, index: int) -> str:
+        """Return "returned", "raised" or "skipped" for a recent command, and otherwise ""."""
+        names = {0: "", RAISED: "raised", NOT_APPLIED: "skipped"}
+        return names.get(self.record.mark(index), "returned")
+
+    # ---- on the FSM thread ----
+
+    def start_at(self, meta: SnapshotMeta) -> None:
+        """Continue after a snapshot. One from elsewhere replaces the state, and ends findings."""
+        if meta.index > self.record.highest and not meta.unsettled:
+            self._clear(meta.index)
+        start = meta.index
+        while start > meta.index - MAX_COMPARED and self.record.mark(start):
+            start -= 1
+        self.replay.reset()
+        self._is_replaying = meta.index < self.record.highest
+        self._start, self._applied, self._answer = start, meta.index, None
+
+    def _clear(self, index: int) -> None:
+        self._start, self._is_replaying = index, False
+        self.replay.reset()
+        self.record.clear(index)
+
+    def on_applied(
+        self, logs: Sequence[Log], marks: list[int], is_awaited: Sequence[object]
+    ) -> None:
+        """Record a batch before its results are delivered. It must end at any of `BARRIERS`.
+
+        `is_awaited` says for each entry whether this server acknowledges it, and may be empty.
+        """
+        record, last = self.record, logs[-1]
+        if logs[0].index > record.highest + 1:  # a user's restore has been committed
+            self._clear(logs[0].index - 1)
+        if self._is_replaying or logs[0].index <= self.startup_index:
+            count = self._replay(logs, marks)
+            logs, marks, is_awaited = logs[count:], marks[count:], is_awaited[count:]
+        if any(is_awaited):
+            own = marks if all(is_awaited) else list(map(mul, marks, map(bool, is_awaited)))
+            record.add(logs, marks, own)
+            record.flush()
+            self.replay.has_acknowledged = True
+        elif logs:  # after a crash, a replay records these again
+            record.add(logs, marks, bytes(len(logs)))
+        is_news = last.type is _BARRIER and self._on_barrier(last)
+        self._applied = last.index
+        if is_news:
+            self.on_news()
+
+    def _replay(self, logs: Sequence[Log], marks: list[int]) -> int:
+        """Record the entries that may have been applied before, and return their number."""
+        record = self.record
+        logs = logs[: max(record.highest, self.startup_index) + 1 - logs[0].index]
+        for log, mark in zip(logs, marks, strict=False):
+            self._replay_entry(log, mark)
+            if self._is_replaying and log.index == record.findings.stopped:
+                self.replay.at_last_stop()
+            if self._is_replaying and log.index == record.highest:
+                self.replay.finish(log.index)
+                self._is_replaying = False
+        return len(logs)
+
+    def _replay_entry(self, log: Log, mark: int) -> None:
+        record = self.record
+        index, appended_at, before, acknowledged = record.slot(log.index)
+        if index == log.index and appended_at != log.appended_at:  # the record is of another log
+            self._clear(index := log.index - 1)
+        if index != log.index:
+            before = acknowledged = 0
+        if log.type is LogType.COMMAND and self.was_skipped(log.index, mark):
+            mark = before
+        elif acknowledged:
+            self.replay.compare(log, mark, acknowledged)
+        found = record.findings
+        if mark and log.index == found.disputed:
+            found.disputed_mark = mark
+        if before and differ(before, mark):
+            found.checked = min(found.checked, log.index - 1)
+        if index > log.index or not mark:
+            self._start = log.index
+        if index < log.index or (index == log.index and mark != before):
+            record.add([log], [mark], [acknowledged])
+
+    def _on_barrier(self, log: Log) -> bool:
+        """Handle a barrier. Return False if it is not about results, or is being replayed."""
+        if log.extensions not in BARRIERS or log.index <= self.record.findings.decided:
+            return False
+        with suppress(ProtocolError, TypeError, struct.error):  # from a later release
+            if log.extensions == ACCEPT:
+                self._accept(log.index)
+            elif log.extensions == VERDICT:
+                self._conclude(log.index, *loads(log.data))
+            elif log.index > self.startup_index:
+                self._check(log.index, *loads(log.data))
+        return True
+
+    def _check(self, index: int, checked: int, start: int, marks: bytes) -> None:
+        theirs = _unpack(marks)
+        end, judged = start + len(theirs), min(checked, self.record.findings.checked)
+        own_start = min(end, max(start, self._start, index - WINDOW))
+        own = _unpack(self.record.marks(own_start, end))
+        pairs = enumerate(zip(own, theirs[own_start - start :], strict=False), own_start + 1)
+        differing = next((i for i, (a, b) in pairs if a != b and i > judged and differ(a, b)), 0)
+        self._answer = _Answer(index, own_start, own, differing, self.hasher.hash())
+        self._answer.state.add_done_callback(lambda _: self.on_news())
+
+    def _conclude(
+        self, index: int, check: int, judged: list[ServerID], entry: int, is_disputed: bool
+    ) -> None:
+        """Store a verdict: `entry` differed, if it is not 0, and it matters if `is_disputed`."""
+        found, answer, mark = self.record.findings, self._answer, self.record.mark(entry)
+        if answer is not None and answer.check == check:
+            mark = dict(enumerate(answer.marks, answer.start + 1)).get(entry, mark)
+            if self._server_id in judged:
+                found.checked = max(found.checked, answer.start + len(answer.marks))
+        if is_disputed and mark:
+            found.disputed, found.disputed_mark = entry, mark
+        elif entry == found.disputed:
+            found.disputed = NO_INDEX
+        elif entry and not is_disputed:
+            found.results_vary = True
+        found.decided = index
+        self.record.save()
+
+    def _accept(self, index: int) -> None:
+        found = self.record.findings
+        for each in range(max(found.changed, index - WINDOW), index) if found.changed else ():
+            self.record.accept(each)
+        found.checked = found.decided = index
+        found.changed = found.disputed = found.stopped = NO_INDEX
+        self._answer = None
+        self.record.save()

@@ -1,0 +1,124 @@
+"""Hashes the application's state, to confirm that different results matter.
+
+The hash is that of `digest`, or else of a snapshot. All servers hash at the same entry, and one
+long call such as `json.dumps` stops their heartbeats. So a large state needs `digest`.
+"""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+import io
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from raft.encoding.results import IMMUTABLE_TYPES
+from raft.engine.fsm.validation import is_comparable
+from raft.futures import AnyFuture
+from raft.interfaces import FSM, SnapshotStore, fsm_layers, take_fsm_snapshot
+from raft.persistent import PersistentFSM
+from raft.runtime import reraise_if_thread_exit
+
+# These stand in for a hash. `BUSY` means that a later attempt may succeed.
+UNAVAILABLE, PENDING, BUSY = range(3)
+_OF_DIGEST, _OF_SNAPSHOT = b"\1", b"\2"  # the highest byte of a hash
+_MAX_STATE_BYTES = 16 << 20  # in memory, or in a snapshot
+_DIGEST_TIMEOUT = 2.0  # seconds that a stop or a replay waits for the future of a `digest`
+_CODE_TYPES = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType)
+_STATELESS_MODULES = ("raft.node", "logging", "threading")
+
+
+def are_comparable(one: int, other: int) -> bool:
+    """Return True if both values are hashes, and were computed in the same way."""
+    return one >> 56 == other >> 56 > 0
+
+
+class StateHasher:
+    """Hashes the state of one machine. FSM thread only."""
+
+    def __init__(self, fsm: FSM, snapshots: SnapshotStore) -> None:
+        self._digest = fsm.digest if is_comparable(fsm) else None
+        *_, self._application = fsm_layers(fsm)
+        self._snapshots = snapshots
+        # A state machine may rely on one snapshot being released before it is asked for the next.
+        self.is_taking_snapshot: Callable[[], bool] = lambda: False
+
+    def hash(self) -> AnyFuture[int]:
+        """Return a future for the hash of the present state. It never fails."""
+        result: AnyFuture[int] = AnyFuture()
+
+        def complete(compute: Callable[[], Any], kind: bytes = _OF_DIGEST) -> None:
+            try:
+                if isinstance(found := compute(), AnyFuture):
+                    found.add_done_callback(lambda done: complete(done.result))
+                    return
+                value = int.from_bytes(kind + hashlib.blake2b(found, digest_size=7).digest())
+            except BaseException as error:  # noqa: BLE001 - no user code may stop the node here
+                reraise_if_thread_exit(error)
+                value = UNAVAILABLE
+            result.set_result(value)
+
+        if self._digest is not None:
+            complete(self._digest)
+        elif self.is_taking_snapshot():
+            result.set_result(BUSY)
+        else:
+            complete(self._snapshot_bytes, _OF_SNAPSHOT)
+        return result
+
+    def hash_and_wait(self) -> int:
+        """Return the hash of a state that a restart replays, which one on disk is not."""
+        with suppress(TimeoutError):
+            if not isinstance(self._application, PersistentFSM):
+                return self.hash().result(_DIGEST_TIMEOUT)
+        return UNAVAILABLE
+
+    def _snapshot_bytes(self) -> bytes:
+        fsm, sink = self._application, _LimitedSink()
+        was_large = any(meta.size > _MAX_STATE_BYTES for meta in self._snapshots.list()[:1])
+        if was_large or isinstance(fsm, PersistentFSM) or _is_large(fsm):
+            raise OverflowError("the state is too large to compare")
+        view = take_fsm_snapshot(fsm)
+        try:
+            view.persist(sink)
+        finally:
+            view.release()
+        return sink.getvalue()
+
+
+class _LimitedSink(io.BytesIO):
+    def write(self, data: Any) -> int:
+        if self.tell() + len(data) > _MAX_STATE_BYTES:
+            raise OverflowError("the state is too large to compare")
+        return super().write(data)
+
+    def id(self) -> str:
+        return "comparison"
+
+    def close(self) -> None:
+        """Keep the bytes."""
+
+    def cancel(self) -> None:
+        super().close()
+
+
+def _is_large(fsm: FSM) -> bool:
+    """Measure the objects of a machine, its class and its module, but only up to the limit."""
+    module = getattr(sys.modules.get(type(fsm).__module__), "__dict__", {})
+    tables = [each for each in list(module.values()) if type(each) in (dict, list, set)]
+    level, seen, size = [fsm, *vars(type(fsm)).values(), *tables], set[int](), 0
+    while level and (size := size + sum(map(sys.getsizeof, level))) <= _MAX_STATE_BYTES:
+        kinds = {
+            kind
+            for kind in set(map(type, level)) - IMMUTABLE_TYPES
+            if not issubclass(kind, _CODE_TYPES) and kind.__module__ not in _STATELESS_MODULES
+        }
+        new = {id(each): each for each in level if type(each) in kinds and id(each) not in seen}
+        seen.update(new)
+        level = gc.get_referents(*new.values())
+        if len(level) * sys.getsizeof(0) > _MAX_STATE_BYTES:
+            return True
+    return bool(level)

@@ -1,0 +1,154 @@
+"""Compares the servers' results on the leader. `engine/fsm/result_checks.py` has the protocol."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from itertools import combinations
+
+from raft.codec import dumps
+from raft.engine.core import Core
+from raft.engine.diagnostics.divergence import REPAIR_ADVICE
+from raft.engine.fsm.marks import differ
+from raft.engine.fsm.result_checks import CHECK, VERDICT, Report
+from raft.engine.fsm.state_hash import PENDING, UNAVAILABLE, are_comparable
+from raft.engine.inbox_messages import Apply
+from raft.futures import IndexFuture
+from raft.metrics import count
+from raft.observer import ReplicaDivergedObservation
+from raft.types import NO_INDEX, LogType, ServerID
+
+_INTERVAL = 0.25  # minimum seconds between looks at the reports
+_POLL_INTERVAL, _POLL_SECONDS = 0.05, 1.0  # a barrier's answers are awaited more eagerly
+# Results may differ all the time, and without harm. So the pause between checks doubles, in
+# seconds, and is at least a multiple of the time that hashing the states took.
+_MIN_PAUSE, _MAX_PAUSE, _PAUSE_FACTOR = 1.0, 60.0, 10
+_LAG_TIMEOUT, _DIGEST_TIMEOUT = 5.0, 600.0  # seconds that a check waits for its answers
+
+Reports = dict[ServerID, Report]
+
+
+class ResultComparison:
+    """Keeps `Core.result_finding` up to date during one term. Main thread only."""
+
+    def __init__(self, core: Core, dispatch: Callable[[Apply], int]) -> None:
+        self._core, self._checks, self._dispatch = core, core.fsm.checks, dispatch
+        self.deadline = math.inf  # when `on_tick` is due, apart from the leader's usual ticks
+        self._check = NO_INDEX  # the barrier whose answers are awaited
+        self._verdict = NO_INDEX
+        self._looked_at = self._appended_at = self._next_check_at = -math.inf
+        self._pause = _MIN_PAUSE
+        self._agreeing: Reports = {}  # each peer's latest report that showed no difference
+        self._situation: object = None
+        core.result_finding = ""
+
+    def on_tick(self, now: float, *, is_refused: bool) -> None:
+        """Look at the latest report of each server, and append a barrier if one is due."""
+        if now >= min(self.deadline, self._looked_at + _INTERVAL):
+            self._looked_at = now
+            self._look(now, is_refused=is_refused)
+            is_eager = now < self._appended_at + _POLL_SECONDS
+            self.deadline = now + _POLL_INTERVAL if is_eager else math.inf
+
+    def _look(self, now: float, *, is_refused: bool) -> None:
+        core, own = self._core, self._checks.report()
+        if own is None:
+            return
+        reports = {h.id: r for h in core.peer_headers() if (r := Report.decode(h.results))}
+        reports[core.local_id] = own
+        entry, marks = _find_dispute(reports)
+        self._publish(entry, marks)
+        for peer in core.peers():
+            if peer.failures:
+                reports.pop(peer.id, None)
+        if (situation := (entry, set(reports))) != self._situation:  # as during a deployment
+            self._situation, self._pause = situation, _MIN_PAUSE
+            self._next_check_at = min(self._next_check_at, now + _MIN_PAUSE)
+        if is_refused or own.applied < self._verdict:
+            return
+        if self._check:
+            self._await_answers(now, reports, entry, set(marks))
+        elif now >= self._next_check_at and (entry or self._has_suspect(own, reports)):
+            # While a finding stands, a check only asks whether the states have become equal.
+            start = own.applied if entry else min(each.checked for each in reports.values())
+            limit = min(core.config.max_append_bytes, core.config.max_command_bytes) // 16
+            start = max(start, own.start)
+            packed = self._checks.record.marks(start, min(own.applied, start + limit))
+            self._check = self._append(CHECK, own.checked, start, packed)
+
+    def _has_suspect(self, own: Report, reports: Reports) -> bool:
+        """Return True if a peer has other marks than this server, which no verdict has covered."""
+        for server_id, report in reports.items():
+            if report == self._agreeing.get(server_id) or report.applied < self._verdict:
+                continue
+            checked = max(own.start, min(own.checked, report.checked))
+            for (start, end), theirs in zip(report.ranges(), report.checksums, strict=False):
+                if end > checked and self._checks.checksum(start, end) not in (None, theirs):
+                    return True
+            if report.applied <= own.applied:
+                self._agreeing[server_id] = report
+        return False
+
+    def _await_answers(self, now: float, reports: Reports, entry: int, parties: set[str]) -> None:
+        check, waited = self._check, now - self._appended_at
+        answers = {i: each for i, each in reports.items() if each.answered == check}
+        is_late = any(each.applied < check for each in reports.values())
+        is_hashing = any(each.state == PENDING for each in answers.values())
+        if waited < max(is_late * (_LAG_TIMEOUT + self._pause), is_hashing * _DIGEST_TIMEOUT):
+            return
+        self._check = NO_INDEX
+        self._next_check_at = now + max(self._pause, min(_PAUSE_FACTOR * waited, _DIGEST_TIMEOUT))
+        self._pause = min(2 * self._pause, _MAX_PAUSE)
+        if (own := answers.get(self._core.local_id)) is None:
+            return
+        equal, unequal = set[ServerID](), set[ServerID]()
+        for server_id, each in answers.items():
+            if are_comparable(own.state, each.state):
+                (equal if own.state == each.state else unequal).add(server_id)
+            elif UNAVAILABLE in (own.state, each.state):  # the results are the only evidence
+                unequal.add(server_id)
+        differing = {i: each.differing for i, each in answers.items() if each.differing}
+        judged = sorted(equal | unequal | (answers.keys() - differing.keys()))
+        if entry:
+            if parties <= equal:
+                self._verdict = self._append(VERDICT, check, sorted(equal), entry, False)
+        else:
+            disputed = [index for i, index in differing.items() if i in unequal]
+            harmless = [index for i, index in differing.items() if i in equal]
+            first = min(disputed or harmless, default=NO_INDEX)
+            self._verdict = self._append(VERDICT, check, judged, first, bool(disputed))
+
+    def _append(self, kind: bytes, *arguments: object) -> int:
+        self._appended_at = self._core.runtime.monotonic()
+        return self._dispatch(Apply(LogType.BARRIER, dumps(arguments), kind, IndexFuture()))
+
+    def _publish(self, entry: int, marks: dict[ServerID, int]) -> None:
+        core = self._core
+        before, core.result_finding = core.result_finding, _describe(entry, marks) if entry else ""
+        if entry and core.result_finding != before:
+            core.logger.error("%s", core.result_finding)
+            for server_id in [i for i in marks if marks[i] != marks.get(core.local_id)]:
+                count(core.metrics, "raft.replica.diverged", peer_id=server_id)
+                core.emit(ReplicaDivergedObservation(server_id, entry))
+
+
+def _find_dispute(reports: Reports) -> tuple[int, dict[ServerID, int]]:
+    """Return the first entry on which servers still disagree, and their marks of it."""
+    for entry in sorted({each.disputed for each in reports.values()} - {NO_INDEX}):
+        marks = {i: each.disputed_mark for i, each in reports.items() if each.disputed == entry}
+        if any(differ(*pair) for pair in combinations(marks.values(), 2)):
+            return entry, marks
+    return NO_INDEX, {}
+
+
+def _describe(entry: int, marks: dict[ServerID, int]) -> str:
+    groups: dict[int, list[ServerID]] = {}
+    for server_id in sorted(marks):
+        groups.setdefault(marks[server_id], []).append(server_id)
+    servers = ", another on ".join(" and ".join(each) for each in groups.values())
+    return (
+        f"Entry {entry} had one result on {servers}, so their states seem to differ. They run"
+        f" different code, or `apply` is not deterministic: `raft log {entry}` shows the command."
+        f" {REPAIR_ADVICE} If only the results differ, as by a host name, give the state machine a"
+        " `digest` method. `raft accept-results` ends this finding, and changes no state."
+    )

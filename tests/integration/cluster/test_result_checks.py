@@ -1,0 +1,269 @@
+"""Test the comparison of results between servers, and between a server's starts."""
+
+import itertools
+import json
+from concurrent.futures import Future
+from contextlib import contextmanager
+
+import pytest
+
+from raft import ExactlyOnce
+from raft.engine.fsm.result_checks import CHECK
+from raft.ipc.node_internals import accept_results
+from raft.metrics import InmemSink
+from raft.snapshots import FileSnapshotStore
+from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.helpers import ANSWER, apply_all, hand_over, setting, stays_so
+
+
+class Users:
+    snapshots = 0
+
+    def __init__(self):
+        self.names = []
+
+    def apply(self, log):
+        self.names.append(self.spell(log.data.decode()))
+        return self.result()
+
+    def spell(self, name):
+        return name
+
+    def result(self):
+        return {"id": len(self.names), "name": self.names[-1]}
+
+    def snapshot(self):
+        self.snapshots += 1
+        return json.dumps(self.names).encode()
+
+    def restore(self, reader):
+        self.names = json.load(reader)
+
+
+class Lowering(Users):
+    def spell(self, name):
+        return name.lower()
+
+
+class Refusing(Users):
+    def spell(self, name):
+        assert name.islower()
+        return name
+
+
+class Timed(Users):
+    clock = itertools.count()
+
+    def result(self):
+        return next(self.clock)
+
+
+class Wider(Users):
+    def result(self):
+        return super().result() | {"likes": 0}
+
+    def snapshot(self):
+        return super().snapshot() + b" "
+
+
+class Large(Timed):
+    def __init__(self):
+        super().__init__()
+        self.tables = {"pictures": [bytes(17 << 20)]}
+
+
+class Digesting(Large):
+    def digest(self):
+        (future := Future()).set_result(repr(self.names).encode())
+        return future
+
+
+class Servers:
+    def __init__(self, cluster, wrap, folder):
+        self.cluster, self.wrap, self.folder = cluster, wrap, folder
+
+    def add(self, code):
+        snapshots = FileSnapshotStore(self.folder / f"n{len(self.cluster.members) + 1}")
+        self.cluster.add(snapshots=snapshots, make_fsm=lambda: self.wrap(code()))
+
+    def deploy(self, name, code, *, crash=False):
+        member, path = self.cluster[name], self.folder / name / "raft.results"
+        before = path.read_bytes()
+        self.cluster.stop(member)
+        if crash:
+            path.write_bytes(before)
+        member.make_fsm = lambda: self.wrap(code())
+        self.cluster.restart(member)
+        self.cluster.followers()
+        member.node.read_barrier(ANSWER).result(ANSWER)
+
+    def call(self, command):
+        self.cluster["n1"].node.call(command, ANSWER)
+        return self.find(lambda log: log.data == command)[-1]
+
+    def find(self, matches):
+        logs = self.cluster["n1"].logs
+        wait_for(lambda: logs.last_index() >= self.cluster["n1"].node.applied_index())
+        return [i for i in range(1, logs.last_index() + 1) if matches(logs.get_log(i))]
+
+    def finding(self):
+        return " ".join(each for each in self.cluster.leader().node.explain() if "result" in each)
+
+    def wait_until_judged(self, index):
+        records = [member.node._core.fsm.checks.record for member in self.cluster.running()]
+        wait_for(lambda: all(each.findings.checked >= index for each in records))
+        return [each.findings.disputed for each in records]
+
+
+@pytest.fixture(params=[ExactlyOnce, lambda fsm: fsm], ids=["sessions", "plain"])
+def running(request, tmp_path):
+    @contextmanager
+    def run(*codes, **settings):
+        with Cluster(0, bootstrap=False, configure=setting(**settings)) as cluster:
+            servers = Servers(cluster, request.param, tmp_path)
+            for code in codes:
+                servers.add(code)
+            cluster.bootstrap()
+            cluster.followers()
+            yield servers
+
+    return run
+
+
+@contextmanager
+def diverged(running, wrong=Lowering, **settings):
+    with running(Users, Users, wrong, **settings) as servers:
+        servers.call(b"ada")
+        servers.expected = (
+            f"Entry {servers.call(b'Bob')} had one result on n1 and n2, another on n3"
+        )
+        apply_all(servers.cluster.leader(), [b"later"] * 100)
+        wait_for(lambda: servers.expected in servers.finding(), 5)
+        yield servers
+
+
+@pytest.mark.parametrize("wrong", [Lowering, Refusing])
+def test_a_difference_is_reported_with_its_entry_and_stops_no_server(running, wrong, caplog):
+    with diverged(running, wrong) as servers:
+        assert all(m.node.call(b"cy", ANSWER)["name"] == "cy" for m in servers.cluster.running())
+    assert servers.expected in caplog.text
+
+
+@pytest.mark.slow
+def test_a_gauge_is_raised_while_the_finding_stands(running):
+    sink = InmemSink()
+    sink.set_gauge = lambda name, value, *_: seen.add((name, value))
+    seen = set()
+    with diverged(running, metrics=sink):
+        wait_for(lambda: ("raft.fsm.resultsDiffer", 1) in seen, 15)
+
+
+def test_a_finding_survives_snapshots_restarts_and_the_wrong_server_as_leader(running):
+    with diverged(running) as servers:
+        for member in servers.cluster.running():
+            member.node.snapshot().result(ANSWER)
+            servers.deploy(member.id, Users, crash=True)
+        if not servers.cluster["n3"].is_leader():
+            hand_over(servers.cluster, servers.cluster["n3"])
+
+        wait_for(lambda: servers.expected in servers.finding())
+
+
+def restore(servers):
+    meta, reader = servers.cluster["n1"].node.snapshot().open()
+    with reader:
+        servers.cluster.leader().node.restore(meta, reader, ANSWER)
+
+
+def make_equal(servers):
+    states = [getattr(member.fsm, "fsm", member.fsm) for member in servers.cluster.running()]
+    states[2].names[1] = states[0].names[1]
+
+
+def accept(servers):
+    accept_results(servers.cluster.leader().node)
+
+
+@pytest.mark.parametrize("cure", [restore, make_equal, accept, lambda s: s.deploy("n3", Users)])
+def test_a_cure_ends_the_finding(running, cure):
+    with diverged(running) as servers:
+        cure(servers)
+
+        wait_for(lambda: not servers.finding())
+
+
+@pytest.mark.parametrize("codes", [[Timed] * 3, [Digesting] * 3, [Users, Users, Wider]])
+def test_a_harmless_difference_is_judged_once_and_not_reported(running, codes):
+    with running(*codes) as servers:
+        assert servers.wait_until_judged(servers.call(b"ada")) == [0, 0, 0]
+
+        def is_checked_once():
+            return len(servers.find(lambda log: log.extensions == CHECK)) == 1
+
+        stays_so(servers.cluster, "one check", 2, is_checked_once)
+        assert not servers.finding()
+
+
+def test_a_large_state_is_never_serialized_for_a_comparison(running):
+    with running(Large, Large, Large) as servers:
+        servers.call(b"ada")
+
+        assert "`digest`" in wait_for(servers.finding)
+    assert not any(getattr(m.fsm, "fsm", m.fsm).snapshots for m in servers.cluster.members.values())
+
+
+def test_a_server_that_was_down_is_compared_when_it_returns(running):
+    with running(Users, Users, Lowering) as servers:
+        servers.cluster.stop(servers.cluster["n3"])
+        servers.cluster.followers()
+        index = servers.call(b"Bob")
+        servers.cluster.restart(servers.cluster["n3"])
+
+        assert f"Entry {index} " in wait_for(servers.finding)
+
+
+@pytest.mark.parametrize("crash", [False, True])
+@pytest.mark.parametrize("code", [Lowering, Refusing])
+def test_a_replay_that_changes_a_result_is_reported_until_the_rollback(running, code, crash):
+    with running(Users) as servers:
+        servers.call(b"ada")
+        index = servers.call(b"Bob")
+        for _ in range(2):
+            servers.deploy("n1", code, crash=crash)
+            assert f"entry {index} has another result than n1 had" in servers.finding()
+
+        servers.deploy("n1", Users)
+        assert not servers.finding()
+
+
+def test_a_changed_state_in_a_snapshot_stays_reported_until_it_is_accepted(running):
+    with running(Users) as servers:
+        servers.call(b"Bob")
+        servers.deploy("n1", Lowering)
+        servers.cluster["n1"].node.snapshot().result(ANSWER)
+        servers.deploy("n1", Users)
+        assert "Since a restart" in servers.finding()
+
+        accept(servers)
+        servers.deploy("n1", Users)
+        assert not servers.finding()
+
+
+def test_an_accepted_replay_is_what_the_next_one_is_compared_with(running):
+    with running(Users) as servers:
+        servers.call(b"Bob")
+        servers.deploy("n1", Lowering)
+        accept(servers)
+        servers.deploy("n1", Lowering, crash=True)
+        assert not servers.finding()
+
+        servers.deploy("n1", Users)
+        assert "Since a restart" in servers.finding()
+
+
+def test_results_that_vary_are_no_finding_after_a_stop_and_then_a_crash(running):
+    with running(Timed) as servers:
+        for crash in False, True, True:
+            servers.call(b"ada")
+            servers.deploy("n1", Timed, crash=crash)
+            assert not servers.finding()
