@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import NoReturn
 
@@ -111,6 +112,19 @@ def whole_number(least: int, most: int) -> Callable[[str], int]:
         )
 
     return parse
+
+
+log_index = whole_number(1, 2**64)
+
+
+def index_or_time(text: str) -> int | datetime:
+    """Accept a log index, or an ISO 8601 time. A time without a zone is local."""
+    try:
+        return log_index(text) if text.isdecimal() else datetime.fromisoformat(text).astimezone()
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError(
+            f"expected an index, or a time such as 2026-03-01T14:05:00+01:00, not {text!r:.100}"
+        ) from None
 
 
 def seconds(text: str) -> float:

@@ -96,6 +96,7 @@ class BackupTransfers:
             "open_current_state": self.open_current_state,
             "record_backup": self.record_backup,
             "open_described_state": self.open_described_state,
+            "open_snapshot": self.open_snapshot,
             "describe_state": self.describe_state,
             "read_state": self.read_state,
             "begin_restore": self.begin_restore,
@@ -181,6 +182,11 @@ class BackupTransfers:
             return take_and_open_snapshot(self._node)
 
         number, meta = self._add(begin)
+        return [number, _pack_metadata(meta)]
+
+    def open_snapshot(self, snapshot_id: str) -> list[bytes]:
+        """Like `open_state`, but for a stored snapshot. Never take a new one."""
+        number, meta = self._add(lambda: internals_of(self._node).snapshots.open(snapshot_id))
         return [number, _pack_metadata(meta)]
 
     def describe_state(self) -> bytes:
@@ -280,7 +286,7 @@ class ConnectionTransfers:
         if method in ("restore", "drop_copy"):
             self.transfer_ids.discard(arguments[0])  # first, so a disconnect cannot abort a restore
         result = self._run(method, arguments)
-        if method in ("open_state", "open_current_state", "open_described_state"):
+        if method in ("open_state", "open_current_state", "open_described_state", "open_snapshot"):
             self.transfer_ids.add(result[0])
         elif method == "begin_restore":
             self.transfer_ids.add(result)
@@ -362,6 +368,12 @@ def open_remote_state(ask: SendRequest) -> Iterator[tuple[SnapshotMeta, Snapshot
     meta = _unpack_metadata(packed)
     with closing(_RemoteSnapshotReader(ask, number)) as reader:
         yield meta, CheckedReader(reader, meta) if meta.checksum else reader, current_at != [0]
+
+
+def open_stored_snapshot(ask: SendRequest, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
+    """Open a snapshot that a node already has. The caller must close the reader."""
+    number, packed = ask("open_snapshot", snapshot_id)
+    return _unpack_metadata(packed), _RemoteSnapshotReader(ask, number)
 
 
 def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[Any]:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raft.config import Config
+from raft.encoding.entries import pack_entries
 from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
@@ -17,13 +18,15 @@ from raft.engine.fsm.result_checks import ACCEPT
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.versions import VersionTracker
 from raft.engine.membership.feature_records import FeatureRecords
-from raft.errors import NotLeaderError
+from raft.errors import LogNotFoundError, NotLeaderError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
 from raft.messages import RPC, RPCHeader, SnapshotReader
 from raft.node import Raft
 from raft.types import LogType, ServerID, SnapshotMeta
 
 _ACCEPT_TIMEOUT = 30.0  # seconds
+# The limits of one `read_log` request. Decoding a batch holds the GIL, so it must be small.
+_READ_ENTRIES, _READ_BYTES = 512, 256 * 1024
 
 
 class NodeInternals(Protocol):
@@ -66,6 +69,28 @@ def accept_results(node: Raft) -> int:
     barrier = node._submit_apply(LogType.BARRIER, b"", ACCEPT, _ACCEPT_TIMEOUT)
     barrier.result(_ACCEPT_TIMEOUT)
     return barrier.index()
+
+
+def log_range(node: Raft) -> tuple[int, int]:
+    """Return the first index of the log, and the last one that is known to be committed."""
+    log = node._core.raft_log
+    first = log.first_index() or log.snapshot_boundary().index + 1
+    return first, min(node._core.known_committed_index(), log.last_index())
+
+
+def read_log(node: Raft, first: int, last: int) -> tuple[bytes, list[str]]:
+    """Return a packed batch of committed entries from the start of a range, and their outcomes."""
+    count = min(last, log_range(node)[1]) - first + 1
+    if count < 1:
+        raise LogNotFoundError(f"entry {first} is not known to be committed")
+    # A tuple would replace the batch that `pack_entries` caches for replication.
+    logs = list(node._core.raft_log.entries(first, min(count, _READ_ENTRIES), _READ_BYTES))
+    return pack_entries(logs), [node._core.fsm.checks.outcome(log.index) for log in logs]
+
+
+def list_snapshots(node: Raft) -> list[tuple[int, str]]:
+    """Return the last index and the id of each committed snapshot, oldest first."""
+    return sorted((i.index, i.id) for i in node._core.snapshots.list() if not i.unsettled)
 
 
 def supported_shared_versions(node: Raft) -> dict[ServerID, int | None]:

@@ -38,6 +38,7 @@ ARGUMENTS = {
     "config": "set-all heartbeat_timeout=2 election_timeout=2",
     "sql": '"select * from orders"',
     "rehearse": "shop:machine",
+    "log": "4700 4720",
     "backup": "monday.raft",
     "restore": "monday.raft",
     "export": "app.db",

@@ -120,6 +120,7 @@ TOPICS = {
     "change the secret": "[security] ### Change the secret\n",
     "change": "[security] ### Change the secret\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
+    "reverting a mistake": "[backup] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",
     "references": "# References\n",
 }

@@ -1,0 +1,158 @@
+"""`raft log`, and the reader of committed entries that it shares with `raft backup --before`."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import NamedTuple
+
+from raft.cli.admin import CommandResult, UsageError
+from raft.cli.offline import text_or_bytes
+from raft.cli.output import dump_json
+from raft.client import RaftClient
+from raft.compat.shared_format import SHARED_NAME, shared_version_of
+from raft.compat.texts import is_unknown_method
+from raft.encoding.entries import unpack_entries
+from raft.encoding.values import load_value
+from raft.engine.fsm.versions import parse_version_entry
+from raft.errors import LogNotFoundError, NotAppliedError, ProtocolError, RaftError
+from raft.sessions import opens_session
+from raft.types import Log, LogType, one_line
+from raftsqlite import plain
+
+_LATEST_COMMANDS = 20
+_EPOCH = datetime.fromtimestamp(0, UTC)
+
+Entry = tuple[Log, str]
+"""A log entry and its outcome on the node, which is empty if it is unknown."""
+
+
+class CommittedLog(NamedTuple):
+    """The committed entries of a node or a folder. There are none if `first` exceeds `last`."""
+
+    first: int
+    last: int
+    read: Callable[[int, int], list[Entry]]  # returns a batch from the start of a range
+
+    def batches(self, first: int, last: int) -> Iterator[list[Entry]]:
+        """Yield the entries of a range that the log has, in batches of limited size."""
+        first, last = max(first, self.first), min(last, self.last)
+        while first <= last:
+            yield (batch := self.read(first, last))
+            first += len(batch)
+
+    def entries(self, first: int, last: int) -> Iterator[Entry]:
+        """Like `batches`, but yield single entries."""
+        return (entry for batch in self.batches(first, last) for entry in batch)
+
+    def label(self, index: int) -> str:
+        """Return an index for a message, with the entry's time if that is known."""
+        times = [format_time(log) for log, _ in self.entries(index, index)]
+        return f"{index} ({times[0]})" if any(times) else str(index)
+
+    def describe(self) -> str:
+        """Say how far the log reaches."""
+        if self.first > self.last:
+            return "the log has no entry that is known to be committed"
+        first, last = self.label(self.first), self.label(self.last)
+        return f"the committed log reaches from entry {first} to entry {last}"
+
+
+def open_node_log(client: RaftClient) -> CommittedLog:
+    """Return the entries that a running node has now. It may compact them at any time."""
+    try:
+        first, last = client._request_once("log_range")
+    except NotAppliedError as error:
+        if not is_unknown_method(error):
+            raise
+        raise RaftError(
+            "the node runs an earlier release, which cannot send its log. Upgrade it, or stop it"
+            " and give its folder to `raft inspect --log`, or to `raft backup` with --from"
+        ) from None
+    return CommittedLog(first, last, partial(_read_from_node, client))
+
+
+def _read_from_node(client: RaftClient, first: int, last: int) -> list[Entry]:
+    try:
+        packed, outcomes = client._request_once("read_log", first, last)
+    except LogNotFoundError:
+        raise RaftError(
+            f"the node has just dropped entry {first}, and its log now begins at entry"
+            f" {open_node_log(client).first}. Run this again, here or on another server"
+        ) from None
+    return list(zip(unpack_entries(packed), outcomes, strict=True))
+
+
+def time_of(log: Log) -> datetime:
+    """Return when the leader appended an entry, rounded down to a microsecond."""
+    return _EPOCH + timedelta(microseconds=log.appended_at // 1000)
+
+
+def format_time(log: Log) -> str:
+    """Return an entry's local time with its zone, or "" if it has none."""
+    return time_of(log).astimezone().isoformat(timespec="microseconds") if log.appended_at else ""
+
+
+def show_log(client: RaftClient, options: argparse.Namespace) -> CommandResult:
+    """Show the latest commands or a range of the log, with their times and outcomes."""
+    for log, recorded in _select(open_node_log(client), options):
+        kind, at = _kind_of(log), format_time(log)
+        outcome = (recorded or "unknown") if kind == "command" else None
+        lines = _describe_command(log.data) if outcome else [f"({kind})"]
+        if options.json:
+            head = {"index": log.index, "term": log.term, "type": kind, "time": at or None}
+            exact = {"data": text_or_bytes(log.data), "extensions": text_or_bytes(log.extensions)}
+            print(dump_json({**head, "outcome": outcome, "text": "\n".join(lines), **exact}))
+        else:
+            for line in lines:
+                print(f"{log.index} {at or '-'} {outcome or '-':8} {one_line(line)}")
+    sys.stdout.flush()  # so that the caller sees a closed pipe
+    return CommandResult("")
+
+
+def _select(log: CommittedLog, options: argparse.Namespace) -> Iterable[Entry]:
+    if options.first is None:
+        return log.entries(log.first, log.last) if options.all else _latest_commands(log)
+    first, last = options.first, options.last or options.first
+    if options.all or first > last:
+        raise UsageError("expected either --all, or a first entry that is not after the last")
+    for index in (first, last):
+        if not log.first <= index <= log.last:
+            raise RaftError(
+                f"this server does not have entry {index}: {log.describe()}. Use --all for those"
+                " entries, or try another server"
+            )
+    return log.entries(first, last)
+
+
+def _latest_commands(log: CommittedLog) -> Iterable[Entry]:
+    count = _LATEST_COMMANDS
+    while True:
+        count *= 2
+        entries = log.entries(log.last - count, log.last)
+        found = deque((i for i in entries if _kind_of(i[0]) == "command"), _LATEST_COMMANDS)
+        if len(found) == _LATEST_COMMANDS or log.last - count <= log.first:
+            return found
+
+
+def _kind_of(log: Log) -> str:
+    if parse_version_entry(log):
+        return "version"
+    is_session = log.type is LogType.COMMAND and opens_session(log.extensions)
+    return "session" if is_session else log.type.name.lower()
+
+
+def _describe_command(data: bytes) -> list[str]:
+    """Return a command as text. Each SQL statement has its own line, for `grep -v where`."""
+    with suppress(ValueError, ProtocolError):
+        if shared_version_of(data):
+            fields = load_value(data.partition(b"\n")[2])
+            return [f"{SHARED_NAME} {fields}"]
+        if statements := plain._decode(data):
+            return [sql if rows == [[]] else f"{sql} -- {rows}" for sql, rows in statements]
+    return [data.decode(errors="backslashreplace")]
