@@ -43,7 +43,8 @@ SOURCES = """
     cli/admin.py:status cli/admin.py:NO_SOCKET_MESSAGE cli/doctor.py cli/offline.py cli/recover.py
     engine/diagnostics/*.py engine/disk_loss/lost_writes.py engine/lifecycle/recovery*.py
     engine/roles/leadership/consent.py engine/roles/leadership/upgrades.py bootstrap.py folder.py
-    engine/roles/leadership/sql_coordinator.py
+    engine/roles/leadership/sql_coordinator.py engine/roles/leadership/result_comparison.py
+    engine/fsm/replay_check.py
     service/folder_check.py service/operations.py:advise_on_socket
     service/operations.py:_advise_on_folder service/peer_probe.py shared/inspection.py
 """
@@ -837,21 +838,76 @@ def test_a_run_that_waits_for_other_code_is_shown_and_cancelled(hosts, shared, w
         hosts.assert_healthy()
 
 
-@follows(_compare="compare", _describe="compare")
-def test_a_comparison_shows_that_only_the_results_have_differed(hosts):
-    names = ["n1", "n2", "n3"]
+class Counting(Ledger):
+    def apply(self, log):
+        super().apply(log)
+        return len(self.rows)
 
-    def make_fsm():
-        name = names.pop(0)
-        return ExactlyOnce(SQLiteFSM(hosts.root / name, lambda db, command: name))
 
-    hosts.make_fsm = make_fsm
+class Doubling(Counting):
+    def apply(self, log):
+        super().apply(log)
+        return super().apply(log)
+
+
+def deploy(hosts, code, *names):
+    hosts.make_fsm = lambda: ExactlyOnce(code())
+    for name in names:
+        hosts.stop(name)
+        hosts.start(name)
+        hosts.write()
+
+
+@follows(_describe="log", REPAIR_ADVICE="snapshot backup restore")
+def test_the_state_of_the_only_correct_server_is_restored(hosts):
+    codes = [Counting, Doubling, Doubling]
+    hosts.make_fsm = lambda: ExactlyOnce(codes.pop(0)())
+    hosts.form()
+    hosts.succeed("n2", "raft snapshot")
+
+    advice = message(hosts, "n1", "had one result on n1, another on n2 and n3")
+    assert "row 0" in advice.run("log")
+    advice.run("snapshot")
+    deploy(hosts, Counting, "n1", "n2", "n3")
+    message(hosts, "n1", "on n1 and n3, another on n2").run("backup", "restore")
+
+    hosts.assert_healthy()
+
+
+@follows(_describe="accept")
+def test_a_harmless_difference_between_servers_is_accepted(hosts):
+    class Unordered(Ledger):
+        def apply(self, log):
+            super().apply(log)
+            return id(self) if len(self.rows) == 1 else None
+
+        def snapshot(self):
+            return b"%d" % id(self)
+
+    hosts.make_fsm = lambda: ExactlyOnce(Unordered())
     hosts.form()
 
-    advice = message(hosts, hosts.leader(), "had another outcome")
-    assert "same state" in advice.run("compare")
+    message(hosts, hosts.followers()[0], "had one result").run("accept")
 
-    hosts.succeed(hosts.leader(), "raft doctor")
+    hosts.assert_healthy()
+
+
+@follows(describe="backup restore accept")
+def test_a_changed_history_is_undone_from_the_copy_that_the_node_has_kept(hosts):
+    hosts.make_fsm = lambda: ExactlyOnce(Counting())
+    hosts.variables["RAFT_APP"] = f"{__name__}:Counting"
+    hosts.form(1)
+    deploy(hosts, Doubling, "n1")
+    hosts.succeed("n1", "raft snapshot")
+    deploy(hosts, Counting, "n1")
+
+    advice = message(hosts, "n1", "has another result")
+    advice.run("backup", "restore")
+    del hosts.acknowledged[1:]  # the message says that later writes are dropped
+    hosts.succeed("n1", "raft doctor")
+    advice.run("accept")
+
+    hosts.assert_healthy()
 
 
 @follows(_describe_postponement="transfer")
