@@ -71,6 +71,7 @@ def compare(text):
 
 
 @pytest.mark.timeout(amount(60, full=600))
+@pytest.mark.slow
 def test_handlers_agree_with_the_syntax_tree_of_the_standard_library():
     paths = sorted(
         path
