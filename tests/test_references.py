@@ -66,7 +66,7 @@ def undefined(text: str) -> set[str]:
     return (scenarios_in(text) - SCENARIOS) | (set(re.findall(FAULT, text)) - FAULTS)
 
 
-def test_what_the_repository_refers_to_is_defined() -> None:
+def test_all_references_in_the_repository_are_defined() -> None:
     found = {str(path.relative_to(ROOT)): undefined(text) for path, text in FILES.items()}
 
     assert {path: names for path, names in found.items() if names} == {}

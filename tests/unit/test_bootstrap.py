@@ -95,7 +95,7 @@ def test_a_user_restore_that_never_happened_is_not_asked():
     assert offline(snapshot=(3, OTHER), unsettled=True) == OTHER
 
 
-def test_what_cannot_be_trusted_is_an_error():
+def test_get_configuration_rejects_an_invalid_log_or_config():
     log = [configuration_entry(1, 1, MEMBERS), *entries(2, terms=(1, 1))]
     legacy = entries(1, terms=(1,), kind=LogType.ADD_PEER_DEPRECATED)
 
@@ -163,7 +163,7 @@ def test_a_list_of_servers_says_who_has_no_vote(file):
     assert read_config_json(str(path)) == expected
 
 
-def test_what_keyboards_and_spreadsheets_add_does_not_count(file):
+def test_whitespace_and_full_width_colons_are_normalized(file):
     path = file('[{"id": " n1", "address": " 10.0.0.1\uff1a7000 "}]')
 
     assert read_config_json(path) == Configuration([Server("n1", "10.0.0.1:7000")])
@@ -225,7 +225,7 @@ def test_a_list_that_would_block_or_fill_the_memory_is_refused(tmp_path, read):
         (BOTH[1:], '[{"id": "a", "address": "a:1", "non_voter": true}]', "at least one voter"),
     ],
 )
-def test_what_is_wrong_with_a_file_is_said_with_its_name(file, readers, text, fault):
+def test_an_invalid_peers_file_is_reported_with_its_name(file, readers, text, fault):
     for read in readers:
         with pytest.raises(
             InvalidConfigurationError, match=rf"(?s)peers\.json: .*{fault}"

@@ -49,7 +49,7 @@ def test_only_what_cannot_change_is_packed_once():
 
 
 @pytest.mark.parametrize("logs", [SEVERAL, SEVERAL[:1]])
-def test_what_was_received_is_stored_without_being_packed_again(logs):
+def test_received_entries_are_not_packed_again(logs):
     """But for bytes behind it that belong to no entry: they would take room for ever."""
     packed = pack_entries(logs)
     with_more = packed + b"more"

@@ -183,7 +183,7 @@ def test_a_damaged_snapshot_is_not_opened(store, tmp_path, damage):
         store.open(snapshot_id)
 
 
-def test_what_is_no_snapshot_is_not_listed(store, tmp_path, caplog):
+def test_invalid_snapshot_directories_are_not_listed(store, tmp_path, caplog):
     snapshot_id = take_snapshot(store, 10, 3, [])
     directory = tmp_path / "snapshots"
     (directory / "3-11-1").mkdir()
@@ -334,7 +334,7 @@ def test_at_least_one_snapshot_must_be_retained(tmp_path, retain):
 # ---- uncommitted snapshots (user restore) ----
 
 
-def test_what_is_unsettled_does_not_count_for_retention(tmp_path):
+def test_an_uncommitted_snapshot_does_not_count_for_retention(tmp_path):
     store = FileSnapshotStore(tmp_path, retain=1)
     settled = [store.create(1, index, 3, CONFIGURATION, 2) for index in (10, 11)]
     marked = store.create(1, 90, 3, CONFIGURATION, 2, unsettled=True)

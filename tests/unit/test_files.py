@@ -72,7 +72,7 @@ def test_nobody_else_reads_what_a_node_keeps(tmp_path):
     assert set(directories.values()) == {0o700}, directories
 
 
-def test_what_others_could_read_before_is_warned_of(tmp_path, caplog):
+def test_a_world_readable_data_file_logs_a_warning(tmp_path, caplog):
     with SQLiteStore(tmp_path / "raft.db"):
         assert "other users" not in caplog.text
     os.chmod(tmp_path / "raft.db", 0o644)
@@ -168,7 +168,7 @@ def make_link(path):
 
 
 @pytest.mark.parametrize("make", [make_fifo, make_directory, make_link])
-def test_what_is_not_a_regular_file_is_refused_at_once(tmp_path, make):
+def test_a_non_regular_file_is_rejected_without_blocking(tmp_path, make):
     path = tmp_path / "file"
     make(path)
 
@@ -179,7 +179,7 @@ def test_what_is_not_a_regular_file_is_refused_at_once(tmp_path, make):
 
 @pytest.mark.parametrize("make", [make_fifo, make_directory, make_link])
 @pytest.mark.parametrize("suffix", [".lock", ".mark", ".reserve", "-wal"])
-def test_what_lies_beside_a_store_must_be_a_regular_file(tmp_path, make, suffix):
+def test_the_auxiliary_files_of_a_store_must_be_regular_files(tmp_path, make, suffix):
     with SQLiteStore(tmp_path / "raft.db", reserve_bytes=4096) as store:
         store.set(b"key", b"value")
     (tmp_path / f"raft.db{suffix}").unlink(missing_ok=True)

@@ -50,7 +50,7 @@ def from_thread(action):
     return thread
 
 
-def test_who_may_be_in_a_signal_handler_is_not_relied_upon_to_wake_the_next():
+def test_the_main_thread_is_not_relied_on_to_wake_the_next_waiter():
     """Others that have their answers would wait as long as it runs. If it raises, they go on."""
     host, relied_upon = Host(), []
     host.relay = Mock(leave=lambda place: relied_upon.append(place.wakes_next))
@@ -215,7 +215,7 @@ def test_wait_and_as_completed_of_the_standard_library_work():
     thread.join()
 
 
-def test_who_waits_on_the_events_thread_hears_of_an_answer_that_comes_just_then():
+def test_a_waiter_added_during_completion_is_woken_without_the_events_thread():
     """`wait` looks at a future under its lock. The events thread could not tell itself later."""
     host = Host()
     future = Future(host)

@@ -56,7 +56,7 @@ def test_each_caller_wakes_the_next(runtime, relay):
     assert all(caller.is_awake for caller in callers)
 
 
-def test_who_comes_while_others_are_being_woken_is_woken_too(runtime, relay):
+def test_a_waiter_enqueued_during_a_wake_up_is_also_woken(runtime, relay):
     first, second = Caller(runtime, relay), Caller(runtime, relay)
     relay.pause()
     relay.enqueue(first.place)
@@ -82,7 +82,7 @@ def test_a_relay_is_stuck_while_nobody_is_woken(runtime, relay):
     assert not relay.is_stuck()
 
 
-def test_who_has_left_or_is_not_relied_upon_keeps_nobody_waiting(runtime, relay):
+def test_departed_or_interrupted_waiters_do_not_block_the_chain(runtime, relay):
     left, interrupted = ChainWaiter(runtime.gate()), ChainWaiter(runtime.gate(), wakes_next=False)
     last = Caller(runtime, relay)
     relay.pause()

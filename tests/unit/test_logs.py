@@ -83,7 +83,7 @@ def test_the_exception_that_is_handled_goes_along(handler):
     assert [r.exc_info[0] for r in handler.records] == [KeyError, KeyError]
 
 
-def test_what_the_level_holds_back_is_not_even_queued(handler):
+def test_a_record_below_the_log_level_is_not_queued(handler):
     handler.go_on.clear()
     log.warning("the first holds up the rest")
     log.debug("x=%s", object())
@@ -151,7 +151,7 @@ def test_a_record_that_cannot_be_made_silences_no_other(handler):
     assert dropped.endswith("records were dropped count=1")
 
 
-def test_what_a_signal_handler_raises_reaches_the_program():
+def test_a_signal_handler_exception_during_logging_propagates():
     with pytest.raises(MemoryError):
         Failing(logging.getLogger("raft.tried")).warning("interrupted")
 

@@ -273,7 +273,7 @@ def test_old_intervals_are_dropped():
     assert [i.gauges["raft.peers", ()] for i in sink.intervals()] == [2, 3, 4]
 
 
-def test_what_is_returned_is_a_copy():
+def test_intervals_returns_a_copy():
     _, sink, _ = made()
     sink.add_sample("raft.commitTime", 1.0)
 
@@ -292,7 +292,7 @@ def test_an_impossible_interval_is_refused(interval, retain):
 # ---- settings, names ----
 
 
-def test_what_is_no_sink_is_refused():
+def test_an_invalid_sink_is_rejected():
     with pytest.raises(InvalidConfigError, match="with set_gauge, incr_counter and add_sample"):
         validate_config(Config(local_id="n1", metrics=print))
 

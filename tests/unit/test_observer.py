@@ -58,7 +58,7 @@ def test_a_filter_lets_through_what_it_wants(runtime, events):
     assert (observer.observed, observer.dropped) == (1, 0)
 
 
-def test_what_finds_no_room_is_dropped_and_counted(runtime, events):
+def test_a_full_channel_drops_and_counts_observations(runtime, events):
     observer = Observer(runtime.queue(1))
     events.register(observer)
 
@@ -90,7 +90,7 @@ def test_emitting_never_waits_for_a_blocking_observer(runtime, events):
     assert observer.observed == 1
 
 
-def test_what_waits_for_a_blocking_observer_has_a_bound(runtime, events, monkeypatch):
+def test_the_backlog_of_a_blocking_observer_is_bounded(runtime, events, monkeypatch):
     monkeypatch.setattr(raft.observer, "_MAX_QUEUED_OBSERVATIONS", 3)
     observer = Observer(runtime.queue(1), blocking=True)
     events.register(observer)

@@ -125,7 +125,7 @@ def test_others_may_use_the_extensions_too(spans: InMemorySpanExporter) -> None:
     assert [log.extensions for log in machine.logs()] == [extensions, b"mine;yours", extensions]
 
 
-def test_what_is_not_recorded_takes_no_room_in_the_log() -> None:
+def test_the_trace_context_is_empty_without_a_sampled_span() -> None:
     assert trace_context() == b""
     outside = trace.NonRecordingSpan(trace.SpanContext(7, 8, False, trace.TraceFlags(0)))
     with trace.use_span(outside):

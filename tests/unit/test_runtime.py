@@ -109,7 +109,7 @@ def test_threads_of_a_group_carry_its_prefix():
 
 
 @pytest.mark.parametrize("error", [ValueError("bad"), SystemExit(1), KeyboardInterrupt()])
-def test_what_escapes_a_thread_is_reported(error):
+def test_an_uncaught_exception_in_a_thread_is_reported(error):
     group, crashes = ThreadGroup(ThreadRuntime(), "raft-n1"), []
     group.on_crash = lambda name, error: crashes.append((name, error))
 

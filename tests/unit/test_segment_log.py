@@ -133,7 +133,7 @@ def test_entries_in_the_midst_are_replaced_and_the_rest_stays(log):
     assert [term for _, term in stored(log)] == [1, 1, 1, 2, 2, 1, 1, 1, 1]
 
 
-def test_what_would_leave_a_gap_is_refused_and_changes_nothing(log):
+def test_a_write_that_would_leave_a_gap_is_rejected_and_changes_nothing(log):
     log.store_logs(entries(5, 9))
 
     for refused in (
@@ -166,7 +166,7 @@ def test_entries_that_were_deleted_meanwhile_are_not_found(log, small_segments, 
         log.get_range(1, 5, 1000)
 
 
-def test_who_reads_while_files_are_replaced_reads_again(log, monkeypatch):
+def test_a_read_is_retried_if_its_segment_is_replaced(log, monkeypatch):
     log.store_logs(entries(1, 5))
     replacing = entries(1, 5, term=2)
     read = segments.Segment.read

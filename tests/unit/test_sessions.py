@@ -130,7 +130,7 @@ def test_other_entries_are_applied_as_they_come(replica):
     assert [replica.apply(b"5"), replica.apply(b"5", b"of another wrapper")] == [5, 10]
 
 
-def test_what_a_command_raises_is_its_answer_each_time(replica):
+def test_a_retry_of_a_failed_command_raises_the_same_error(replica):
     for _ in range(2):
         with pytest.raises(ValueError, match="invalid literal"):
             replica.do(b"word", 1)
@@ -214,7 +214,7 @@ def test_an_operation_id_counts_in_all_sessions(replica):
     assert replica.do(b"5", 2, 0, "order-18") == 10
 
 
-def test_what_a_caller_adds_makes_no_other_operation(replica):
+def test_a_retry_with_different_extensions_is_deduplicated(replica):
     """A command that is sent again may carry another trace."""
     for added in (b"", b"trace/1", b"trace/2\0\n"):
         again = join_extensions(replica.operation(1, 0, "order-17"), added)
@@ -271,7 +271,7 @@ def test_extensions_that_look_alike_harm_nobody(replica, extensions):
         "1/0/" + "k" * 17_000,
     ],
 )
-def test_what_would_not_fit_into_a_snapshot_is_refused(replica, rest):
+def test_an_operation_id_that_a_snapshot_cannot_store_is_rejected(replica, rest):
     """Else no server could start from the next one."""
     extensions = f"once/{replica.session}/{rest}".encode()
 

@@ -61,7 +61,7 @@ def test_a_list_of_peers_that_is_none_is_refused(data):
         decode_peers(data)
 
 
-def test_what_another_writer_may_do_is_understood():
+def test_decoding_tolerates_key_case_unknown_keys_and_trailing_text():
     text = """
     { "index": 10, "TERM": 3, "Unknown": [1], "ID": "3-10-5", "Version": 1, "Size": 13,
       "CRC": "AAAAAAAAAAc=", "ConfigurationIndex": 2,

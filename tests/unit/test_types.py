@@ -201,5 +201,5 @@ def test_a_name_may_be_what_can_be_printed(name):
         ("x" * 2000, "x" * 1000 + "..."),
     ],
 )
-def test_what_a_stranger_says_becomes_one_line(said, shown):
+def test_sanitize_for_log_escapes_and_truncates_text(said, shown):
     assert sanitize_for_log(said) == shown

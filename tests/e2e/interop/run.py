@@ -33,7 +33,7 @@ PATIENCE = 60.0  # seconds
 Finding = tuple[str, bool]
 
 
-class Bench:
+class MixedClusterFactory:
     """Makes clusters of both kinds."""
 
     def __init__(self, folder: Path) -> None:
@@ -94,10 +94,10 @@ def write_under_each_leader(cluster: Cluster) -> Counter[str]:
     return outcomes
 
 
-def lead(bench: Bench) -> Iterator[Finding]:
+def lead(factory: MixedClusterFactory) -> Iterator[Finding]:
     """Every server leads in turn, of both kinds, and the others follow it."""
     for kinds in ("ggp", "gpp"):
-        with bench.cluster(kinds) as cluster:
+        with factory.cluster(kinds) as cluster:
             outcomes = write_under_each_leader(cluster)
             counts = settle(cluster)
             yield (
@@ -106,10 +106,10 @@ def lead(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def crash(bench: Bench) -> Iterator[Finding]:
+def crash(factory: MixedClusterFactory) -> Iterator[Finding]:
     """The leader is killed, comes back, and has everything."""
     for kinds in ("ggp", "gpp"):
-        with bench.cluster(kinds) as cluster:
+        with factory.cluster(kinds) as cluster:
             for name in list(cluster.nodes):
                 transfer(cluster, name)
                 cluster.leader()
@@ -119,7 +119,7 @@ def crash(bench: Bench) -> Iterator[Finding]:
                 took = time.monotonic() - began
                 cluster.start(name)
                 counts = settle(cluster)
-                kind = "Go" if bench.is_go(cluster, name) else "Python"
+                kind = "Go" if factory.is_go(cluster, name) else "Python"
                 yield (
                     f"{kinds}: a leader in {kind} was killed: next write after {took:.1f} s,"
                     f" commands={counts}",
@@ -127,10 +127,10 @@ def crash(bench: Bench) -> Iterator[Finding]:
                 )
 
 
-def snapshot(bench: Bench) -> Iterator[Finding]:
+def snapshot(factory: MixedClusterFactory) -> Iterator[Finding]:
     """An empty server gets a snapshot of the other kind's leader."""
     for kinds, leader, empty in (("gpp", "n0", "n1"), ("pgg", "n0", "n1")):
-        with bench.cluster(kinds) as cluster:
+        with factory.cluster(kinds) as cluster:
             transfer(cluster, leader)
             cluster.fill(20_000)
             refusal = cluster.nodes[leader].ask(do="snapshot")
@@ -146,10 +146,10 @@ def snapshot(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def restore(bench: Bench) -> Iterator[Finding]:
+def restore(factory: MixedClusterFactory) -> Iterator[Finding]:
     """A leader restores a backup, which leaves a hole in the log, and the other kind follows."""
     for kinds in ("gpp", "pgg"):
-        with bench.cluster(kinds) as cluster:
+        with factory.cluster(kinds) as cluster:
             leader = cluster.nodes["n0"]
             transfer(cluster, "n0")
             outcomes = Counter(leader.ask(do="write") for _ in range(WRITES))
@@ -162,10 +162,10 @@ def restore(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def follow(bench: Bench) -> Iterator[Finding]:
+def follow(factory: MixedClusterFactory) -> Iterator[Finding]:
     """A server in Python has no vote in a cluster of Go servers, and gets every command."""
-    with bench.cluster("ggg") as cluster:
-        cluster.add("n3", bench.command("p"), "--joins")
+    with factory.cluster("ggg") as cluster:
+        cluster.add("n3", factory.command("p"), "--joins")
         refusal = cluster.change(do="follow", id="n3", address=cluster.addresses["n3"])
         for name in ("n0", "n1", "n2"):
             transfer(cluster, name)
@@ -177,15 +177,15 @@ def follow(bench: Bench) -> Iterator[Finding]:
         )
 
 
-def replace(bench: Bench) -> Iterator[Finding]:
+def replace(factory: MixedClusterFactory) -> Iterator[Finding]:
     """A Go cluster is replaced server by server by Python, and back, while clients write."""
-    with bench.cluster("ggg") as cluster:
+    with factory.cluster("ggg") as cluster:
         acknowledged = unknown = 0
         for node in cluster.nodes.values():
             node.ask(do="begin")
         for number, kind in enumerate("pppggg", 3):
             old, new = f"n{number - 3}", f"n{number}"
-            cluster.add(new, bench.command(kind), "--joins")
+            cluster.add(new, factory.command(kind), "--joins")
             cluster.nodes[new].ask(do="begin")
             for order in ({"do": "add", "id": new}, {"do": "remove", "id": old}):
                 refusal = cluster.change(**order, address=cluster.addresses[new])
@@ -207,11 +207,11 @@ def replace(bench: Bench) -> Iterator[Finding]:
         )
 
 
-def move(bench: Bench) -> Iterator[Finding]:
+def move(factory: MixedClusterFactory) -> Iterator[Finding]:
     """A Go cluster is stopped, and Python servers go on with what it has on disk."""
     for store in ("boltdb", "wal"):
-        command = (*bench.go, "--store", store)
-        with bench.running(*3 * (command,)) as cluster:
+        command = (*factory.go, "--store", store)
+        with factory.running(*3 * (command,)) as cluster:
             cluster.fill(5_000)
             cluster.nodes[cluster.leader()].ask(do="snapshot")
             before = settle(cluster)[0]
@@ -230,9 +230,9 @@ def move(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def switch(bench: Bench) -> Iterator[Finding]:
+def switch(factory: MixedClusterFactory) -> Iterator[Finding]:
     """Python servers replace a Go cluster, stop, and continue with the native protocol."""
-    with bench.cluster("ggg") as cluster:
+    with factory.cluster("ggg") as cluster:
         cluster.fill(2_000)
         for old, new in (("n0", "n3"), ("n1", "n4"), ("n2", "n5")):
             cluster.add(new, PYTHON, "--joins")
@@ -256,12 +256,12 @@ def switch(bench: Bench) -> Iterator[Finding]:
         )
 
 
-def read(bench: Bench) -> Iterator[Finding]:
+def read(factory: MixedClusterFactory) -> Iterator[Finding]:
     """Leaders of both kinds serve linearizable reads, and a Python follower refuses them.
 
     The protocol of hashicorp/raft has no request for a read index, even between Python servers.
     """
-    (folder := bench.folder / "read").mkdir()
+    (folder := factory.folder / "read").mkdir()
     with World("gpp", folder, TIMEOUT) as world:
         world.begin()
         for leader, value, answers in read_under_each_leader(world, lambda each: each.is_go):
@@ -278,16 +278,16 @@ def read(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def capture(bench: Bench) -> Iterator[Finding]:
+def capture(factory: MixedClusterFactory) -> Iterator[Finding]:
     """All that Go and Python servers say to each other is read to the last byte."""
     for kinds in ("ggp", "gpp"):
-        counts = record(kinds, bench.folder / kinds)
+        counts = record(kinds, factory.folder / kinds)
         wanted = {kind.__name__ for kind in (*ANSWERS, *ANSWERS.values())}
         found = " ".join(f"{name}={count}" for name, count in sorted(counts.items()))
         yield f"{kinds}: each byte belongs to a message: {found}", wanted <= counts.keys()
 
 
-SCENARIOS: dict[str, Callable[[Bench], Iterator[Finding]]] = {
+SCENARIOS: dict[str, Callable[[MixedClusterFactory], Iterator[Finding]]] = {
     each.__name__: each
     for each in (lead, crash, snapshot, restore, follow, replace, move, switch, read, capture)
 }
@@ -301,9 +301,9 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="raft-interop-"))
     is_good = True
     try:
-        bench = Bench(folder)
+        factory = MixedClusterFactory(folder)
         for name in wanted:
-            for text, is_as_wanted in SCENARIOS[name](bench):
+            for text, is_as_wanted in SCENARIOS[name](factory):
                 is_good &= is_as_wanted
                 print(f"{'ok  ' if is_as_wanted else 'BAD '} {text}", flush=True)
     except MissingError as error:

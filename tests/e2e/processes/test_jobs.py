@@ -28,7 +28,7 @@ def test_due_times_that_ran_or_were_skipped_or_unknown_have_nothing_wrong() -> N
         (Run(4, 4, 2, 6.0), "has not missed all"),
     ],
 )
-def test_what_does_not_fit_is_told(more: Run, wrong: str) -> None:
+def test_the_checker_reports_inconsistent_job_runs(more: Run, wrong: str) -> None:
     found = violations([*RUNS, more], CLAIMS)
 
     assert [text for text in found if wrong in text]

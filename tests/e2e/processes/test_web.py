@@ -56,7 +56,7 @@ class Visitor:
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("app", ["flask_app.app:app", "django_app.wsgi:application"])
-def test_what_one_host_is_told_all_hosts_show(tmp_path: Path, app: str) -> None:
+def test_a_write_on_one_host_shows_on_all_hosts(tmp_path: Path, app: str) -> None:
     with three_hosts(tmp_path, "waitress", "--listen={http}", f"examples.{app}") as hosts:
         visitor = Visitor()
 

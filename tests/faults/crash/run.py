@@ -104,7 +104,7 @@ class _Point:
             self.fruitful = self.rounds
 
 
-class Bench:
+class RecordedScenario:
     """One scenario, recorded; `check` may be called more than once."""
 
     def __init__(self, name: str, folder: Path) -> None:
@@ -226,10 +226,10 @@ def main() -> int:
         for name in names:
             began = time.monotonic()
             try:
-                bench = Bench(name, Path(folder).resolve())
+                recorded = RecordedScenario(name, Path(folder).resolve())
                 share = 1 if name == names[-1] else SHARES[name]
                 wanted = round((arguments.images - found) * share)
-                result = bench.check(wanted, arguments.seed, without=arguments.without)
+                result = recorded.check(wanted, arguments.seed, without=arguments.without)
             except RecordingError as error:
                 print(f"{name}: {error}", file=sys.stderr)
                 return 2

@@ -25,7 +25,7 @@ from tests.faults.crash.recording import (
     can_record,
     record,
 )
-from tests.faults.crash.run import SYNCS, Bench, scratch_parent
+from tests.faults.crash.run import SYNCS, RecordedScenario, scratch_parent
 
 SEED = 1
 
@@ -37,14 +37,14 @@ def needs_strace():
 
 
 @pytest.fixture(scope="module")
-def benches(needs_strace):
-    """A function from a scenario's name to its bench; each is recorded once."""
+def recordings(needs_strace):
+    """A function from a scenario's name to its recording; each is recorded once."""
     made = {}
     with tempfile.TemporaryDirectory(prefix="crash-", dir=scratch_parent()) as folder:
 
         def get(name):
             if name not in made:
-                made[name] = Bench(name, Path(folder).resolve())
+                made[name] = RecordedScenario(name, Path(folder).resolve())
             return made[name]
 
         yield get
@@ -66,11 +66,11 @@ def benches(needs_strace):
     ],
 )
 @pytest.mark.timeout(60)  # a recording, and some hundred images
-def test_no_image_has_lost_anything(benches, name, images):
+def test_no_image_has_lost_anything(recordings, name, images):
     # A quarter would be too few: it takes 137 images of the log to notice a missing sync.
     images = amount(max(60, images // 2), full=images)
 
-    result = benches(name).check(images, SEED)
+    result = recordings(name).check(images, SEED)
 
     assert result.faults == []
     assert result.different == images
@@ -78,11 +78,11 @@ def test_no_image_has_lost_anything(benches, name, images):
 
 @pytest.mark.parametrize("sync", SYNCS)
 @pytest.mark.timeout(30)
-def test_without_one_kind_of_sync_something_is_lost(benches, sync):
+def test_without_one_kind_of_sync_something_is_lost(recordings, sync):
     """Each sync is needed, and its absence noticed."""
     scenario, _ = SYNCS[sync]
 
-    result = benches(scenario).check(3000, SEED, without=sync, enough=1)
+    result = recordings(scenario).check(3000, SEED, without=sync, enough=1)
 
     assert len(result.faults) == 1
 
@@ -103,13 +103,13 @@ def states_after(events):
 A_FILE = [Create("f"), Sync("")]
 
 
-def test_what_was_synced_is_always_found():
+def test_synced_data_is_in_every_crash_image():
     events = [*A_FILE, Write("f", 0, b"abc"), Sync("f"), Write("f", 3, b"de")]
 
     assert all(image["f"].startswith(b"abc") for image in states_after(events))
 
 
-def test_what_was_not_synced_may_be_there_or_not_in_any_order():
+def test_any_subset_of_unsynced_writes_may_survive():
     events = [*A_FILE, Write("f", 0, b"ab"), Sync("f"), Write("f", 0, b"X"), Write("f", 1, b"Y")]
 
     assert {image["f"] for image in states_after(events)} == {b"ab", b"Xb", b"aY", b"XY"}
@@ -192,7 +192,7 @@ def events_of(program, tmp_path):
     return record(command, folder, marks)
 
 
-def test_whatever_changes_a_file_or_a_name_is_recorded_in_order(needs_strace, tmp_path):
+def test_file_system_changes_are_recorded_in_order(needs_strace, tmp_path):
     events = events_of(
         """
 file = open("f", "wb", buffering=0)
@@ -244,7 +244,7 @@ open("/dev/null", "wb").write(b"elsewhere")
         "sys.exit('failed')",
     ],
 )
-def test_what_cannot_be_recorded_is_an_error(needs_strace, tmp_path, program):
+def test_an_unsupported_file_operation_fails_the_recording(needs_strace, tmp_path, program):
     program = program.replace("'marks'", "marks")
 
     with pytest.raises(RecordingError):

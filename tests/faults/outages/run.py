@@ -40,7 +40,7 @@ _TIMEOUT = 120.0  # seconds for each step of a trial
 _MAX_LOAD_SECONDS = 5.0  # before the fault; one period of a lock's renewals
 
 
-class Bench:
+class OutageCluster:
     """A cluster in a `Network`, on which trials run one after another."""
 
     def __init__(self, folder: Path, release: str, opened: ExitStack) -> None:
@@ -121,11 +121,11 @@ class Bench:
         return leaders.pop() if len(leaders) == 1 else ""
 
 
-def measure(bench: Bench, fault: str, trials: int, rng: random.Random) -> bool:
+def measure(cluster: OutageCluster, fault: str, trials: int, rng: random.Random) -> bool:
     """Run and report the trials of one fault. Return True if all have met the target."""
     pauses, writes, problems = [], 0, []
     for trial in range(1, trials + 1):
-        pause, count, found = bench.run_trial(f"{fault}-{trial}", fault, rng)
+        pause, count, found = cluster.run_trial(f"{fault}-{trial}", fault, rng)
         print(f"  {fault} {trial}: {pause:.1f} s", *found, sep="\n    ", flush=True)
         pauses.append(pause)
         writes, problems = writes + count, problems + found
@@ -153,8 +153,11 @@ def main() -> int:
     with ExitStack() as opened:
         folder = options.keep or Path(opened.enter_context(tempfile.TemporaryDirectory()))
         folder.mkdir(exist_ok=not options.keep)
-        bench, rng = Bench(folder.resolve(), options.release, opened), random.Random(options.seed)
-        results = [measure(bench, each, options.trials, rng) for each in options.faults or FAULTS]
+        cluster, rng = (
+            OutageCluster(folder.resolve(), options.release, opened),
+            random.Random(options.seed),
+        )
+        results = [measure(cluster, each, options.trials, rng) for each in options.faults or FAULTS]
     return 0 if all(results) else 1
 
 

@@ -175,5 +175,5 @@ def test_a_failed_seed_fails_the_campaign(monkeypatch, capsys):
         (AttributeError("no such name"), "crash"),
     ],
 )
-def test_what_has_found_a_fault_has_a_name(error, name):
+def test_found_by_names_the_check_that_raised_an_error(error, name):
     assert scenario.found_by(error) == name

@@ -170,7 +170,7 @@ def test_nobody_restores_anything_in_vain_while_a_server_is_to_be_rebuilt():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_what_a_power_cut_spoils_comes_to_light_while_nobody_leads(seed):
+def test_corruption_from_a_power_cut_is_repaired_after_an_election(seed):
     def story(cluster, leader):
         faults = DiskFaults(cluster, lambda: True)
         disks = [server.disk for server in cluster.servers.values()]

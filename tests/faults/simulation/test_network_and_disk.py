@@ -96,7 +96,7 @@ def test_it_offers_all_optional_contracts(world):
 
 
 @in_world
-def test_what_arrives_is_equal_but_not_the_same(world):
+def test_a_delivered_message_is_a_copy_of_the_sent_one(world):
     sent = appending(1, 3)
     answer = world.a.append_entries("b", "b:1", sent)
     (arrived,) = world.requests
@@ -131,7 +131,7 @@ def test_a_call_times_out_by_the_clock_of_its_process(world):
 
 
 @in_world
-def test_what_is_sent_to_one_that_lags_comes_late_and_nothing_else(world):
+def test_lag_delays_only_messages_to_the_lagging_server(world):
     world.network.links.lag["a:1"] = 1.0
     world.a.request_vote("b", "b:1", VOTE, 2.0)
 
@@ -310,9 +310,7 @@ def test_a_repeated_snapshot_arrives_twice_and_whole(world):
 
 @pytest.mark.parametrize(("is_cut", "earliest"), [(False, 0.1), (True, 1.5)])
 @in_world
-def test_who_still_reads_a_snapshot_that_was_given_up_hears_of_it_when_something_gets_through(
-    world, is_cut, earliest
-):
+def test_the_reader_of_an_abandoned_snapshot_fails_once_the_link_is_up(world, is_cut, earliest):
     scheduler, request = world.scheduler, InstallSnapshotRequest(A, 2, 9, 2, size=1000)
     noticed = []
 
@@ -424,7 +422,7 @@ def test_a_spoiled_entry_is_there_and_its_checksum_tells():
     assert on_disk(run) == (2, [True, False])
 
 
-def test_what_is_given_up_with_a_spoiled_entry_was_there():
+def test_an_entry_deleted_with_a_corrupt_one_counts_as_formerly_durable():
     """A leader may hear of it late, and rightly count it: its owner waits until it has it again."""
 
     def run(scheduler, disk, process, store):
@@ -529,7 +527,7 @@ def test_an_acknowledgement_of_what_is_not_on_disk_is_found(world):
 
 
 @in_world
-def test_whoever_follows_a_leader_has_its_term_on_disk(world):
+def test_following_a_leader_without_a_durable_term_is_a_violation(world):
     world.network.witness.has_term = lambda server, term: (server, term) != ("b", 2)
     world.a.append_entries("b", "b:1", HEARTBEAT)
     world.a.append_entries("b", "b:1", replace(HEARTBEAT, term=1))
@@ -538,7 +536,7 @@ def test_whoever_follows_a_leader_has_its_term_on_disk(world):
 
 
 @in_world
-def test_whoever_acknowledges_entries_has_the_id_of_its_cluster_on_disk(world):
+def test_acknowledging_entries_without_a_durable_cluster_id_is_a_violation(world):
     world.network.witness.has_cluster_id = lambda server: server != "b"
     world.a.append_entries("b", "b:1", HEARTBEAT)
     world.a.append_entries("b", "b:1", appending(1, 3))

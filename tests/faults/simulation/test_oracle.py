@@ -149,7 +149,7 @@ def test_reads_must_not_go_backwards(world):
 # ---- user restores ----
 
 
-def test_what_was_before_a_user_restore_is_rightly_gone(world):
+def test_writes_replaced_by_a_user_restore_do_not_count_as_lost(world):
     world.fsm.apply(command(1, b"a"))
     world.oracle.acknowledged(b"a", 1)
     world.restore(b"m", index=9)

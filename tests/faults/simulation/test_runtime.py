@@ -319,7 +319,7 @@ def test_a_clock_whose_speed_changes_does_not_jump(runtime):
     assert [round(now - read[0], 6) for now in read] == [0.0, 0.0, 20.0, 20.0, 25.0, 25.0, 35.0]
 
 
-def test_what_waits_goes_by_the_new_speed_of_its_clock():
+def test_pending_timeouts_follow_a_change_of_clock_rate():
     """A call to a server that was cut off ends soon after all clocks run as they should."""
     scheduler, took = Scheduler(1), {}
 

@@ -136,7 +136,7 @@ def test_two_interpreters_disagree(machine: Any) -> None:
 
 
 @pytest.mark.parametrize("machine", [ForgetfulTags, SharingTags])
-def test_what_only_snapshots_show_is_found_in_a_cluster(machine: Any) -> None:
+def test_simulate_finds_nondeterminism_caused_by_snapshots(machine: Any) -> None:
     check_interpreters(machine, commands)
 
     with pytest.raises(NotDeterministicError, match=r"(?s)a replica .*seeds=\[\d+\], nodes=3"):
@@ -201,6 +201,6 @@ def test_a_view_takes_the_place_of_the_snapshots_bytes() -> None:
     simulate_eventfully(Shuffled, commands, view=count_of, at_least=amount(1, full=2))
 
 
-def test_what_another_interpreter_cannot_import_is_an_error() -> None:
+def test_simulate_rejects_a_factory_that_cannot_be_imported() -> None:
     with pytest.raises(TypeError, match="at the top level of a module"):
         simulate(lambda: Tags(), commands)

@@ -27,7 +27,7 @@ NOTES = [
         ({"kind": "ended", "number": 1, "result": "TimeoutError()"}, "has ended with"),
     ],
 )
-def test_what_does_not_fit_is_told(more, wrong):
+def test_the_checker_reports_inconsistent_run_records(more, wrong):
     found = violations([*NOTES, more])
 
     assert [wrong in text for text in found] == ([True] if wrong else [])

@@ -93,7 +93,7 @@ class WanCluster(Cluster):
 
 
 @dataclass(frozen=True)
-class Bench:
+class WanClusterFactory:
     """What all measurements share."""
 
     folder: Path
@@ -116,10 +116,10 @@ class Bench:
                 cluster.stop()
 
 
-def far(bench: Bench) -> Iterator[Finding]:
+def far(factory: WanClusterFactory) -> Iterator[Finding]:
     """Default timeouts over a long way: nobody steps down, and a dead leader is replaced."""
     for round_trip in FAR:
-        with bench.cluster(f"far-{round_trip}", round_trip) as cluster:
+        with factory.cluster(f"far-{round_trip}", round_trip) as cluster:
             cluster.leader()
             before = cluster.term()
             time.sleep(IDLE_SECONDS)
@@ -131,7 +131,7 @@ def far(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def speed(bench: Bench) -> Iterator[Finding]:
+def speed(factory: WanClusterFactory) -> Iterator[Finding]:
     """Commands a second over a long way: by default, and with many requests from the start."""
     for round_trip in (0.001, NEAR, *FAR[:2]):
         rates: dict[tuple[str, int], dict[int, list[float]]] = {load: {} for load in LOADS}
@@ -139,7 +139,7 @@ def speed(bench: Bench) -> Iterator[Finding]:
             leaders = {}
             for window in WINDOWS:
                 name, program = f"speed-{round_trip}-{window}", (*OURS, "--window", str(window))
-                cluster = stack.enter_context(bench.cluster(name, round_trip, program))
+                cluster = stack.enter_context(factory.cluster(name, round_trip, program))
                 leaders[window] = cluster.nodes[cluster.leader()]
             for _ in range(TURNS):
                 for (kind, count), found in rates.items():
@@ -156,21 +156,23 @@ def speed(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def failover(bench: Bench) -> Iterator[Finding]:
+def failover(factory: WanClusterFactory) -> Iterator[Finding]:
     """How long until the next write after the leader was killed, beside hashicorp/raft."""
     for round_trip in FAR:
-        ours = _failovers(bench, f"ours-{round_trip}", round_trip, OURS)
+        ours = _failovers(factory, f"ours-{round_trip}", round_trip, OURS)
         text, limit = f"{round_trip} s there and back, failover: {_seconds(ours)}", LONGEST_WRITE
-        if bench.hashicorp:
-            theirs = _failovers(bench, f"theirs-{round_trip}", round_trip, bench.hashicorp)
+        if factory.hashicorp:
+            theirs = _failovers(factory, f"theirs-{round_trip}", round_trip, factory.hashicorp)
             text += f", hashicorp/raft: {_seconds(theirs)}"
             limit = FAILOVER_RATIO * mean(theirs)
         yield Finding(text, mean(ours) <= limit)
 
 
-def _failovers(bench: Bench, name: str, round_trip: float, program: tuple[str, ...]) -> list[float]:
+def _failovers(
+    factory: WanClusterFactory, name: str, round_trip: float, program: tuple[str, ...]
+) -> list[float]:
     def run(number: int) -> float:
-        with bench.cluster(f"{name}-{number}", round_trip, program) as cluster:
+        with factory.cluster(f"{name}-{number}", round_trip, program) as cluster:
             cluster.leader()
             time.sleep(1.0)
             return cluster.failover()
@@ -183,10 +185,10 @@ def _seconds(values: list[float]) -> str:
     return " ".join(f"{value:.1f}" for value in values) + f" (mean {mean(values):.2f}) s"
 
 
-def lag(bench: Bench) -> Iterator[Finding]:
+def lag(factory: WanClusterFactory) -> Iterator[Finding]:
     """A leader that needs a follower 10 MB behind, over a slow link, commits at line rate."""
     for megabits, size in ((1.0, 1000), (20.0, 16 * 1024)):
-        with bench.cluster(f"lag-{megabits}", NEAR) as cluster:
+        with factory.cluster(f"lag-{megabits}", NEAR) as cluster:
             leader = cluster.leader()
             behind, other = cluster.nodes.keys() - {leader}
             cluster.kill(behind)
@@ -223,12 +225,12 @@ def _wait_for_entry(cluster: WanCluster, name: str, index: int, seconds: float) 
     return time.monotonic() - began
 
 
-def large(bench: Bench) -> Iterator[Finding]:
+def large(factory: WanClusterFactory) -> Iterator[Finding]:
     """One command of 8 MiB, the largest by default, over slow links."""
     megabits, size = 5.0, 8 << 20
     ideal = size * 8 / (megabits * 1e6)
     for slow in (1, 2):
-        with bench.cluster(f"large-{slow}", NEAR) as cluster:
+        with factory.cluster(f"large-{slow}", NEAR) as cluster:
             leader = cluster.leader()
             others = sorted(cluster.nodes.keys() - {leader})
             for other in others[:slow]:
@@ -253,10 +255,10 @@ def _write(cluster: WanCluster, name: str, size: int) -> tuple[str, float]:
     return str(outcome), time.monotonic() - began
 
 
-def disks(bench: Bench) -> Iterator[Finding]:
+def disks(factory: WanClusterFactory) -> Iterator[Finding]:
     """A leader is elected where the disks of both that are left are slow."""
     for delay in SLOW_DISKS:
-        with bench.cluster(f"disks-{delay}") as cluster:
+        with factory.cluster(f"disks-{delay}") as cluster:
             for name in cluster.nodes.keys() - {cluster.leader()}:
                 cluster.nodes[name].ask(do="disk", seconds=delay)
             took = cluster.failover()
@@ -266,9 +268,9 @@ def disks(bench: Bench) -> Iterator[Finding]:
             )
 
 
-def hole(bench: Bench) -> Iterator[Finding]:
+def hole(factory: WanClusterFactory) -> Iterator[Finding]:
     """Packets above 400 bytes from the leader vanish: another one leads, and writes go on."""
-    with bench.cluster("hole") as cluster:
+    with factory.cluster("hole") as cluster:
         leader = cluster.leader()
         cluster.swallow(leader, 400)
         outcome, answered = _write(cluster, leader, 1000)
@@ -280,7 +282,7 @@ def hole(bench: Bench) -> Iterator[Finding]:
         )
 
 
-MEASUREMENTS: dict[str, Callable[[Bench], Iterator[Finding]]] = {
+MEASUREMENTS: dict[str, Callable[[WanClusterFactory], Iterator[Finding]]] = {
     each.__name__: each for each in (far, speed, failover, lag, large, disks, hole)
 }
 
@@ -302,10 +304,10 @@ def main() -> int:
             hashicorp = prepare(REFERENCE, place).command
         except MissingError:
             hashicorp = None
-        bench = Bench(place, hashicorp, arguments.congestion_control)
+        factory = WanClusterFactory(place, hashicorp, arguments.congestion_control)
         for name in arguments.names or MEASUREMENTS:
             try:
-                for finding in MEASUREMENTS[name](bench):
+                for finding in MEASUREMENTS[name](factory):
                     all_good = all_good and finding.is_good
                     print(f"{'ok  ' if finding.is_good else 'FAIL'} {finding.what}", flush=True)
             except AssertionError as error:

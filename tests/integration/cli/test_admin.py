@@ -115,7 +115,7 @@ def test_a_script_learns_what_a_restore_has_kept(operator: Operator, tmp_path: P
 
 
 @pytest.mark.slow
-def test_what_cron_runs_is_silent_until_something_is_wrong(
+def test_quiet_commands_print_only_problems(
     cluster: Cluster, operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.0)
@@ -513,7 +513,7 @@ def test_a_wrong_restore_is_taken_back(
     assert cluster.assert_same_state() == before
 
 
-def test_what_cannot_be_kept_is_replaced_only_if_that_is_meant(
+def test_restore_requires_yes_if_the_current_state_cannot_be_saved(
     operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backup = str(tmp_path / "monday.raft")
@@ -638,7 +638,7 @@ def test_wrong_arguments_have_a_status_of_their_own(
 
 
 @pytest.mark.slow
-def test_what_is_typed_and_would_not_be_used_is_an_error(
+def test_arguments_that_would_be_ignored_are_usage_errors(
     cluster: Cluster, operator: Operator, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = cluster.leader().node.reloadable_config()

@@ -167,7 +167,7 @@ def test_any_id_can_have_a_certificate(folder):
         (["issue", "{folder}", "a\nb"], "cannot be printed"),
     ],
 )
-def test_what_cannot_be_done_is_said_and_changes_nothing(folder, capsys, arguments, told):
+def test_an_invalid_command_is_reported_and_changes_no_file(folder, capsys, arguments, told):
     before = {path: path.read_bytes() for path in folder.rglob("*.*")}
 
     assert main([each.format(folder=folder) for each in arguments]) == 1

@@ -51,7 +51,7 @@ def test_a_section_is_found_by_words_of_its_heading():
 @pytest.mark.parametrize(
     ("words", "answer"), [("fsync", "pages mention it: "), ("elephants", "Its pages are ")]
 )
-def test_what_no_heading_names_leads_on(words, answer):
+def test_a_topic_without_a_heading_suggests_pages(words, answer):
     with pytest.raises(RaftError, match=answer):
         show([words], {})
 
@@ -105,7 +105,7 @@ def topics_in(source):
 
 
 @pytest.mark.timeout(60)
-def test_what_messages_refer_to_is_there():
+def test_help_topics_named_in_messages_exist():
     named = set().union(*map(topics_in, sources()))
 
     assert {"backup", "transports", "sqlite-reference", "change the secret"} <= named

@@ -149,7 +149,7 @@ def test_a_backup_that_nobody_reads_has_failed(
         (b"PK\3\4", "not a valid backup"),
     ],
 )
-def test_what_is_no_whole_backup_restores_nothing(
+def test_an_invalid_piped_backup_restores_nothing(
     cluster: Cluster, inherit: Inherit, capsys: pytest.CaptureFixture[str], data: bytes, told: str
 ) -> None:
     reading, writing = os.pipe()

@@ -182,7 +182,7 @@ NASTY = "x\x1b[2J\nall is well"
 
 
 @pytest.mark.parametrize("command", ["shared", "status"])
-def test_what_a_client_has_stored_forges_no_lines(run: Run, address: str, command: str) -> None:
+def test_stored_control_characters_are_escaped(run: Run, address: str, command: str) -> None:
     shared = Shared(address)
     shared._parts.apply(SetKeys(f"dict/{NASTY}", {"a": b"\1"}, None, None))
     shared._parts.apply(AcquireLease(f"lock/{NASTY}", b"0 " + NASTY.encode(), 60.0, 1))

@@ -173,7 +173,7 @@ def test_the_removal_of_a_leader_that_ends_without_an_answer_is_done(
 
 
 @pytest.mark.slow
-def test_what_is_wanted_while_nobody_leads_is_done_by_the_next_leader(
+def test_a_membership_change_without_a_leader_waits_for_the_next_one(
     cluster: Cluster, client: RaftClient
 ) -> None:
     """Operators ask for it just then: a host is down, and is to leave."""

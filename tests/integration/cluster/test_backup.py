@@ -19,7 +19,7 @@ from tests.integration.cluster.helpers import ANSWER, apply_count
 from tests.integration.cluster.test_user_restore import take_snapshot
 
 
-def test_what_was_saved_can_be_restored_in_another_cluster(tmp_path: Path) -> None:
+def test_a_backup_can_be_restored_in_another_cluster(tmp_path: Path) -> None:
     path = tmp_path / "monday.raft"
     with Cluster(1) as cluster:
         apply_count(cluster.leader(), 5)
@@ -49,7 +49,7 @@ def test_a_backup_goes_into_an_open_file_and_comes_from_one(tmp_path: Path) -> N
         assert cluster.assert_same_state() == [b"command-0", b"command-1"]
 
 
-def test_what_a_failed_backup_has_put_into_an_open_file_is_no_backup(backup: Path) -> None:
+def test_the_partial_output_of_a_failed_backup_is_invalid(backup: Path) -> None:
     file = io.BytesIO()
     with open_backup(backup) as (meta, reader), pytest.raises(SnapshotCorruptError):
         write_backup(meta, io.BytesIO(reader.read()[:-1]), file)
@@ -243,7 +243,7 @@ def test_the_link_of_another_user_is_not_followed(backup: Path) -> None:
     assert not backup.with_name("elsewhere").exists()
 
 
-def test_what_a_killed_backup_has_left_goes_after_a_while(backup: Path) -> None:
+def test_a_backup_removes_old_temporary_files_of_killed_backups(backup: Path) -> None:
     old, new, other = (
         backup.with_name(f"{name}.tmp")
         for name in (f"backup.{'0' * 16}", f"backup.{'1' * 16}", "backup.mine")

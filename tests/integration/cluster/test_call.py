@@ -57,7 +57,7 @@ def test_many_callers_of_one_follower_get_each_their_own_answer() -> None:
 
 
 @pytest.mark.parametrize("wrap", [lambda fsm: fsm, ExactlyOnce])
-def test_what_a_caller_adds_reaches_every_state_machine(wrap: Callable[[FSM], FSM]) -> None:
+def test_call_extensions_reach_every_state_machine(wrap: Callable[[FSM], FSM]) -> None:
     """Whichever server is asked. What the node itself adds is not disturbed."""
     seen: dict[bytes, list[bytes]] = {}
 

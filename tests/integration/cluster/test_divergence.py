@@ -90,7 +90,9 @@ def test_a_restart_mends_no_state() -> None:
 
 
 @pytest.mark.slow
-def test_who_is_down_is_silent_and_of_two_both_differ(caplog: pytest.LogCaptureFixture) -> None:
+def test_comparison_reports_an_unreachable_replica_and_both_sides_of_a_tie(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with Cluster(3, make_fsm=DigestFSM) as cluster:
         leader = cluster.leader()
         down, other = cluster.followers()
@@ -210,7 +212,7 @@ def test_a_digest_that_is_a_text_is_reported_once(caplog: pytest.LogCaptureFixtu
 
 
 @pytest.mark.slow
-def test_what_digest_raises_silences_only_that_server(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_digest_error_marks_only_that_server_as_silent(caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> bytes:
         raise ValueError("no digest today")
 

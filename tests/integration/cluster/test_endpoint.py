@@ -126,7 +126,7 @@ def test_a_misspelt_id_is_reported(cluster: Cluster, address: str) -> None:
                 change("n9")
 
 
-def test_what_a_caller_adds_reaches_the_state_machine(client: RaftClient, follower: Member) -> None:
+def test_call_extensions_reach_the_state_machine(client: RaftClient, follower: Member) -> None:
     client.call(b"a", ANSWER, extensions=b"trace")
 
     assert follower.fsm.fsm.logs()[-1].extensions.endswith(b"\0trace")
@@ -241,7 +241,7 @@ def test_many_threads_share_a_client(
     assert sorted(totals) == list(range(1, 161))
 
 
-def test_who_waits_in_vain_for_others_hears_so(
+def test_a_call_times_out_at_the_in_flight_limit(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.ipc.connection.MAX_IN_FLIGHT_REQUESTS", 0)
@@ -358,7 +358,7 @@ def test_a_client_outlives_the_process_of_the_node(follower: Member, address: st
         client.call(b"a")
 
 
-def test_who_waits_when_the_process_ends_is_served_by_the_next(
+def test_pending_calls_survive_an_endpoint_restart_and_apply_once(
     follower: Member, address: str
 ) -> None:
     """And each command counts once, with an `operation_id` of the caller's or without."""
@@ -649,7 +649,7 @@ def test_a_client_that_reads_no_answers_is_let_go(
                 pass
 
 
-def test_what_nobody_reads_is_not_kept(
+def test_unread_responses_are_dropped_at_the_buffer_limit(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A web worker that was stopped had its node keep all answers, of 5 MB each, for a minute."""
@@ -750,7 +750,7 @@ def test_an_endpoint_outlives_a_lack_of_threads(
 
 
 @pytest.mark.slow
-def test_who_finds_no_place_waits_no_longer_than_asked(
+def test_a_client_over_the_connection_limit_times_out(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)

@@ -286,7 +286,7 @@ def test_lists_have_an_end(
 
 
 @pytest.mark.slow
-def test_what_an_application_writes_stays_text(visitor: FlaskClient, shared: Shared) -> None:
+def test_pages_escape_application_data(visitor: FlaskClient, shared: Shared) -> None:
     shared.queue(NASTY).put(1)
     shared.dict(NASTY).set("a", 1)
     named = shared.durable(lambda **_: 1, name=NASTY).start(**{NASTY: "\x1b" + "x" * 60_000})

@@ -56,7 +56,7 @@ def test_a_follower_knows_the_members_alone():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pre_vote_disabled", [False, True])
-def test_who_finds_no_majority_says_what_became_of_its_requests(pre_vote_disabled):
+def test_a_candidate_without_a_majority_reports_votes_and_peer_errors(pre_vote_disabled):
     with Cluster(3, configure=setting(pre_vote_disabled=pre_vote_disabled)) as cluster:
         cut = cluster.followers()[0]
         cluster.disconnect(cut)

@@ -112,7 +112,7 @@ def run(script: str, count: int, limit: float) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize(("script", "count"), [(STORM, 3000), (SHUTDOWNS, 60)])
-def test_whatever_a_handler_interrupts_it_may_call_the_node_and_wait(script, count):
+def test_a_signal_handler_can_make_blocking_calls_to_the_node(script, count):
     with run(script, count, 25) as child:
         assert child.communicate()[0] == "done None\n"
         assert child.returncode == 0

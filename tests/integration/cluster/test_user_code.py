@@ -222,7 +222,7 @@ def test_a_command_that_is_no_bytes_is_a_type_error() -> None:
         lambda node: node.restore(SnapshotMeta("x", 5.0, 1, EMPTY_CONFIGURATION, 1), None),
     ],
 )
-def test_what_is_of_another_type_is_refused_in_the_callers_thread(
+def test_an_argument_of_the_wrong_type_raises_in_the_calling_thread(
     call: Callable[[Any], object],
 ) -> None:
     with Cluster(1) as cluster:

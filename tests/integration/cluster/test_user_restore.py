@@ -318,7 +318,7 @@ def test_a_snapshot_that_may_be_stored_is_taken_back_or_its_outcome_unknown(
 
 
 @pytest.mark.slow
-def test_what_follows_a_snapshot_that_could_not_be_taken_back_outlives_a_restart() -> None:
+def test_writes_after_a_failed_restore_rollback_survive_a_restart() -> None:
     """A later term proves that it never happened. In the same one it would take the log's place."""
     with Cluster(0, bootstrap=False) as cluster:
         member = cluster.add(snapshots=Hesitant(may_remove=False))

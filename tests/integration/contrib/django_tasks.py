@@ -300,7 +300,7 @@ class Tests(unittest.TestCase):
     def test_steps_and_sleep(self):
         assert ended(slow.enqueue()).return_value >= 0.2
 
-    def test_what_is_wrong_raises_as_in_django(self):
+    def test_invalid_use_raises_the_same_errors_as_django(self):
         for unknown in ("1", "x", ""):
             self.assertRaises(TaskResultDoesNotExist, add.get_result, unknown)
         self.assertRaises(TaskResultMismatch, slow.get_result, add.enqueue(1).id)

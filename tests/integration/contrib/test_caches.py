@@ -74,7 +74,7 @@ def test_plain_data_is_stored_as_such_for_early_clients(node: Raft) -> None:
 
 
 @pytest.mark.parametrize("value", [object(), lambda: None])
-def test_what_could_not_come_back_is_refused(value: object) -> None:
+def test_an_unserializable_value_is_rejected(value: object) -> None:
     for kind in (ValueError, pickle.PickleError):  # of early releases, and of other caches
         with pytest.raises(kind):
             RaftCache("unix:///nowhere/raft.sock").set("a", value)
@@ -87,7 +87,7 @@ def test_bytes_that_somebody_typed_are_never_unpickled(node: Raft) -> None:
     assert RaftCache(node).get_many("early", "pickle") == [evil, pickle.dumps("run")]
 
 
-def test_what_another_serializer_has_written_is_missing(node: Raft) -> None:
+def test_a_value_from_another_serializer_is_a_cache_miss(node: Raft) -> None:
     plain, pickled = RaftCache(node), RaftCache(node, serializer=pickle)
     text = RaftCache(node, serializer=json)
     plain.set("a", (1,))

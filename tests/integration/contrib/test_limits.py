@@ -74,7 +74,7 @@ def test_a_fixed_window_begins_anew_where_an_early_release_kept_times(
     assert [limiter.hit(TWO, "ann") for _ in range(3)] == [True, True, False]
 
 
-def test_what_visitors_type_may_be_long(storage: RaftStorage) -> None:
+def test_a_very_long_key_is_rate_limited(storage: RaftStorage) -> None:
     limiter = MovingWindowRateLimiter(storage)
 
     assert [limiter.hit(TWO, "x" * 20_000) for _ in range(3)] == [True, True, False]

@@ -111,7 +111,7 @@ def use(shared: Shared, pick: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RAFT_TEST_SEEDS", "10"))))
-def test_what_is_accepted_can_be_read_everywhere(seed: int) -> None:
+def test_random_commands_leave_only_readable_keys_and_values(seed: int) -> None:
     chance = random.Random(seed)
     machines = TwoMachines(chance)
     shared, most, refused = Shared(machines), 0, 0  # type: ignore[arg-type]

@@ -116,7 +116,7 @@ def test_each_hears_of_his_own_keys_though_there_are_many(
     assert {key: change.value for key, change in told.items()} == {str(n): n for n in range(10)}
 
 
-def test_who_does_not_read_gets_how_it_is_when_he_does(
+def test_a_slow_watcher_catches_up_without_blocking_others(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.shared.fsm.watches._MAX_CHANGES", 5)

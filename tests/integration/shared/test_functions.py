@@ -576,7 +576,7 @@ def in_thread(call):
         (lambda: [step(int) for _ in range(4)], "at most 3 steps"),
     ],
 )
-def test_what_cannot_work_fails_at_once_and_says_what_to_write(shared, body, advice, monkeypatch):
+def test_misuse_of_steps_fails_at_once_with_advice(shared, body, advice, monkeypatch):
     monkeypatch.setattr("raft.shared.durable.replay.execution.MAX_STEPS", 3)
 
     error = failure(shared, shared.durable(lambda: body(), name="wrong", pause=60))

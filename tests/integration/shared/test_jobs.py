@@ -82,7 +82,7 @@ def test_an_item_comes_back_after_an_exception_and_after_its_lease(shared: Share
             slow.done()
 
 
-def test_who_waits_gets_an_item_at_once(shared: Shared) -> None:
+def test_a_waiting_consumer_gets_a_new_item_promptly(shared: Shared) -> None:
     mails = shared.queue("mails")
     threading.Timer(0.2, mails.put, ("a",)).start()
 
@@ -337,7 +337,7 @@ def test_a_run_does_not_begin_when_its_turn_is_over(shared: Shared) -> None:
     assert begun == []
 
 
-def test_who_asks_for_the_last_run_takes_no_turn_from_others(shared: Shared) -> None:
+def test_querying_the_last_run_does_not_acquire_the_job_lock(shared: Shared) -> None:
     """A due time would be skipped if the lock were taken to see whether it is free."""
     shared.dict("raft jobs").set("each", [1, "running"])
     version = shared.dict("other").set("a", 0)

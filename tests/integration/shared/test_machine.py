@@ -67,7 +67,7 @@ def test_time_is_never_ahead_whatever_clocks_show() -> None:
             assert clock.now <= real * SECOND
 
 
-def test_what_is_due_ends_at_the_next_command_and_not_before() -> None:
+def test_a_key_expires_at_the_first_command_after_its_deadline() -> None:
     machine = Machine()
     machine.do("set", "p", {"a": b"1", "b": b"2"}, 5.0, None)
     machine.do("delete", "", [], None, after=4.9)
@@ -106,7 +106,7 @@ def test_a_snapshot_has_all_and_what_comes_after_is_the_same() -> None:
     assert other.table.keyspace.bytes == one.table.keyspace.bytes
 
 
-def test_what_early_releases_took_can_be_restored() -> None:
+def test_a_snapshot_with_long_keys_of_old_releases_can_be_restored() -> None:
     """Keys of 20,000 letters, whose snapshots they could not read themselves."""
     machine, other = Machine(), SharedFSM()
     machine.do("set", "dict/d", {"x" * 20_000: b"1"}, None, None)
@@ -321,7 +321,7 @@ def test_a_restored_backup_ends_the_past_that_watchers_know() -> None:
     assert (kind, [list(row[:2]) for row in rows]) == ("state", [["a", b"1"], ["b", b"3"]])
 
 
-def test_who_was_away_for_too_long_gets_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_watcher_too_far_behind_gets_the_full_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft.shared.fsm.watches._MAX_CHANGES", 5)
     machine = Machine()
     versions = [machine.do("set", "p", {str(n): b""}, None, None)[1] for n in range(20)]

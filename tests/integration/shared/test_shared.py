@@ -50,7 +50,7 @@ def hosts(cluster: Cluster) -> list[Shared]:
 # ---- dicts ----
 
 
-def test_what_one_host_sets_all_hosts_see(hosts: list[Shared]) -> None:
+def test_dict_writes_are_visible_on_other_hosts(hosts: list[Shared]) -> None:
     here, there, _ = (host.dict("prices") for host in hosts)
     first = here.set("tea", {"price": 3, "from": ["Assam"]})
 
@@ -99,7 +99,7 @@ def test_no_change_is_lost_when_all_compute_at_once(hosts: list[Shared]) -> None
 
 
 @pytest.mark.slow
-def test_what_has_a_time_to_live_ends_though_nobody_writes(hosts: list[Shared]) -> None:
+def test_a_key_with_a_ttl_expires_in_an_idle_cluster(hosts: list[Shared]) -> None:
     codes = hosts[0].dict("codes")
     codes.set("a", 1, ttl=0.3)
     codes.update({"b": 2, "c": 3}, ttl=100)
@@ -183,7 +183,7 @@ def test_a_time_to_live_that_cannot_be_is_refused(hosts: list[Shared], ttl: floa
         hosts[0].lock("x", ttl=ttl)
 
 
-def test_what_is_no_plain_data_is_refused_and_changes_nothing(hosts: list[Shared]) -> None:
+def test_invalid_values_and_dict_names_are_rejected(hosts: list[Shared]) -> None:
     values = hosts[0].dict("values")
     with pytest.raises(ValueError, match="is not plain data"):
         values.update({"a": 1, "b": object()})
@@ -220,7 +220,7 @@ def test_one_owner_at_a_time_and_tokens_rise(hosts: list[Shared]) -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_who_waits_has_the_lock_soon_after_the_owner_has_left(hosts: list[Shared]) -> None:
+def test_a_waiter_acquires_the_lock_soon_after_its_release(hosts: list[Shared]) -> None:
     got_at = []
 
     def wait() -> None:

@@ -165,7 +165,7 @@ def test_only_what_is_not_there_yet_is_written(prev, new, writes):
 # ---- durable first ----
 
 
-def test_what_is_acknowledged_is_durable():
+def test_entries_are_durable_before_they_are_acknowledged():
     """Entries are durable before acknowledged: a duplicate request also waits for the disk."""
     node = node_with(1)
     door = node.runtime.event()

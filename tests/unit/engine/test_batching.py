@@ -21,7 +21,7 @@ from raft.types import LogType
 ROOM = 512
 
 
-class Bench:
+class BatcherHarness:
     """An inbox with a crowd, and callers who come at given moments."""
 
     def __init__(self):
@@ -57,140 +57,140 @@ class Bench:
 
 
 @pytest.fixture
-def bench():
-    return Bench()
+def harness():
+    return BatcherHarness()
 
 
-def test_a_command_leaves_at_once_if_nobody_is_expected(bench):
-    bench.submit()
+def test_a_command_leaves_at_once_if_nobody_is_expected(harness):
+    harness.submit()
 
-    assert bench.take_group() == (1, 0.0)
-
-
-def test_callers_who_were_answered_together_leave_together(bench):
-    bench.inbox.record_completed(3)
-    bench.come(0.0001, 0.00012, 0.0002)
-
-    assert bench.take_group() == (3, 0.0002)
+    assert harness.take_group() == (1, 0.0)
 
 
-def test_commands_that_came_before_the_answers_leave_with_those_that_follow(bench):
-    bench.crowd.record_dispatched(2)
-    bench.come(0.0001, 0.0012)
-    bench.do(0.001, lambda: bench.inbox.record_completed(1))
+def test_callers_who_were_answered_together_leave_together(harness):
+    harness.inbox.record_completed(3)
+    harness.come(0.0001, 0.00012, 0.0002)
 
-    assert bench.take_group() == (2, 0.0012)
-
-
-def test_few_commands_wait_while_more_are_being_committed(bench):
-    bench.crowd.record_dispatched(3)
-    bench.come(0.0, 0.001, 0.002)
-
-    assert bench.take_group() == (3, 0.002)
+    assert harness.take_group() == (3, 0.0002)
 
 
-def test_commands_do_not_wait_long_for_callers_who_do_something_else(bench):
-    bench.crowd.record_dispatched(2)
-    bench.submit()
-    bench.do(0.001, lambda: bench.inbox.record_completed(2))
+def test_commands_that_came_before_the_answers_leave_with_those_that_follow(harness):
+    harness.crowd.record_dispatched(2)
+    harness.come(0.0001, 0.0012)
+    harness.do(0.001, lambda: harness.inbox.record_completed(1))
 
-    assert bench.take_group() == (1, 0.001 + _BASE_WAIT + 2 * _WAIT_PER_CALLER)
+    assert harness.take_group() == (2, 0.0012)
 
 
-def test_callers_are_waited_for_as_long_as_most_of_them_come(bench):
-    bench.inbox.record_completed(8)
+def test_few_commands_wait_while_more_are_being_committed(harness):
+    harness.crowd.record_dispatched(3)
+    harness.come(0.0, 0.001, 0.002)
+
+    assert harness.take_group() == (3, 0.002)
+
+
+def test_commands_do_not_wait_long_for_callers_who_do_something_else(harness):
+    harness.crowd.record_dispatched(2)
+    harness.submit()
+    harness.do(0.001, lambda: harness.inbox.record_completed(2))
+
+    assert harness.take_group() == (1, 0.001 + _BASE_WAIT + 2 * _WAIT_PER_CALLER)
+
+
+def test_callers_are_waited_for_as_long_as_most_of_them_come(harness):
+    harness.inbox.record_completed(8)
     pace = 1.1 * (_BASE_WAIT + 7 * _WAIT_PER_CALLER) / 7  # a little slower than they are expected
-    bench.come(*[pace * number for number in range(8)])
+    harness.come(*[pace * number for number in range(8)])
 
-    assert bench.take_group() == (8, pace * 7)
+    assert harness.take_group() == (8, pace * 7)
 
 
-def test_a_wait_ends_although_nobody_comes_and_the_next_groups_do_without(bench):
-    bench.crowd.record_dispatched(5)
-    bench.submit()
-    assert bench.take_group() == (1, _MAX_WAIT)
+def test_a_wait_ends_although_nobody_comes_and_the_next_groups_do_without(harness):
+    harness.crowd.record_dispatched(5)
+    harness.submit()
+    assert harness.take_group() == (1, _MAX_WAIT)
 
     groups = []
     for _ in range(40):
-        bench.crowd.record_dispatched(5)
-        bench.submit()
-        groups.append(bench.take_group())
+        harness.crowd.record_dispatched(5)
+        harness.submit()
+        groups.append(harness.take_group())
 
     waits = [number for number, group in enumerate(groups) if group != (1, 0.0)]
     assert waits == [0, 3, 10, 25]
 
 
-def test_callers_who_come_back_are_trusted_again(bench):
+def test_callers_who_come_back_are_trusted_again(harness):
     for _ in range(4):
-        bench.crowd.record_dispatched(5)
-        bench.submit()
-        bench.take_group()
-        bench.inbox.record_completed(5)
+        harness.crowd.record_dispatched(5)
+        harness.submit()
+        harness.take_group()
+        harness.inbox.record_completed(5)
     groups = []
     for _ in range(40):
-        bench.crowd.record_dispatched(2)
-        bench.inbox.record_completed(2)
-        bench.come(0.0001, 0.0002)
-        groups.append(bench.take_group()[0])
-        bench.inbox.take(bench.runtime.now + 1.0)  # who came too late
+        harness.crowd.record_dispatched(2)
+        harness.inbox.record_completed(2)
+        harness.come(0.0001, 0.0002)
+        groups.append(harness.take_group()[0])
+        harness.inbox.take(harness.runtime.now + 1.0)  # who came too late
 
     assert groups[-30:] == [2] * 30
 
 
-def test_a_change_ends_the_wait(bench):
-    bench.crowd.record_dispatched(5)
-    bench.submit()
-    bench.do(0.001, lambda: bench.submit(TransferLeadership("", "", Future())))
+def test_a_change_ends_the_wait(harness):
+    harness.crowd.record_dispatched(5)
+    harness.submit()
+    harness.do(0.001, lambda: harness.submit(TransferLeadership("", "", Future())))
 
-    assert bench.take_group() == (1, 0.001)
+    assert harness.take_group() == (1, 0.001)
 
 
-def test_reads_and_commands_wait_for_each_other_and_leave_in_order(bench):
-    bench.inbox.record_completed(3)
+def test_reads_and_commands_wait_for_each_other_and_leave_in_order(harness):
+    harness.inbox.record_completed(3)
     read = VerifyLeader(Future())
-    bench.come(0.0001, 0.0003)
-    bench.do(0.0002, lambda: bench.submit(read))
+    harness.come(0.0001, 0.0003)
+    harness.do(0.0002, lambda: harness.submit(read))
 
-    assert bench.take_group() == (1, 0.0003)
-    assert bench.inbox.take(None) is read
-    assert bench.take_group() == (1, 0.0)
+    assert harness.take_group() == (1, 0.0003)
+    assert harness.inbox.take(None) is read
+    assert harness.take_group() == (1, 0.0)
 
 
-def test_a_client_may_come_while_leadership_ends(bench):
+def test_a_client_may_come_while_leadership_ends(harness):
     """The main thread drops the crowd while the client's thread looks at it."""
 
     class Ending(Inbox):
-        looks = iter([bench.crowd])
+        looks = iter([harness.crowd])
         batcher = property(lambda self: next(self.looks, None), lambda self, crowd: None)
 
-    inbox = Ending(bench.runtime, ROOM)
+    inbox = Ending(harness.runtime, ROOM)
     inbox._has_batch_timer = True
     message = Apply(LogType.COMMAND, b"x", b"", IndexFuture())
 
-    inbox.submit(message, Deadline(bench.runtime, None))
+    inbox.submit(message, Deadline(harness.runtime, None))
 
     assert inbox.take(None) is message
 
 
-def test_the_node_works_on_while_commands_wait(bench):
+def test_the_node_works_on_while_commands_wait(harness):
     """Else the commit that they wait for could not be noted."""
     served = []
-    bench.inbox.inline_handler = served.append
-    bench.crowd.record_dispatched(5)
-    bench.submit()
-    bench.do(0.001, lambda: bench.inbox.handle_or_post(CommitAdvanced(1)))
+    harness.inbox.inline_handler = served.append
+    harness.crowd.record_dispatched(5)
+    harness.submit()
+    harness.do(0.001, lambda: harness.inbox.handle_or_post(CommitAdvanced(1)))
 
-    assert bench.take_group() == (1, _MAX_WAIT)
+    assert harness.take_group() == (1, _MAX_WAIT)
     assert served == [CommitAdvanced(1)]
 
 
-def test_no_command_waits_longer_although_others_are_answered_all_the_time(bench):
-    bench.crowd.record_dispatched(5)
-    bench.submit()
+def test_no_command_waits_longer_although_others_are_answered_all_the_time(harness):
+    harness.crowd.record_dispatched(5)
+    harness.submit()
     for number in range(50):
-        bench.do(number * 0.0002, lambda: bench.inbox.record_completed(1))
+        harness.do(number * 0.0002, lambda: harness.inbox.record_completed(1))
 
-    assert bench.take_group() == (1, _MAX_WAIT)
+    assert harness.take_group() == (1, _MAX_WAIT)
 
 
 @pytest.mark.parametrize(

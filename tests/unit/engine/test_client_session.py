@@ -135,7 +135,7 @@ def test_an_operation_id_goes_along():
     assert way.sent() == ["once/n1/9-ab/2/1/order/17"]
 
 
-def test_what_may_have_been_taken_is_sent_again_as_the_same_operation():
+def test_a_command_in_doubt_is_retried_with_the_same_operation_id():
     way = opened(LOST)
 
     way.runtime.advance(0.03)
@@ -198,7 +198,7 @@ def test_why_an_operation_is_refused_is_told(refused, error):
         (True, ResultTimeoutError, ShutdownOutcomeUnknownError),
     ],
 )
-def test_who_gives_up_is_told_whether_the_command_may_have_an_effect(is_lost, given_up, shut_down):
+def test_an_abandoned_call_reports_whether_it_is_in_doubt(is_lost, given_up, shut_down):
     refused = ForwardResponse(header("n2"), TERM, reason="no")
     way = opened(LOST if is_lost else refused, *[refused] * 9)
     (first,) = way.calls

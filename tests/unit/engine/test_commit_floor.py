@@ -55,7 +55,7 @@ def test_an_emptied_server_helps_nobody_who_lacks_what_is_committed():
     ],
     ids=["an entry that may not be committed tells its index alone", "while the log catches up"],
 )
-def test_who_reaches_as_far_as_what_is_committed_gets_a_vote(prev, commit, logs, last):
+def test_a_candidate_must_reach_the_commit_floor_to_get_a_vote(prev, commit, logs, last):
     node = ScriptedNode(configuration=servers())
     told(node, prev, commit, logs)
 

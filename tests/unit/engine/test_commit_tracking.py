@@ -60,7 +60,7 @@ def append(term, prev, logs, commit):
 # ---- at start ----
 
 
-def test_what_was_committed_is_applied_before_the_node_runs(store, runtime):
+def test_committed_entries_are_applied_before_the_node_runs(store, runtime):
     fill(store, *entries(2, terms=(1, 1, 1)), commit=3)
     applied = []
     fsm = RecordingFSM(lambda log: applied.append((runtime.now, log.index)))

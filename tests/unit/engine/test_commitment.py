@@ -113,7 +113,7 @@ def test_entries_of_earlier_terms_do_not_commit_by_counting():
 
 @pytest.mark.parametrize("size", [1, 3, 4])
 @pytest.mark.parametrize("start", [1, 2, 3])
-def test_what_more_than_half_have_of_the_own_term_on_is_committed(size, start):
+def test_a_majority_commits_only_from_the_first_entry_of_the_term(size, start):
     """ETC-47: every combination of matches up to 2, with the own term's first entry at `start`."""
     names = ["s1", "s2", "s3", "s4"][:size]
     for matches in product(range(3), repeat=size):
@@ -181,7 +181,7 @@ def test_a_server_that_is_watched_is_reported_once():
     assert reached == [("b", 3)]
 
 
-def test_what_a_retired_source_reports_is_another_machines():
+def test_a_match_from_a_retired_source_is_ignored():
     """A report was on its way when its server was removed; the id is back, and has nothing."""
     old, new = SimpleNamespace(is_retired=False), SimpleNamespace(is_retired=False)
     tracker = Tracker(servers("a", "b"), 0)

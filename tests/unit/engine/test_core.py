@@ -181,7 +181,7 @@ def committed_ahead_of_the_disk(tail):
     return node
 
 
-def test_what_was_committed_ahead_of_the_disk_comes_back_from_the_next_leader():
+def test_the_next_leader_resends_entries_committed_ahead_of_the_disk():
     """Covers commit ahead of the disk."""
     node = committed_ahead_of_the_disk(entries(3, terms=(1, 1)))
     wait_for_writes(node.core)
@@ -261,7 +261,7 @@ def test_a_fault_lasts_until_a_probe_succeeds(is_fit):
     assert (node.core.storage_error is None, node.core.disk.is_healthy()) == (is_fit, is_fit)
 
 
-def test_what_a_failed_write_stored_all_the_same_is_found():
+def test_disk_recovery_loads_hard_state_stored_by_a_failed_write():
     """After an error the stores alone know."""
     node = node_with(1)
 

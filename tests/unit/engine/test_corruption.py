@@ -30,7 +30,7 @@ from raft.testing.script import (
     servers,
 )
 from raft.types import EntryID, RaftState
-from tests.unit.roles.fixtures import NOOP, TERM, Bench, failing
+from tests.unit.roles.fixtures import NOOP, TERM, LeaderHarness, failing
 from tests.votes import pre_vote, vote
 
 MEMBERS = servers("n1", "n2", "n3")
@@ -78,7 +78,7 @@ def test_the_log_ends_before_what_is_spoiled_and_nothing_is_deleted(spoiled):
     assert node.store.get(CORRUPTION_KEY) == b"6 1"
 
 
-def test_what_is_behind_gives_way_to_a_leaders_entries_once_the_old_end_is_noted():
+def test_a_corrupt_suffix_is_replaced_after_the_former_last_entry_is_recorded():
     node = damaged(4)
     order = []
     node.store.before_write = order.append
@@ -97,7 +97,7 @@ def test_what_is_behind_gives_way_to_a_leaders_entries_once_the_old_end_is_noted
     [((1, 1), ALL), ((1,), ALL), ((1, 2), [*ALL[:4], (5, 2)])],
     ids=["same", "they end with the spoiled one", "another"],
 )
-def test_what_goes_on_behind_a_leaders_entries_stays(terms, left):
+def test_a_repair_keeps_later_entries_unless_they_conflict(terms, left):
     """No other disk may have it; and none needs it if the log went on otherwise (§5.3)."""
     node = damaged(4)
 
@@ -343,56 +343,56 @@ def test_below_the_snapshot_it_is_merely_dropped():
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
-def test_what_the_state_machine_has_is_covered_by_a_snapshot(is_alone):
+def test_a_corrupt_applied_entry_triggers_a_snapshot(is_alone):
     """Nobody is asked, nothing is lost, and a leader leads on."""
-    bench = Bench(servers("n1")) if is_alone else Bench(storing=["n2", "n3"])
+    harness = LeaderHarness(servers("n1")) if is_alone else LeaderHarness(storing=["n2", "n3"])
     taken = []
-    bench.core.snapshotter.take_now = taken.append
-    spoil(bench.node.store, NOOP)
+    harness.core.snapshotter.take_now = taken.append
+    spoil(harness.node.store, NOOP)
 
-    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP)))
-    bench.runtime.run()
+    harness.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP)))
+    harness.runtime.run()
 
-    assert bench.is_leading()
+    assert harness.is_leading()
     assert len(taken) == 1
-    assert bench.node.store.last_index() == NOOP
+    assert harness.node.store.last_index() == NOOP
 
 
 def test_a_leader_that_lacks_what_it_has_to_apply_leaves():
-    bench = Bench(storing=["n2", "n3"])
-    bench.storing.clear()
-    in_flight = bench.node.apply(b"y")
-    spoil(bench.node.store, NOOP + 1)
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.storing.clear()
+    in_flight = harness.node.apply(b"y")
+    spoil(harness.node.store, NOOP + 1)
 
-    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP + 1)))
-    bench.runtime.run()
+    harness.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP + 1)))
+    harness.runtime.run()
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
     assert isinstance(in_flight.error(0), StorageFailedError)
 
 
 def test_a_leader_whose_snapshot_covers_it_leads_on():
-    bench = Bench(storing=["n2", "n3"])
-    bench.core.raft_log.set_snapshot_boundary(EntryID(TERM, NOOP))
-    spoil(bench.node.store, 2)
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.core.raft_log.set_snapshot_boundary(EntryID(TERM, NOOP))
+    spoil(harness.node.store, 2)
 
-    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry 2", 2)))
-    bench.runtime.run()
+    harness.core.inbox.post(LogCorrupted(LogCorruptError("entry 2", 2)))
+    harness.runtime.run()
 
-    assert bench.is_leading()
-    assert bench.node.store.first_index() == 3
+    assert harness.is_leading()
+    assert harness.node.store.first_index() == 3
 
 
 def test_a_lone_voter_that_lacks_what_it_has_to_apply_halts_and_keeps_everything():
-    bench = Bench(servers("n1"))
+    harness = LeaderHarness(servers("n1"))
 
-    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP + 1)))
-    bench.runtime.run()
+    harness.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP + 1)))
+    harness.runtime.run()
 
-    (crash,) = bench.node.crashes
+    (crash,) = harness.node.crashes
     assert isinstance(crash, RaftInternalError)
     assert "restore a backup" in str(crash)
-    assert bench.node.store.last_index() == NOOP
+    assert harness.node.store.last_index() == NOOP
 
 
 def test_a_snapshot_of_our_own_behind_the_old_end_makes_it_whole():

@@ -12,7 +12,7 @@ from raft.engine.roles.follower import Follower
 from raft.messages import AppendEntriesRequest, Note, RequestPreVoteResponse, RequestVoteResponse
 from raft.testing.script import DEADLINE, Asked, ScriptedNode, entries, header
 from raft.types import RaftState
-from tests.unit.roles.fixtures import Bench
+from tests.unit.roles.fixtures import LeaderHarness
 from tests.votes import pre_vote, vote
 
 
@@ -114,7 +114,7 @@ def test_a_directory_knows_its_own_runs_however_old_they_are():
         lambda note: replace(pre_vote(2), known=(note,)),
     ],
 )
-def test_whoever_asks_a_copy_for_something_tells_it_what_it_is(ask):
+def test_a_request_with_a_later_epoch_reveals_a_stale_data_directory(ask):
     node, note = copy_and_later_run()
     assert describe_local_problems(node.core) == ""
 
@@ -231,21 +231,23 @@ def test_a_copy_of_a_candidate_gets_no_vote_in_a_term_in_which_that_one_has_it()
 
 
 def test_a_leader_spreads_runs_and_reminds_each_voter_of_what_it_has():
-    bench = Bench(storing=["n2", "n3"])
-    bench.incarnations, bench.runs = {"n2": "b", "n3": "c"}, {"n2": 7, "n3": 9}
-    bench.runtime.advance(0.05)
-    last = bench.node.apply(b"x").index()
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.incarnations, harness.runs = {"n2": "b", "n3": "c"}, {"n2": 7, "n3": 9}
+    harness.runtime.advance(0.05)
+    last = harness.node.apply(b"x").index()
 
-    bench.runtime.advance(0.3)
+    harness.runtime.advance(0.3)
 
-    told = [call for call in bench.transport.calls if call.server_id == "n2" and call.request.notes]
+    told = [
+        call for call in harness.transport.calls if call.server_id == "n2" and call.request.notes
+    ]
     assert set(told[-1].request.notes) == {
-        Note("n1", bench.core.header.incarnation, 1, bench.core.epochs.latest()),
+        Note("n1", harness.core.header.incarnation, 1, harness.core.epochs.latest()),
         Note("n2", "b", 1, 7, has=last),
         Note("n3", "c", 1, 9),
     }
-    assert bench.core.epochs.latest()
-    bench.runtime.advance(1.0)
+    assert harness.core.epochs.latest()
+    harness.runtime.advance(1.0)
     assert sum(
-        call.server_id == "n2" and bool(call.request.notes) for call in bench.transport.calls
+        call.server_id == "n2" and bool(call.request.notes) for call in harness.transport.calls
     ) == len(told)

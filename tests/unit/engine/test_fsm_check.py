@@ -67,7 +67,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("fsm", "message"), REFUSED)
-def test_what_cannot_be_a_state_machine_is_refused(fsm, message):
+def test_an_invalid_state_machine_is_rejected(fsm, message):
     with pytest.raises(TypeError, match=message):
         check_fsm(fsm)
 

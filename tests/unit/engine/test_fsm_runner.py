@@ -71,7 +71,7 @@ class Broken(RecordingFSM):
         super().restore(reader)
 
 
-def test_what_is_committed_is_applied_and_published_and_no_more():
+def test_only_committed_entries_are_applied_and_published():
     node = node_with(3)
 
     node.core.fsm.commit(3)
@@ -129,7 +129,7 @@ def test_callers_who_are_slow_to_wake_each_other_are_not_woken_at_once():
     assert node.host.relay.has_waiters()
 
 
-def test_what_the_fsm_raises_is_the_callers_answer():
+def test_an_apply_exception_fails_the_future_but_not_the_node():
     def refuse(log):
         raise ValueError("no such account")
 
@@ -408,7 +408,7 @@ def test_stopping_applies_nothing_that_nobody_waits_for():
     assert node.core.state.applied_index == 0
 
 
-def test_whoever_still_waits_is_answered():
+def test_abandon_fails_pending_futures():
     node = node_with(3)
     door = node.runtime.event()
     node.fsm._on_apply = lambda _: door.wait()
@@ -537,7 +537,7 @@ def test_constant_questions_do_not_keep_commands_out():
     assert counts == [0, 2, 2, 2, 2]
 
 
-def test_what_a_question_raises_goes_to_the_one_who_asked():
+def test_a_query_exception_reaches_the_caller():
     node = node_with(3, Asked())
 
     assert isinstance(ask(node, b"0").exception(0), ZeroDivisionError)

@@ -17,7 +17,7 @@ TERM = 3
 TIMEOUT = 1.0
 
 
-class Bench:
+class HeartbeatHarness:
     def __init__(self, chance=0.0):
         self.node = ScriptedNode(
             config={
@@ -80,243 +80,243 @@ class Bench:
 
 
 @pytest.fixture
-def bench():
-    return Bench()
+def harness():
+    return HeartbeatHarness()
 
 
-def test_a_heartbeat_is_empty(bench):
+def test_a_heartbeat_is_empty(harness):
     """PAP-06, ETC-53: it depends on nothing that could have to be waited for."""
-    bench.runtime.advance(0.1)
+    harness.runtime.advance(0.1)
 
-    assert bench.beat.request.is_heartbeat()
-    assert bench.beat.request.term == TERM
+    assert harness.beat.request.is_heartbeat()
+    assert harness.beat.request.term == TERM
 
 
 @pytest.mark.parametrize(("chance", "period"), [(0.0, 0.1), (0.5, 0.15)])
 def test_heartbeats_go_out_ten_times_a_timeout_up_to_twice_as_slowly(chance, period):
-    bench = Bench(chance)
-    bench.transport.respond = lambda _: AppendEntriesResponse(header("n2"), TERM, 0, True)
+    harness = HeartbeatHarness(chance)
+    harness.transport.respond = lambda _: AppendEntriesResponse(header("n2"), TERM, 0, True)
 
-    bench.runtime.advance(period * 10.5)
+    harness.runtime.advance(period * 10.5)
 
-    assert len(bench.transport.calls) == 10
+    assert len(harness.transport.calls) == 10
 
 
-def test_a_short_lease_makes_heartbeats_faster(bench):
+def test_a_short_lease_makes_heartbeats_faster(harness):
     """Only the timeouts can be raised while a node runs: that must not cost it the lease."""
-    bench.transport.respond = lambda _: AppendEntriesResponse(header("n2"), TERM, 0, True)
-    bench.node.core.config.leader_lease_timeout = TIMEOUT / 10
-    bench.runtime.advance(0.101)
-    before = len(bench.transport.calls)
+    harness.transport.respond = lambda _: AppendEntriesResponse(header("n2"), TERM, 0, True)
+    harness.node.core.config.leader_lease_timeout = TIMEOUT / 10
+    harness.runtime.advance(0.101)
+    before = len(harness.transport.calls)
 
-    bench.runtime.advance(TIMEOUT / 10)
+    harness.runtime.advance(TIMEOUT / 10)
 
-    assert len(bench.transport.calls) - before == 5
+    assert len(harness.transport.calls) - before == 5
 
 
 @pytest.mark.parametrize("way", [0.05, 0.35])
 def test_the_time_of_the_way_is_not_added_to_the_pause(way):
     """Else no lease of half a second outlives round trips of 350 ms."""
-    bench = Bench(chance=0.99)
-    bench.next_beat()
+    harness = HeartbeatHarness(chance=0.99)
+    harness.next_beat()
     for _ in range(3):
-        began = bench.runtime.now
-        bench.runtime.advance(way)
-        bench.answer()
-        bench.next_beat()
+        began = harness.runtime.now
+        harness.runtime.advance(way)
+        harness.answer()
+        harness.next_beat()
 
-        assert bench.runtime.now - began <= max(way, 0.2) + 0.002
+        assert harness.runtime.now - began <= max(way, 0.2) + 0.002
 
 
-def test_a_leader_that_decides_nothing_any_more_falls_silent(bench):
+def test_a_leader_that_decides_nothing_any_more_falls_silent(harness):
     """Else the others would stay loyal to a leader that hangs, and nothing would be committed."""
-    bench.transport.respond = lambda _: AppendEntriesResponse(header("n2"), TERM, 0, True)
-    bench.overdue = 10.5 * TIMEOUT
-    bench.runtime.advance(TIMEOUT)
-    assert bench.transport.calls == []
+    harness.transport.respond = lambda _: AppendEntriesResponse(header("n2"), TERM, 0, True)
+    harness.overdue = 10.5 * TIMEOUT
+    harness.runtime.advance(TIMEOUT)
+    assert harness.transport.calls == []
 
-    bench.overdue = 0.0  # it was only slow
-    bench.runtime.advance(TIMEOUT)
-    assert bench.transport.calls
+    harness.overdue = 0.0  # it was only slow
+    harness.runtime.advance(TIMEOUT)
+    assert harness.transport.calls
 
 
-def test_contact_is_when_the_answer_came(bench):
+def test_contact_is_when_the_answer_came(harness):
     """The way is no silence: no lease could be shorter than it."""
-    bench.runtime.advance(0.1)
-    bench.runtime.advance(0.5)
-    came_at = bench.runtime.now
+    harness.runtime.advance(0.1)
+    harness.runtime.advance(0.5)
+    came_at = harness.runtime.now
 
-    bench.answer()
-    bench.runtime.advance(0.01)
+    harness.answer()
+    harness.runtime.advance(0.01)
 
-    assert bench.heart.last_contact == came_at
+    assert harness.heart.last_contact == came_at
 
 
-def test_an_answer_of_no_honest_server_is_a_failure_and_ends_nothing(bench):
-    bench.runtime.advance(0.1)
+def test_an_answer_of_no_honest_server_is_a_failure_and_ends_nothing(harness):
+    harness.runtime.advance(0.1)
 
-    bench.answer(success=False, term=TERM + MAX_TERM_JUMP + 1)
-    bench.runtime.advance(1.0)
+    harness.answer(success=False, term=TERM + MAX_TERM_JUMP + 1)
+    harness.runtime.advance(1.0)
 
-    assert bench.beat
-    assert bench.posted == []
-    assert [type(event) for event in bench.observed] == [FailedHeartbeatObservation]
+    assert harness.beat
+    assert harness.posted == []
+    assert [type(event) for event in harness.observed] == [FailedHeartbeatObservation]
 
 
 # ---- leadership verification ----
 
 
-def test_a_round_that_began_before_the_request_confirms_nothing(bench):
+def test_a_round_that_began_before_the_request_confirms_nothing(harness):
     """Covers leadership verification."""
-    bench.runtime.advance(0.1)
-    assert bench.beat
+    harness.runtime.advance(0.1)
+    assert harness.beat
 
-    bench.sequence = 1
-    bench.answer()
+    harness.sequence = 1
+    harness.answer()
 
-    assert bench.posted == []
+    assert harness.posted == []
 
 
-def test_a_round_asked_for_while_one_is_under_way_follows_it(bench):
+def test_a_round_asked_for_while_one_is_under_way_follows_it(harness):
     """Covers leadership verification."""
-    bench.runtime.advance(0.1)
-    bench.sequence = 1
-    bench.heart.request_heartbeat()
+    harness.runtime.advance(0.1)
+    harness.sequence = 1
+    harness.heart.request_heartbeat()
 
-    bench.answer()
-    assert bench.posted == []
-    bench.answer()
+    harness.answer()
+    assert harness.posted == []
+    harness.answer()
 
-    assert bench.posted == [HeartbeatAcknowledged(TERM, "n2", 1)]
+    assert harness.posted == [HeartbeatAcknowledged(TERM, "n2", 1)]
 
 
-def test_the_same_request_is_confirmed_once(bench):
+def test_the_same_request_is_confirmed_once(harness):
     """Covers leadership verification: by the first round that begins after it."""
-    bench.sequence = 1
+    harness.sequence = 1
     for _ in range(3):
-        bench.next_beat()
-        bench.answer()
+        harness.next_beat()
+        harness.answer()
 
-    assert bench.posted == [HeartbeatAcknowledged(TERM, "n2", 1)]
-
-
-def test_a_refused_beat_confirms_nothing(bench):
-    bench.sequence = 1
-    bench.next_beat()
-
-    bench.answer(success=False)
-
-    assert bench.posted == []
+    assert harness.posted == [HeartbeatAcknowledged(TERM, "n2", 1)]
 
 
-def test_a_newer_term_ends_the_beats(bench):
-    bench.next_beat()
+def test_a_refused_beat_confirms_nothing(harness):
+    harness.sequence = 1
+    harness.next_beat()
 
-    bench.answer(success=False, term=TERM + 1)
-    bench.runtime.advance(5.0)
+    harness.answer(success=False)
 
-    assert bench.posted == [NewerTermSeen(TERM, TERM + 1, "n2")]
-    assert len(bench.transport.calls) == 1
+    assert harness.posted == []
+
+
+def test_a_newer_term_ends_the_beats(harness):
+    harness.next_beat()
+
+    harness.answer(success=False, term=TERM + 1)
+    harness.runtime.advance(5.0)
+
+    assert harness.posted == [NewerTermSeen(TERM, TERM + 1, "n2")]
+    assert len(harness.transport.calls) == 1
 
 
 # ---- failures ----
 
 
-def test_failed_beats_are_tried_again_as_often_as_others_at_least(bench):
+def test_failed_beats_are_tried_again_as_often_as_others_at_least(harness):
     """H17: a peer that is back must hear us soon, before it campaigns."""
     times = []
     for _ in range(10):
-        bench.next_beat()
-        times.append(bench.runtime.now)
-        bench.fail()
+        harness.next_beat()
+        times.append(harness.runtime.now)
+        harness.fail()
 
     waits = [later - earlier for earlier, later in pairwise(times)]
     assert waits == pytest.approx([0.01, 0.02, 0.04, 0.08, 0.1, 0.1, 0.1, 0.1, 0.1], abs=0.002)
 
 
-def test_the_first_answer_after_failures_is_told_to_the_replicator(bench):
+def test_the_first_answer_after_failures_is_told_to_the_replicator(harness):
     """Covers peer reconnection."""
     for _ in range(2):
-        bench.next_beat()
-        bench.fail()
-    assert bench.resumed == []
+        harness.next_beat()
+        harness.fail()
+    assert harness.resumed == []
 
-    bench.next_beat()
-    bench.answer()
-    bench.next_beat()
-    bench.answer()
+    harness.next_beat()
+    harness.answer()
+    harness.next_beat()
+    harness.answer()
 
-    assert len(bench.resumed) == 1
-    assert [type(o) for o in bench.observed] == [
+    assert len(harness.resumed) == 1
+    assert [type(o) for o in harness.observed] == [
         FailedHeartbeatObservation,
         FailedHeartbeatObservation,
         ResumedHeartbeatObservation,
     ]
 
 
-def test_a_peer_whose_entries_were_answered_meanwhile_does_not_start_over(bench):
+def test_a_peer_whose_entries_were_answered_meanwhile_does_not_start_over(harness):
     """What is on its way would be sent again, over a link that is perhaps slow."""
-    bench.next_beat()
-    bench.fail()
-    bench.runtime.advance(0.001)
-    bench.heart.record_contact(header("n2"), bench.runtime.now)
+    harness.next_beat()
+    harness.fail()
+    harness.runtime.advance(0.001)
+    harness.heart.record_contact(header("n2"), harness.runtime.now)
 
-    bench.next_beat()
-    bench.answer()
+    harness.next_beat()
+    harness.answer()
 
-    assert bench.resumed == []
-    assert isinstance(bench.observed[-1], ResumedHeartbeatObservation)
+    assert harness.resumed == []
+    assert isinstance(harness.observed[-1], ResumedHeartbeatObservation)
 
 
-def test_only_another_answer_hurries_the_beats_of_a_peer_that_fails(bench):
+def test_only_another_answer_hurries_the_beats_of_a_peer_that_fails(harness):
     for _ in range(8):
-        bench.next_beat()
-        bench.fail()
-    count = len(bench.transport.calls)
+        harness.next_beat()
+        harness.fail()
+    count = len(harness.transport.calls)
 
-    bench.heart.request_heartbeat()
-    bench.runtime.run()
-    assert len(bench.transport.calls) == count
-    bench.heart.end_backoff()
-    bench.runtime.run()
+    harness.heart.request_heartbeat()
+    harness.runtime.run()
+    assert len(harness.transport.calls) == count
+    harness.heart.end_backoff()
+    harness.runtime.run()
 
-    assert bench.beat
-
-
-def test_a_beat_without_an_answer_fails_in_a_heartbeat_timeout(bench):
-    bench.next_beat()
-
-    bench.runtime.advance(TIMEOUT)
-
-    assert [type(o) for o in bench.observed] == [FailedHeartbeatObservation]
+    assert harness.beat
 
 
-def test_a_peer_that_moved_is_beaten_at_its_new_address(bench):
-    bench.heart.update_address(Server("n2", "elsewhere:1"))
+def test_a_beat_without_an_answer_fails_in_a_heartbeat_timeout(harness):
+    harness.next_beat()
 
-    bench.next_beat()
+    harness.runtime.advance(TIMEOUT)
 
-    assert bench.beat.address == "elsewhere:1"
+    assert [type(o) for o in harness.observed] == [FailedHeartbeatObservation]
 
 
-def test_stopping_ends_the_beats(bench):
-    bench.stopped.set()
-    bench.heart.wake()
-    bench.runtime.advance(5.0)
+def test_a_peer_that_moved_is_beaten_at_its_new_address(harness):
+    harness.heart.update_address(Server("n2", "elsewhere:1"))
 
-    assert bench.transport.calls == []
+    harness.next_beat()
+
+    assert harness.beat.address == "elsewhere:1"
+
+
+def test_stopping_ends_the_beats(harness):
+    harness.stopped.set()
+    harness.heart.wake()
+    harness.runtime.advance(5.0)
+
+    assert harness.transport.calls == []
 
 
 def test_the_shortest_round_trip_of_late_tells_how_far_the_peer_is():
     """One answer that was slow says nothing; a way that has become longer shows after a while."""
-    bench = Bench()
+    harness = HeartbeatHarness()
     seen = []
     for way in (0.2, 0.1, 0.3, *[0.2] * 7):
-        bench.next_beat()
-        bench.runtime.advance(way)
-        bench.beat.answer(AppendEntriesResponse(header("n2"), TERM, success=True))
-        bench.runtime.run()
-        seen.append(bench.heart.round_trip)
+        harness.next_beat()
+        harness.runtime.advance(way)
+        harness.beat.answer(AppendEntriesResponse(header("n2"), TERM, success=True))
+        harness.runtime.run()
+        seen.append(harness.heart.round_trip)
 
     assert seen[:3] == pytest.approx([0.2, 0.1, 0.11], abs=0.002)
     assert seen[-1] == pytest.approx(0.2)
@@ -324,15 +324,15 @@ def test_the_shortest_round_trip_of_late_tells_how_far_the_peer_is():
 
 def test_a_late_answer_does_not_say_which_directory_gets_a_vote():
     """Found by the simulation: the server was emptied after its demotion, and never counted."""
-    bench = Bench()
+    harness = HeartbeatHarness()
     old, new = (RPCHeader("n2", "n2:1", incarnation=each) for each in ("old", "new"))
-    asked_at = bench.runtime.now
-    bench.heart.record_contact(old, asked_at)
-    bench.posted.clear()
-    bench.runtime.advance(0.01)
+    asked_at = harness.runtime.now
+    harness.heart.record_contact(old, asked_at)
+    harness.posted.clear()
+    harness.runtime.advance(0.01)
 
-    bench.heart.reset_incarnation()
-    bench.heart.record_contact(old, asked_at)
-    bench.heart.record_contact(new, bench.runtime.now)
+    harness.heart.reset_incarnation()
+    harness.heart.record_contact(old, asked_at)
+    harness.heart.record_contact(new, harness.runtime.now)
 
-    assert bench.posted == [PeerIncarnationSeen(TERM, "n2", "new")]
+    assert harness.posted == [PeerIncarnationSeen(TERM, "n2", "new")]

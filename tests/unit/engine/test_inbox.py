@@ -216,7 +216,7 @@ def test_the_applies_in_front_are_taken_together(runtime, inbox):
     assert inbox.take_applies(2, 1000) == []
 
 
-def test_what_is_no_apply_ends_the_group(runtime, inbox):
+def test_another_message_type_ends_a_batch_of_applies(runtime, inbox):
     first, other, second = (
         submit(runtime, inbox, command()),
         submit(runtime, inbox, verify()),

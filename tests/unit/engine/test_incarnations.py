@@ -158,7 +158,7 @@ def test_nobody_is_told_about_himself():
     assert node.core.incarnations.records == ()
 
 
-def test_what_is_known_is_not_written_again():
+def test_a_known_incarnation_is_not_stored_again():
     node = node_with()
     told(node, Note("n2", B, 1))
     node.store.writes.clear()

@@ -74,7 +74,7 @@ def test_the_longest_promise_is_durable_before_the_first_and_written_once():
     assert node.store.writes == ["set Promise"]
 
 
-def test_who_does_not_lead_is_promised_nothing():
+def test_only_the_current_leader_gets_a_lease_promise():
     node = following()
 
     assert beat(node, "n3") is None
@@ -135,7 +135,7 @@ def test_the_leader_may_hand_its_leadership_over():
     assert node.core.state.role is RaftState.CANDIDATE
 
 
-def test_who_has_promised_not_to_campaign_does_not():
+def test_a_follower_does_not_campaign_until_its_lease_promise_expires():
     """Its timeout may have become shorter since."""
     node = following(heartbeat_timeout=0.4, election_timeout=0.4)
     beat(node)

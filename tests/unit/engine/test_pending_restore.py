@@ -116,7 +116,7 @@ def test_it_is_sent_again_and_acknowledged_at_once():
     assert node.fsm.restores == restores
 
 
-def test_what_the_same_leader_sent_before_it_changes_nothing():
+def test_delayed_requests_from_before_the_restore_change_nothing():
     """Late requests of the term that restored prove nothing."""
     node = holding()
 
@@ -159,7 +159,7 @@ def test_entries_then_go_on_behind_that_snapshot():
     assert node.core.state.commit_index == 5
 
 
-def test_who_goes_back_takes_its_own_snapshot_if_that_reaches_further(tmp_path):
+def test_a_rollback_uses_the_local_snapshot_if_it_is_newer(tmp_path):
     """Left beside a state that began earlier, it would count as restored at the next start."""
     snapshots = FileSnapshotStore(tmp_path, 3)
     node = ScriptedNode(configuration=MEMBERS, log=entries(2, terms=(1, 1, 1)), snapshots=snapshots)
@@ -248,7 +248,7 @@ def asks_for_a_vote(node, last):
     return node.deliver(vote(4, "n3", last)).response
 
 
-def test_who_went_back_does_not_vote_before_it_has_everything_again():
+def test_a_rolled_back_node_does_not_vote_while_it_is_missing_entries():
     """The restore outranked whoever lacks what this node has acknowledged; now a mark has to."""
     node = holding()  # entry 4 is committed
     send(node, TERM + 1, 3, 1, content(2, 3))
@@ -322,7 +322,7 @@ def test_a_poisoned_fsm_is_not_given_a_restore_that_nobody_adopted():
     assert node.core.fsm.restores.failure is not None
 
 
-def test_who_is_still_going_back_takes_the_next_snapshot_all_the_same(monkeypatch):
+def test_a_snapshot_received_during_a_rollback_is_applied(monkeypatch):
     """How far the FSM is by then says nothing. It stayed behind, until it heard of more entries."""
     node = holding()
     door, restore = node.runtime.event(), node.fsm.restore
@@ -458,7 +458,7 @@ def test_an_older_settled_snapshot_serves_instead():
     assert node.core.state.commit_index == 4
 
 
-def test_what_a_lost_leader_has_stored_is_removed():
+def test_a_restore_snapshot_stored_after_losing_leadership_is_removed():
     node = ScriptedNode(configuration=MEMBERS, log=entries(2, terms=(1,)))
     node.start(Follower)
     put(node.snapshots, INDEX, TERM, b"", unsettled=True)

@@ -107,7 +107,7 @@ def test_an_fsm_reads_with_whatever_reads_a_file(runtime):
     assert io.TextIOWrapper(reader(runtime, "für".encode()), "utf-8").read() == "für"
 
 
-def test_what_the_stream_inside_raises_comes_through(runtime):
+def test_errors_of_the_wrapped_stream_propagate(runtime):
     class Broken(io.BytesIO):
         def read(self, _size=-1, /):
             raise SnapshotError("checksum")

@@ -362,7 +362,7 @@ def test_nothing_above_the_boundary_is_compacted(runtime, store):
     assert log.first_index() == 5
 
 
-def test_what_was_compacted_says_so(runtime, store):
+def test_reading_a_compacted_entry_raises(runtime, store):
     log = loaded(runtime, store, *entries(1, terms=(1, 1, 2, 2)), boundary=EntryID(2, 3))
 
     log.compact_step(3)

@@ -14,7 +14,7 @@ from raft.testing.manual import ManualRuntime
 from raft.testing.script import header
 
 
-class Bench:
+class FollowerReadsHarness:
     """The leader's answers are given one by one; the state machine answers nobody by itself."""
 
     def __init__(self):
@@ -56,16 +56,16 @@ def index(number):
 
 def test_all_who_wait_share_a_question_but_none_that_was_asked_before_they_came():
     """Else a reader would be shown what was committed before it asked, and not what came since."""
-    bench = Bench()
-    first = bench.read()
-    late = [bench.read(), bench.read()]
+    harness = FollowerReadsHarness()
+    first = harness.read()
+    late = [harness.read(), harness.read()]
 
-    bench.answer(index(7))
-    assert bench.waiting == [(7, first)]
-    bench.answer(index(9))
+    harness.answer(index(7))
+    assert harness.waiting == [(7, first)]
+    harness.answer(index(9))
 
-    assert bench.waiting == [(7, first), *((9, future) for future in late)]
-    assert bench.asked == 2
+    assert harness.waiting == [(7, first), *((9, future) for future in late)]
+    assert harness.asked == 2
     assert not first.done(), "the state machine answers"
 
 
@@ -73,25 +73,25 @@ def test_all_who_wait_share_a_question_but_none_that_was_asked_before_they_came(
     "refusal", [PeerUnreachableError("gone"), ReadIndexResponse(header("n2"), 3, 0, "not leading")]
 )
 def test_the_next_leader_is_asked_until_the_time_is_over(refusal):
-    bench = Bench()
-    future = bench.read(timeout=0.05)
+    harness = FollowerReadsHarness()
+    future = harness.read(timeout=0.05)
 
-    bench.answer(refusal)
-    bench.runtime.advance(0.02)
-    assert (bench.asked, future.done()) == (2, False)
-    bench.runtime.advance(0.05)
-    bench.answer(refusal)
+    harness.answer(refusal)
+    harness.runtime.advance(0.02)
+    assert (harness.asked, future.done()) == (2, False)
+    harness.runtime.advance(0.05)
+    harness.answer(refusal)
 
     assert isinstance(future.exception(0), NotLeaderError)
 
 
 def test_readers_are_answered_when_the_node_is_shut_down():
-    bench = Bench()
-    asked = bench.read()
-    waiting = bench.read()
+    harness = FollowerReadsHarness()
+    asked = harness.read()
+    waiting = harness.read()
 
-    bench.reads.stop()
-    bench.answer(PeerUnreachableError("closed"))
+    harness.reads.stop()
+    harness.answer(PeerUnreachableError("closed"))
 
-    for future in (asked, waiting, bench.read()):
+    for future in (asked, waiting, harness.read()):
         assert isinstance(future.exception(0), ShutdownNotAppliedError)

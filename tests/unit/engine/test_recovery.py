@@ -219,7 +219,7 @@ def test_a_server_that_waited_for_spoiled_entries_waits_no_more():
 # ---- what the FSM may do ----
 
 
-def test_what_the_fsm_raises_at_a_command_is_only_an_answer():
+def test_an_apply_exception_does_not_stop_recovery():
     def refuse(log):
         if log.index == 5:
             raise ValueError("no such key")
@@ -353,7 +353,7 @@ class Shelf:
         *("a log that ends before an unreadable snapshot", "no snapshot that can be read"),
     ],
 )
-def test_what_would_lose_something_is_refused_and_nothing_is_changed(site, spoil, error, said):
+def test_recovery_that_would_lose_data_fails_and_changes_nothing(site, spoil, error, said):
     site = site()
     options = spoil(site)
     before = site.contents()
@@ -394,7 +394,7 @@ def test_a_snapshot_whose_metadata_was_spoiled_is_missed(tmp_path):
     assert (snapshots.list()[0].index, snapshots.list()[0].configuration) == (3, AFTER)
 
 
-def test_what_is_recovered_without_a_snapshot_that_is_gone_misses_nothing_afterwards(caplog):
+def test_recovery_without_a_lost_snapshot_leaves_the_node_intact(caplog):
     """Nobody else has it either: this is the last resort."""
     site = Site(log=[])
     record_replacing_snapshot(site.store, EntryID(2, 9))

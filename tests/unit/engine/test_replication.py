@@ -27,7 +27,7 @@ IMPOSSIBLE = TERM + MAX_TERM_JUMP + 1
 PEER = Server("n2", "n2:1")
 
 
-class Bench:
+class ReplicatorHarness:
     """A replicator of a leader of term 3, with a log of these terms; heartbeats are answered."""
 
     def __init__(
@@ -152,50 +152,50 @@ def sent(request):
 
 
 def test_the_first_request_is_empty_and_shows_whether_the_peer_has_everything_before():
-    bench = Bench(1, 2, 2)
-    assert sent(bench.probe.request) == ((3, 2), [])
-    assert (bench.probe.server_id, bench.probe.address) == ("n2", "n2:1")
+    harness = ReplicatorHarness(1, 2, 2)
+    assert sent(harness.probe.request) == ((3, 2), [])
+    assert (harness.probe.server_id, harness.probe.address) == ("n2", "n2:1")
 
-    bench.answer(bench.probe, yes())
+    harness.answer(harness.probe, yes())
 
-    assert bench.matches == [3]
-    assert (bench.peer.status().match_index, bench.peer.status().next_index) == (3, 4)
+    assert harness.matches == [3]
+    assert (harness.peer.status().match_index, harness.peer.status().next_index) == (3, 4)
 
 
 def test_refusals_of_a_long_log_go_back_in_growing_steps():
     """Section 5.3: at most one round for each doubling."""
-    bench = Bench(*[1] * 40)
+    harness = ReplicatorHarness(*[1] * 40)
     asked = []
 
-    while not bench.matches:
-        index = bench.probe.request.prev_log_index
+    while not harness.matches:
+        index = harness.probe.request.prev_log_index
         asked.append(index)
-        bench.answer(bench.probe, no(last_log=50) if index else yes())
+        harness.answer(harness.probe, no(last_log=50) if index else yes())
 
     assert asked == [40, 39, 37, 33, 25, 9, 0]
 
 
 def test_backing_up_ends_at_the_start_of_the_log():
-    bench = Bench(1, 1)
+    harness = ReplicatorHarness(1, 1)
 
-    bench.answer(bench.probe, no())
-    assert sent(bench.probe.request) == ((0, 0), [])
-    bench.into_pipeline()
+    harness.answer(harness.probe, no())
+    assert sent(harness.probe.request) == ((0, 0), [])
+    harness.into_pipeline()
 
-    assert sent(bench.pipeline.requests[0]) == ((0, 0), [1, 1])
+    assert sent(harness.pipeline.requests[0]) == ((0, 0), [1, 1])
 
 
 def test_a_refusal_goes_back_to_the_end_of_a_short_log_and_what_is_missing_is_sent():
     """Section 5.3"""
-    bench = Bench(1, 1, 1, 1, 2, 3)
+    harness = ReplicatorHarness(1, 1, 1, 1, 2, 3)
 
-    bench.answer(bench.probe, no(last_log=2))
-    assert (sent(bench.probe.request), bench.matches) == (((2, 1), []), [])
-    bench.into_pipeline()
-    bench.answer_pipeline(yes())
+    harness.answer(harness.probe, no(last_log=2))
+    assert (sent(harness.probe.request), harness.matches) == (((2, 1), []), [])
+    harness.into_pipeline()
+    harness.answer_pipeline(yes())
 
-    assert sent(bench.pipeline.requests[0]) == ((2, 1), [1, 1, 2, 3])
-    assert bench.matches == [2, 6]
+    assert sent(harness.pipeline.requests[0]) == ((2, 1), [1, 1, 2, 3])
+    assert harness.matches == [2, 6]
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_a_refusal_goes_back_to_the_end_of_a_short_log_and_what_is_missing_is_se
         ((1, 1, 1, 2, 3), (1, 1, 1, 2, 2), 3),
     ],
 )
-def test_whatever_the_follower_has_becomes_what_the_leader_has(leader, follower, compacted):
+def test_a_follower_log_converges_to_the_leader_log(leader, follower, compacted):
     """ETC-55: a real follower answers; at most one round for each doubling, and one that sends."""
     node = ScriptedNode(configuration=servers(), log=entries(1, terms=follower))
     if compacted:
@@ -222,36 +222,38 @@ def test_whatever_the_follower_has_becomes_what_the_leader_has(leader, follower,
         node.core.raft_log.set_snapshot_boundary(EntryID(1, compacted))
         while node.core.raft_log.compact_step(compacted):
             pass
-    bench = Bench(*leader, has_pipelines=False)
+    harness = ReplicatorHarness(*leader, has_pipelines=False)
     rounds = 0
 
-    while len(leader) not in bench.matches:
+    while len(leader) not in harness.matches:
         rounds += 1
         assert rounds <= len(leader).bit_length() + 3
-        bench.answer(bench.probe, node.ask(bench.probe.request).response)
+        harness.answer(harness.probe, node.ask(harness.probe.request).response)
 
     assert node.stored() == list(enumerate(leader, 1))[compacted:]
 
 
 def test_only_a_refusal_of_this_connection_moves_the_next_index_back():
     """ETC-52: an answer to what was sent before a failure is never read."""
-    bench = Bench(1, 1, 3)
-    bench.answer(bench.probe, no(last_log=1))
-    assert bench.peer.status().next_index == 2, "refused"
+    harness = ReplicatorHarness(1, 1, 3)
+    harness.answer(harness.probe, no(last_log=1))
+    assert harness.peer.status().next_index == 2, "refused"
 
-    bench.into_pipeline()
-    bench.answer_pipeline(yes())
-    assert (bench.matches, bench.peer.status().next_index) == ([1, 3], 4), "accepted"
-    bench.runtime.advance(0.2)
-    bench.answer_pipeline(yes())
-    assert (set(bench.matches), bench.peer.status().next_index) == ({1, 3}, 4), "nothing accepted"
-    old = bench.pipeline
-    bench.answer_pipeline(ConnectionLostError("gone"))
+    harness.into_pipeline()
+    harness.answer_pipeline(yes())
+    assert (harness.matches, harness.peer.status().next_index) == ([1, 3], 4), "accepted"
+    harness.runtime.advance(0.2)
+    harness.answer_pipeline(yes())
+    assert (set(harness.matches), harness.peer.status().next_index) == ({1, 3}, 4), (
+        "nothing accepted"
+    )
+    old = harness.pipeline
+    harness.answer_pipeline(ConnectionLostError("gone"))
     old.answer(no(last_log=1))
-    bench.until_asked()
+    harness.until_asked()
 
-    assert bench.peer.status().next_index == 4, "stale"
-    assert sent(bench.probe.request) == ((3, 3), [])
+    assert harness.peer.status().next_index == 4, "stale"
+    assert sent(harness.probe.request) == ((3, 3), [])
 
 
 # ---- sending ----
@@ -259,30 +261,30 @@ def test_only_a_refusal_of_this_connection_moves_the_next_index_back():
 
 def test_a_peer_that_is_behind_is_asked_until_it_answers_without_any_new_command():
     """ETC-51"""
-    bench = Bench(1, 3, next_index=2)
+    harness = ReplicatorHarness(1, 3, next_index=2)
 
     for _ in range(4):
-        bench.answer(bench.probe, RPCTimeoutError("late"))
-        bench.until_asked()
-        assert sent(bench.probe.request) == ((1, 1), [])
-    bench.into_pipeline()
-    bench.answer_pipeline(yes())
-    bench.runtime.advance(1.0)
+        harness.answer(harness.probe, RPCTimeoutError("late"))
+        harness.until_asked()
+        assert sent(harness.probe.request) == ((1, 1), [])
+    harness.into_pipeline()
+    harness.answer_pipeline(yes())
+    harness.runtime.advance(1.0)
 
-    assert bench.matches == [1, 2]
-    assert [r.entries for r in bench.pipeline.requests if r.entries] == [
-        bench.pipeline.requests[0].entries
+    assert harness.matches == [1, 2]
+    assert [r.entries for r in harness.pipeline.requests if r.entries] == [
+        harness.pipeline.requests[0].entries
     ]
 
 
 def test_a_new_entry_goes_out_at_once_and_is_not_sent_twice():
-    bench = Bench(1).into_pipeline()
-    bench.answer_pipeline(yes())
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.answer_pipeline(yes())
 
-    bench.append(3)
-    bench.append(3)
+    harness.append(3)
+    harness.append(3)
 
-    assert [sent(r) for r in bench.pipeline.requests[-2:]] == [((1, 1), [3]), ((2, 3), [3])]
+    assert [sent(r) for r in harness.pipeline.requests[-2:]] == [((1, 1), [3]), ((2, 3), [3])]
 
 
 @pytest.mark.parametrize(
@@ -300,39 +302,39 @@ def test_no_more_requests_are_on_the_way_than_the_window_allows(config, window):
     Whoever sends counts, not the transport. The default is 2, 0 is refused (`test_config`), and a
     window of 1 is a pipeline, too.
     """
-    bench = Bench(1, **config).into_pipeline()
-    bench.answer_pipeline(yes())
-    count = len(bench.pipeline.requests)
+    harness = ReplicatorHarness(1, **config).into_pipeline()
+    harness.answer_pipeline(yes())
+    count = len(harness.pipeline.requests)
 
     for _ in range(window + 3):
-        bench.append(3)
-    assert len(bench.pipeline.requests) == count + window
-    bench.answer_pipeline(yes())
+        harness.append(3)
+    assert len(harness.pipeline.requests) == count + window
+    harness.answer_pipeline(yes())
 
-    assert len(bench.pipeline.requests) == count + window + 1
-    assert sent(bench.pipeline.requests[-1]) == ((window + 1, 3), [3, 3, 3])
+    assert len(harness.pipeline.requests) == count + window + 1
+    assert sent(harness.pipeline.requests[-1]) == ((window + 1, 3), [3, 3, 3])
 
 
 @pytest.mark.parametrize(("most", "round_trip", "window"), [(2, 0.1, 20), (2, 0.004, 2), (1, 1, 1)])
 def test_a_peer_that_is_far_away_gets_more_requests_at_a_time(most, round_trip, window):
     """Else each command waits for the answer to one of those before: half a round trip, or more."""
-    bench = Bench(1, max_inflight_appends=most).into_pipeline()
-    bench.peer.heartbeats.round_trip = round_trip
+    harness = ReplicatorHarness(1, max_inflight_appends=most).into_pipeline()
+    harness.peer.heartbeats.round_trip = round_trip
 
-    bench.answer_pipeline(yes())
+    harness.answer_pipeline(yes())
     for _ in range(window + 3):
-        bench.append(3)
+        harness.append(3)
 
-    assert len(bench.pipeline.requests) == 1 + window
+    assert len(harness.pipeline.requests) == 1 + window
 
 
 @pytest.mark.parametrize("config", [{"max_append_entries": 2}, {"max_append_bytes": 140}])
 def test_a_long_log_is_cut_into_requests_of_the_configured_size(config):
-    bench = Bench(*[1] * 5, next_index=1, max_inflight_appends=9, **config)
+    harness = ReplicatorHarness(*[1] * 5, next_index=1, max_inflight_appends=9, **config)
 
-    bench.into_pipeline()
+    harness.into_pipeline()
 
-    assert [sent(r) for r in bench.pipeline.requests][:3] == [
+    assert [sent(r) for r in harness.pipeline.requests][:3] == [
         ((0, 0), [1, 1]),
         ((2, 1), [1, 1]),
         ((4, 1), [1]),
@@ -344,34 +346,34 @@ def test_a_peer_that_knows_everything_is_told_again_only_now_and_then():
 
     But one that has restarted meanwhile, unnoticed, knows nothing of it any more.
     """
-    bench = Bench(1, heartbeat_timeout=1.0).into_pipeline()
-    bench.answer_pipeline(yes())
-    bench.runtime.advance(0.99)
-    assert len(bench.pipeline.requests) == 1
-    bench.runtime.advance(0.02)
-    assert [request.leader_commit for request in bench.pipeline.requests] == [1, 1]
-    bench.answer_pipeline(yes())
+    harness = ReplicatorHarness(1, heartbeat_timeout=1.0).into_pipeline()
+    harness.answer_pipeline(yes())
+    harness.runtime.advance(0.99)
+    assert len(harness.pipeline.requests) == 1
+    harness.runtime.advance(0.02)
+    assert [request.leader_commit for request in harness.pipeline.requests] == [1, 1]
+    harness.answer_pipeline(yes())
 
-    bench.append(3)
-    bench.answer_pipeline(yes())
-    bench.commit_index = 2
-    bench.runtime.advance(0.06)
-    bench.answer_pipeline(yes())
-    bench.runtime.advance(0.5)
+    harness.append(3)
+    harness.answer_pipeline(yes())
+    harness.commit_index = 2
+    harness.runtime.advance(0.06)
+    harness.answer_pipeline(yes())
+    harness.runtime.advance(0.5)
 
-    told = [request.leader_commit for request in bench.pipeline.requests]
+    told = [request.leader_commit for request in harness.pipeline.requests]
     assert told == [1, 1, 1, 2], "the commit of the new entry soon, and once"
-    assert sent(bench.pipeline.requests[-1]) == ((2, 3), [])
+    assert sent(harness.pipeline.requests[-1]) == ((2, 3), [])
 
 
 def test_a_transport_without_pipelines_is_used_call_by_call():
-    bench = Bench(1, 1, next_index=1, has_pipelines=False)
+    harness = ReplicatorHarness(1, 1, next_index=1, has_pipelines=False)
 
-    bench.answer(bench.probe, yes())
-    assert sent(bench.probe.request) == ((0, 0), [1, 1])
-    bench.answer(bench.probe, yes())
+    harness.answer(harness.probe, yes())
+    assert sent(harness.probe.request) == ((0, 0), [1, 1])
+    harness.answer(harness.probe, yes())
 
-    assert bench.matches == [0, 2]
+    assert harness.matches == [0, 2]
 
 
 # ---- sent entries are immutable ----
@@ -380,22 +382,22 @@ def test_a_transport_without_pipelines_is_used_call_by_call():
 @pytest.mark.parametrize("terms", [(TERM + 1,), (TERM, TERM + 1)])
 def test_an_entry_of_a_later_term_is_never_sent(terms):
     """Checks that sent entries are immutable: the log belongs to another leader by now."""
-    bench = Bench(1).into_pipeline()
-    count = len(bench.pipeline.requests)
+    harness = ReplicatorHarness(1).into_pipeline()
+    count = len(harness.pipeline.requests)
 
-    bench.append(*terms)
+    harness.append(*terms)
 
-    assert len(bench.pipeline.requests) == count
-    bench.runtime.advance(5.0)
-    assert len(bench.pipeline.requests) == count, "and nothing after it"
-    assert bench.pipeline.is_closed
+    assert len(harness.pipeline.requests) == count
+    harness.runtime.advance(5.0)
+    assert len(harness.pipeline.requests) == count, "and nothing after it"
+    assert harness.pipeline.is_closed
 
 
 def test_a_log_that_ends_in_a_later_term_is_not_asked_about():
     """Checks that sent entries are immutable."""
-    bench = Bench(1, TERM + 1)
+    harness = ReplicatorHarness(1, TERM + 1)
 
-    assert bench.transport.open_calls(AppendEntriesRequest) == []
+    assert harness.transport.open_calls(AppendEntriesRequest) == []
 
 
 # ---- newer terms ----
@@ -404,44 +406,44 @@ def test_a_log_that_ends_in_a_later_term_is_not_asked_about():
 @pytest.mark.parametrize("where", ["probe", "pipeline"])
 def test_a_newer_term_in_an_answer_ends_the_replication(where):
     """Section 5.1"""
-    bench = Bench(1)
+    harness = ReplicatorHarness(1)
 
     if where == "probe":
-        bench.answer(bench.probe, no(term=TERM + 1))
+        harness.answer(harness.probe, no(term=TERM + 1))
     else:
-        bench.into_pipeline().append(3)
-        bench.answer_pipeline(no(term=TERM + 1))
-    bench.runtime.advance(5.0)
+        harness.into_pipeline().append(3)
+        harness.answer_pipeline(no(term=TERM + 1))
+    harness.runtime.advance(5.0)
 
-    assert bench.posted[0] == NewerTermSeen(TERM, TERM + 1, "n2")
-    assert bench.transport.open_calls() == []
-    assert bench.matches == ([] if where == "probe" else [1])
+    assert harness.posted[0] == NewerTermSeen(TERM, TERM + 1, "n2")
+    assert harness.transport.open_calls() == []
+    assert harness.matches == ([] if where == "probe" else [1])
 
 
 @pytest.mark.parametrize("where", ["probe", "pipeline"])
 def test_an_answer_of_no_honest_server_is_a_failure_and_ends_nothing(where):
     """Somebody else may answer the next time; nobody would have asked him."""
-    bench = Bench(1)
+    harness = ReplicatorHarness(1)
 
     if where == "probe":
-        bench.answer(bench.probe, no(term=IMPOSSIBLE))
+        harness.answer(harness.probe, no(term=IMPOSSIBLE))
     else:
-        bench.into_pipeline().append(3)
-        bench.answer_pipeline(no(term=IMPOSSIBLE))
-    bench.until_asked()
+        harness.into_pipeline().append(3)
+        harness.answer_pipeline(no(term=IMPOSSIBLE))
+    harness.until_asked()
 
-    assert bench.posted == []
-    bench.into_pipeline()
-    assert bench.matches[-1] == 1
+    assert harness.posted == []
+    harness.into_pipeline()
+    assert harness.matches[-1] == 1
 
 
 def test_a_success_in_a_newer_term_counts_for_nothing():
-    bench = Bench(1).into_pipeline()
+    harness = ReplicatorHarness(1).into_pipeline()
 
-    bench.append(3)
-    bench.answer_pipeline(yes(term=TERM + 1))
+    harness.append(3)
+    harness.answer_pipeline(yes(term=TERM + 1))
 
-    assert bench.matches == [1]
+    assert harness.matches == [1]
 
 
 # ---- what goes wrong ----
@@ -452,100 +454,100 @@ def test_a_success_in_a_newer_term_counts_for_nothing():
 )
 def test_a_failure_in_the_pipeline_starts_over_behind_the_last_match(error):
     """ETC-54"""
-    bench = Bench(1, disk_stall_timeout=1.0).into_pipeline()
-    bench.append(3)
-    bench.append(3)
+    harness = ReplicatorHarness(1, disk_stall_timeout=1.0).into_pipeline()
+    harness.append(3)
+    harness.append(3)
 
     if isinstance(error, RPCTimeoutError):
-        bench.runtime.advance(1.0)  # `disk_stall_timeout`; one that comes earlier is no failure
-    bench.answer_pipeline(error)
-    bench.runtime.advance(0.01)
-    bench.into_pipeline()
+        harness.runtime.advance(1.0)  # `disk_stall_timeout`; one that comes earlier is no failure
+    harness.answer_pipeline(error)
+    harness.runtime.advance(0.01)
+    harness.into_pipeline()
 
-    assert sent(bench.pipeline.requests[0]) == ((1, 1), [3, 3])
-    assert len(bench.transport.pipelines) == 2
+    assert sent(harness.pipeline.requests[0]) == ((1, 1), [3, 3])
+    assert len(harness.transport.pipelines) == 2
 
 
 def test_a_request_without_an_answer_has_its_own_time():
     """However long the pipe thread had waited for an answer before."""
-    bench = Bench(1, disk_stall_timeout=1.0, commit_timeout=5.0).into_pipeline()
-    bench.answer_pipeline(yes())
-    bench.runtime.advance(0.5)
+    harness = ReplicatorHarness(1, disk_stall_timeout=1.0, commit_timeout=5.0).into_pipeline()
+    harness.answer_pipeline(yes())
+    harness.runtime.advance(0.5)
 
-    bench.append(3)
-    bench.runtime.advance(0.9)
-    assert bench.transport.open_calls(AppendEntriesRequest) == []
-    bench.runtime.advance(0.1)
-    bench.until_asked()
+    harness.append(3)
+    harness.runtime.advance(0.9)
+    assert harness.transport.open_calls(AppendEntriesRequest) == []
+    harness.runtime.advance(0.1)
+    harness.until_asked()
 
-    assert bench.transport.pipelines[0].is_closed
-    assert sent(bench.probe.request) == ((1, 1), [])
+    assert harness.transport.pipelines[0].is_closed
+    assert sent(harness.probe.request) == ((1, 1), [])
 
 
 def test_the_pipe_thread_waits_for_requests_as_long_as_none_come():
     """It waits for answers all the time, and so a timeout may begin long before a request."""
-    bench = Bench(1, disk_stall_timeout=1.0, commit_timeout=5.0).into_pipeline()
-    bench.answer_pipeline(yes())
-    bench.runtime.advance(1.5)
+    harness = ReplicatorHarness(1, disk_stall_timeout=1.0, commit_timeout=5.0).into_pipeline()
+    harness.answer_pipeline(yes())
+    harness.runtime.advance(1.5)
 
-    bench.append(3)
-    bench.runtime.advance(0.9)
-    bench.answer_pipeline(yes())
+    harness.append(3)
+    harness.runtime.advance(0.9)
+    harness.answer_pipeline(yes())
 
-    assert len(bench.transport.pipelines) == 1
-    assert bench.matches[-1] == 2
+    assert len(harness.transport.pipelines) == 1
+    assert harness.matches[-1] == 2
 
 
 def test_a_refusal_in_the_pipeline_asks_again_where_the_logs_agree():
     """Answers that come after it count for nothing."""
-    bench = Bench(1).into_pipeline()
-    bench.append(3)
-    bench.append(3)
-    old = bench.pipeline
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.append(3)
+    harness.append(3)
+    old = harness.pipeline
 
-    bench.answer_pipeline(no())
+    harness.answer_pipeline(no())
     old.answer(yes())
-    bench.runtime.run()
+    harness.runtime.run()
 
-    assert bench.matches == [1]
-    assert sent(bench.probe.request) == ((1, 1), [])
+    assert harness.matches == [1]
+    assert sent(harness.probe.request) == ((1, 1), [])
 
 
 def test_a_pipeline_without_a_thread_for_its_answers_is_tried_anew():
-    bench = Bench(1)
-    bench.runtime.no_thread_for = "pipe-"
-    bench.into_pipeline()
-    bench.append(3)
+    harness = ReplicatorHarness(1)
+    harness.runtime.no_thread_for = "pipe-"
+    harness.into_pipeline()
+    harness.append(3)
 
-    bench.runtime.no_thread_for = ""
-    bench.runtime.advance(0.05)
-    bench.probe.answer(yes(1))
-    bench.runtime.run()
+    harness.runtime.no_thread_for = ""
+    harness.runtime.advance(0.05)
+    harness.probe.answer(yes(1))
+    harness.runtime.run()
 
-    first, second = bench.transport.pipelines
+    first, second = harness.transport.pipelines
     assert (first.is_closed, first.requests) == (True, [])
     assert sent(second.requests[0]) == ((1, 1), [3])
 
 
 def test_a_peer_that_fails_on_entries_alone_is_waited_out_longer_each_time():
     """It answers each probe: that is no success yet."""
-    bench = Bench(1).into_pipeline()
-    bench.append(3)
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.append(3)
     waits = []
     for _ in range(5):
-        bench.pipeline.answer(RemoteError("checksum mismatch"))
-        waits.append(bench.until_asked(0.001))
-        bench.answer(bench.probe, yes(1))
+        harness.pipeline.answer(RemoteError("checksum mismatch"))
+        waits.append(harness.until_asked(0.001))
+        harness.answer(harness.probe, yes(1))
 
     assert waits == pytest.approx([0.0, 0.02, 0.04, 0.08, 0.16], abs=0.002)
 
 
 def test_failures_are_waited_out_longer_each_time():
-    bench = Bench(1, peer_beats=False)
+    harness = ReplicatorHarness(1, peer_beats=False)
     waits = []
     for _ in range(5):
-        bench.probe.answer(PeerUnreachableError("down"))
-        waits.append(bench.until_asked(0.001))
+        harness.probe.answer(PeerUnreachableError("down"))
+        waits.append(harness.until_asked(0.001))
 
     assert waits == pytest.approx([0.01, 0.02, 0.04, 0.08, 0.16], abs=0.002)
 
@@ -553,42 +555,42 @@ def test_failures_are_waited_out_longer_each_time():
 @pytest.mark.slow
 def test_an_answered_heartbeat_ends_the_patience():
     """Covers peer reconnection."""
-    bench = Bench(1, peer_beats=False, heartbeat_timeout=0.1)
+    harness = ReplicatorHarness(1, peer_beats=False, heartbeat_timeout=0.1)
     for _ in range(12):
-        bench.probe.answer(PeerUnreachableError("down"))
-        bench.until_asked(0.05)
-    bench.answer(bench.probe, PeerUnreachableError("down"))
+        harness.probe.answer(PeerUnreachableError("down"))
+        harness.until_asked(0.05)
+    harness.answer(harness.probe, PeerUnreachableError("down"))
 
-    bench.peer_beats = True
+    harness.peer_beats = True
 
-    assert bench.until_asked(0.001) <= 0.06
+    assert harness.until_asked(0.001) <= 0.06
 
 
 def test_a_peer_that_was_wiped_gets_everything_again():
-    bench = Bench(1, 1, 3).into_pipeline()
-    assert bench.matches == [3]
+    harness = ReplicatorHarness(1, 1, 3).into_pipeline()
+    assert harness.matches == [3]
 
-    bench.answer_pipeline(no(last_log=0))
-    bench.answer(bench.probe, no(last_log=0))
-    bench.runtime.advance(0.02)
-    bench.into_pipeline()
-    bench.answer_pipeline(yes())
+    harness.answer_pipeline(no(last_log=0))
+    harness.answer(harness.probe, no(last_log=0))
+    harness.runtime.advance(0.02)
+    harness.into_pipeline()
+    harness.answer_pipeline(yes())
 
-    assert sent(bench.pipeline.requests[0]) == ((0, 0), [1, 1, 3])
-    assert bench.peer.status().match_index == 3
+    assert sent(harness.pipeline.requests[0]) == ((0, 0), [1, 1, 3])
+    assert harness.peer.status().match_index == 3
 
 
 def test_a_peer_that_denies_again_and_again_is_waited_out_longer_each_time(caplog):
     """It lies: or else it would get the whole log as often as it likes, and a log record each."""
-    bench = Bench(1, 1, 3).into_pipeline()
+    harness = ReplicatorHarness(1, 1, 3).into_pipeline()
     waits = []
     for _ in range(6):
-        bench.runtime.advance(0.06)  # something is sent, if only the commit index
-        bench.answer_pipeline(no(last_log=0))
-        bench.answer(bench.probe, no(last_log=0))
-        waits.append(bench.until_asked(0.001))
-        bench.into_pipeline()
-        bench.answer_pipeline(yes())
+        harness.runtime.advance(0.06)  # something is sent, if only the commit index
+        harness.answer_pipeline(no(last_log=0))
+        harness.answer(harness.probe, no(last_log=0))
+        waits.append(harness.until_asked(0.001))
+        harness.into_pipeline()
+        harness.answer_pipeline(yes())
 
     assert waits == pytest.approx([0.01, 0.02, 0.04, 0.08, 0.16, 0.32], abs=0.002)
     assert caplog.text.count("peer rejected entries that it had acknowledged") == 1
@@ -596,45 +598,45 @@ def test_a_peer_that_denies_again_and_again_is_waited_out_longer_each_time(caplo
 
 def test_a_match_never_falls_for_an_answer_that_comes_late():
     """ETC-56"""
-    bench = Bench(1).into_pipeline()
-    bench.append(3, 3)
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.append(3, 3)
 
-    bench.answer_pipeline(yes(), yes())
-    bench.runtime.advance(0.06)
-    bench.answer_pipeline(yes())
+    harness.answer_pipeline(yes(), yes())
+    harness.runtime.advance(0.06)
+    harness.answer_pipeline(yes())
 
-    assert bench.matches == sorted(bench.matches)
+    assert harness.matches == sorted(harness.matches)
 
 
 def test_an_entry_that_the_own_disk_has_changed_is_not_sent_but_reported():
     """Covers entry checksums: checked when read to send."""
-    bench = Bench(1, 1, next_index=2, start=False)
-    log = bench.node.store.get_log(2)
-    bench.node.store.store_logs([type(log)(2, 1, data=b"rotten", checksum=log.checksum)])
+    harness = ReplicatorHarness(1, 1, next_index=2, start=False)
+    log = harness.node.store.get_log(2)
+    harness.node.store.store_logs([type(log)(2, 1, data=b"rotten", checksum=log.checksum)])
 
-    bench.start()
-    bench.into_pipeline()
+    harness.start()
+    harness.into_pipeline()
 
-    reports = [m for m in bench.posted if isinstance(m, LogCorrupted)]
+    reports = [m for m in harness.posted if isinstance(m, LogCorrupted)]
     assert {report.error.index for report in reports} == {2}
-    assert [log.index for call in bench.transport.calls for log in call.request.entries] == []
+    assert [log.index for call in harness.transport.calls for log in call.request.entries] == []
 
 
 # ---- snapshots (section 7) ----
 
 
 def compacted(*terms, upto, with_snapshot=True, **more):
-    """A bench whose log was compacted, and the peer behind it."""
-    bench = Bench(*terms, next_index=2, start=False, **more)
+    """A harness whose log was compacted, and the peer behind it."""
+    harness = ReplicatorHarness(*terms, next_index=2, start=False, **more)
     last = EntryID(terms[upto - 1], upto)
-    bench.log.set_snapshot_boundary(last)
-    bench.log.compact_step(upto)
+    harness.log.set_snapshot_boundary(last)
+    harness.log.compact_step(upto)
     if with_snapshot:
-        sink = bench.node.snapshots.create(1, upto, last.term, servers("n1", "n2"), 1)
+        sink = harness.node.snapshots.create(1, upto, last.term, servers("n1", "n2"), 1)
         RecordedSnapshot([]).persist(sink)
         sink.close()
-    bench.start()
-    return bench
+    harness.start()
+    return harness
 
 
 def installed(success=True, term=TERM):
@@ -643,18 +645,18 @@ def installed(success=True, term=TERM):
 
 def test_a_peer_behind_the_log_gets_the_newest_snapshot_and_what_follows():
     """ETC-66, ETC-68"""
-    bench = compacted(1, 1, 2, 2, 3, upto=3)
-    request = bench.snapshot.request
+    harness = compacted(1, 1, 2, 2, 3, upto=3)
+    request = harness.snapshot.request
     assert (request.last_log_index, request.last_log_term) == (3, 2)
     assert (request.term, request.configuration) == (TERM, servers("n1", "n2"))
-    assert request.size == len(bench.snapshot.reader.read())
+    assert request.size == len(harness.snapshot.reader.read())
 
-    bench.answer(bench.snapshot, installed())
-    assert bench.matches == [3]
-    assert sent(bench.probe.request) == ((3, 2), [])
-    bench.into_pipeline()
+    harness.answer(harness.snapshot, installed())
+    assert harness.matches == [3]
+    assert sent(harness.probe.request) == ((3, 2), [])
+    harness.into_pipeline()
 
-    assert sent(bench.pipeline.requests[0]) == ((3, 2), [2, 3])
+    assert sent(harness.pipeline.requests[0]) == ((3, 2), [2, 3])
 
 
 @pytest.mark.parametrize(
@@ -663,89 +665,89 @@ def test_a_peer_behind_the_log_gets_the_newest_snapshot_and_what_follows():
 )
 def test_a_snapshot_that_was_not_taken_is_sent_again(result):
     """ETC-68"""
-    bench = compacted(1, 1, 2, 2, 3, upto=3)
+    harness = compacted(1, 1, 2, 2, 3, upto=3)
 
-    bench.answer(bench.snapshot, result)
-    bench.runtime.advance(0.02)
+    harness.answer(harness.snapshot, result)
+    harness.runtime.advance(0.02)
 
-    assert bench.snapshot.request.last_log_index == 3
-    assert bench.matches == []
+    assert harness.snapshot.request.last_log_index == 3
+    assert harness.matches == []
     was_sent = isinstance(result, InstallSnapshotResponse)
-    assert bench.counted.count("raft.replication.failedSnapshots") == (0 if was_sent else 1)
+    assert harness.counted.count("raft.replication.failedSnapshots") == (0 if was_sent else 1)
 
 
 def test_a_newer_term_in_the_answer_to_a_snapshot_ends_the_replication():
-    bench = compacted(1, 1, 2, 2, 3, upto=3)
+    harness = compacted(1, 1, 2, 2, 3, upto=3)
 
-    bench.answer(bench.snapshot, installed(success=False, term=TERM + 2))
+    harness.answer(harness.snapshot, installed(success=False, term=TERM + 2))
 
-    assert bench.posted == [NewerTermSeen(TERM, TERM + 2, "n2")]
+    assert harness.posted == [NewerTermSeen(TERM, TERM + 2, "n2")]
 
 
 def test_a_snapshot_of_a_later_term_is_never_sent():
     """Checks that sent entries are immutable."""
-    bench = compacted(1, 1, TERM + 1, TERM + 1, upto=3)
+    harness = compacted(1, 1, TERM + 1, TERM + 1, upto=3)
 
-    assert bench.transport.open_calls(InstallSnapshotRequest) == []
+    assert harness.transport.open_calls(InstallSnapshotRequest) == []
 
 
 def test_a_compacted_log_without_a_snapshot_is_a_failure_that_is_tried_again():
-    bench = compacted(1, 1, 2, 2, 3, upto=3, with_snapshot=False)
+    harness = compacted(1, 1, 2, 2, 3, upto=3, with_snapshot=False)
 
-    assert bench.peer.status().failures == 1
+    assert harness.peer.status().failures == 1
 
 
 @pytest.mark.parametrize(("first_entry", "is_sent"), [(2, True), (3, False)])
 def test_an_older_snapshot_is_sent_only_if_entries_can_follow_it(first_entry, is_sent):
     """The leader has restarted before it compacted its log, and then lost its newest snapshot."""
-    bench = Bench(1, 1, 2, 2, 3, next_index=2, start=False)
-    sink = bench.node.snapshots.create(1, 2, 1, servers("n1", "n2"), 1)
+    harness = ReplicatorHarness(1, 1, 2, 2, 3, next_index=2, start=False)
+    sink = harness.node.snapshots.create(1, 2, 1, servers("n1", "n2"), 1)
     RecordedSnapshot([]).persist(sink)
     sink.close()
-    bench.node.store.delete_range(1, first_entry - 1)
-    bench.log.reload()
-    bench.log.set_snapshot_boundary(EntryID(2, 4))
+    harness.node.store.delete_range(1, first_entry - 1)
+    harness.log.reload()
+    harness.log.set_snapshot_boundary(EntryID(2, 4))
 
-    bench.start()
+    harness.start()
 
-    assert bool(bench.transport.open_calls(InstallSnapshotRequest)) == is_sent
-    assert bench.posted == ([] if is_sent else [SnapshotNeeded(TERM)])
+    assert bool(harness.transport.open_calls(InstallSnapshotRequest)) == is_sent
+    assert harness.posted == ([] if is_sent else [SnapshotNeeded(TERM)])
 
 
 def test_a_log_compacted_while_the_pipeline_runs_falls_back_to_the_snapshot():
-    bench = Bench(1, max_inflight_appends=1, recent_log_bytes=0).into_pipeline()
-    bench.append(3)
-    bench.append(3)
-    bench.append(3)
-    bench.log.store_tail()
-    sink = bench.node.snapshots.create(1, 4, 3, servers("n1", "n2"), 1)
+    harness = ReplicatorHarness(1, max_inflight_appends=1, recent_log_bytes=0).into_pipeline()
+    harness.append(3)
+    harness.append(3)
+    harness.append(3)
+    harness.log.store_tail()
+    sink = harness.node.snapshots.create(1, 4, 3, servers("n1", "n2"), 1)
     RecordedSnapshot([]).persist(sink)
     sink.close()
-    bench.log.set_snapshot_boundary(EntryID(3, 4))
-    bench.log.compact_step(4)
+    harness.log.set_snapshot_boundary(EntryID(3, 4))
+    harness.log.compact_step(4)
 
-    bench.answer_pipeline(yes(), yes())
+    harness.answer_pipeline(yes(), yes())
 
-    assert bench.snapshot.request.last_log_index == 4
+    assert harness.snapshot.request.last_log_index == 4
 
 
 def test_a_snapshot_goes_out_no_faster_than_the_rate():
     """Covers large messages."""
-    bench = compacted(1, 1, 2, upto=2, snapshot_send_rate=1)
-    reader = bench.snapshot.reader
-    began = bench.runtime.now
+    harness = compacted(1, 1, 2, upto=2, snapshot_send_rate=1)
+    reader = harness.snapshot.reader
+    began = harness.runtime.now
 
     while reader.read(1):
         pass
 
-    assert bench.runtime.now - began >= reader.count() - 1
+    assert harness.runtime.now - began >= reader.count() - 1
 
 
 def test_stopping_ends_a_transfer():
-    bench = compacted(1, 1, 2, upto=2)
-    reader = bench.snapshot.reader
+    harness = compacted(1, 1, 2, upto=2)
+    reader = harness.snapshot.reader
 
-    bench.peer.stop()
+    harness.peer.stop()
 
     with pytest.raises(Exception, match="stopped"):
         reader.read(1)
@@ -755,83 +757,83 @@ def test_stopping_ends_a_transfer():
 
 
 def test_a_peer_that_moved_is_asked_at_its_new_address():
-    bench = Bench(1).into_pipeline()
-    old = bench.pipeline
+    harness = ReplicatorHarness(1).into_pipeline()
+    old = harness.pipeline
 
-    bench.peer.update_address(Server("n2", "elsewhere:1"))
-    bench.runtime.run()
+    harness.peer.update_address(Server("n2", "elsewhere:1"))
+    harness.runtime.run()
 
     assert old.is_closed
-    assert bench.probe.address == "elsewhere:1"
+    assert harness.probe.address == "elsewhere:1"
 
 
 def test_a_removed_peer_learns_of_its_removal_and_is_left():
-    bench = Bench(1).into_pipeline()
-    bench.append(3)
-    bench.peer.stop_after_removal(2, seconds=10.0)
-    assert bench.retired is bench.peer
-    bench.answer_pipeline(yes(), yes())
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.append(3)
+    harness.peer.stop_after_removal(2, seconds=10.0)
+    assert harness.retired is harness.peer
+    harness.answer_pipeline(yes(), yes())
 
-    bench.commit_index = 2
-    bench.runtime.advance(0.06)
-    assert bench.pipeline.requests[-1].leader_commit == 2
-    bench.answer_pipeline(yes())
+    harness.commit_index = 2
+    harness.runtime.advance(0.06)
+    assert harness.pipeline.requests[-1].leader_commit == 2
+    harness.answer_pipeline(yes())
 
-    assert bench.pipeline.is_closed
+    assert harness.pipeline.is_closed
 
 
 def test_a_removed_peer_that_does_not_answer_is_left_in_time():
-    bench = Bench(1).into_pipeline()
-    bench.append(3)
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.append(3)
 
-    bench.peer.stop_after_removal(2, seconds=1.0)
-    bench.runtime.advance(1.1)
+    harness.peer.stop_after_removal(2, seconds=1.0)
+    harness.runtime.advance(1.1)
 
-    assert bench.pipeline.is_closed
+    assert harness.pipeline.is_closed
 
 
 def test_stopping_closes_the_pipeline_and_sends_no_more():
-    bench = Bench(1).into_pipeline()
+    harness = ReplicatorHarness(1).into_pipeline()
 
-    bench.peer.stop()
-    bench.runtime.run()
-    bench.append(3)
-    bench.runtime.advance(1.0)
+    harness.peer.stop()
+    harness.runtime.run()
+    harness.append(3)
+    harness.runtime.advance(1.0)
 
-    assert bench.pipeline.is_closed
-    assert len(bench.transport.pipelines) == 1
-    assert bench.node.crashes == []
+    assert harness.pipeline.is_closed
+    assert len(harness.transport.pipelines) == 1
+    assert harness.node.crashes == []
 
 
 # ---- what is known of a peer ----
 
 
 def test_a_status_names_the_last_error_and_what_is_done():
-    bench = Bench(1, 1)
-    assert bench.peer.status().activity == "probing"
+    harness = ReplicatorHarness(1, 1)
+    assert harness.peer.status().activity == "probing"
 
-    bench.answer(bench.probe, PeerUnreachableError("connection refused"))
-    assert bench.peer.status().last_error == "connection refused"
-    assert bench.peer.status().failures == 1
+    harness.answer(harness.probe, PeerUnreachableError("connection refused"))
+    assert harness.peer.status().last_error == "connection refused"
+    assert harness.peer.status().failures == 1
 
-    bench.until_asked()
-    bench.into_pipeline()
-    status = bench.peer.status()
+    harness.until_asked()
+    harness.into_pipeline()
+    status = harness.peer.status()
     assert (status.activity, status.match_index, status.next_index) == ("pipelining", 2, 3)
 
 
 def test_a_status_tells_how_much_of_a_snapshot_is_sent():
-    bench = compacted(1, 1, 1, upto=3)
-    assert bench.peer.status().activity == "snapshot 0 %"
-    bench.snapshot.reader.read()
-    assert bench.peer.status().activity == "snapshot 100 %"
+    harness = compacted(1, 1, 1, upto=3)
+    assert harness.peer.status().activity == "snapshot 0 %"
+    harness.snapshot.reader.read()
+    assert harness.peer.status().activity == "snapshot 100 %"
 
 
 def test_a_snapshot_that_a_peer_does_not_take_is_said(caplog):
-    bench = compacted(1, 1, 1, upto=3)
-    bench.answer(bench.snapshot, installed(success=False))
+    harness = compacted(1, 1, 1, upto=3)
+    harness.answer(harness.snapshot, installed(success=False))
 
-    assert "peer rejected the snapshot" in bench.peer.status().last_error
+    assert "peer rejected the snapshot" in harness.peer.status().last_error
     assert "peer rejected the snapshot" in caplog.text
 
 
@@ -846,67 +848,67 @@ def with_room(monkeypatch):
     return room
 
 
-def test_who_has_new_entries_sends_them_if_there_is_room(with_room):
+def test_the_appending_thread_sends_entries_if_the_pipeline_has_room(with_room):
     """And if the entry before them is in memory: the thread must not wait for the disk either."""
-    bench = Bench(1).into_pipeline()
-    bench.append(3)
-    bench.answer_pipeline(yes(), yes())
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.append(3)
+    harness.answer_pipeline(yes(), yes())
     senders = []
-    send = bench.pipeline.append_entries
-    bench.pipeline.append_entries = lambda request: (
-        senders.append(bench.runtime.current()),
+    send = harness.pipeline.append_entries
+    harness.pipeline.append_entries = lambda request: (
+        senders.append(harness.runtime.current()),
         send(request),
     )
 
-    bench.append(3)
+    harness.append(3)
     with_room[0] = False
-    bench.append(3)
+    harness.append(3)
 
-    assert [sender is bench.runtime.test for sender in senders] == [True, False]
-    assert [sent(r) for r in bench.pipeline.requests[-2:]] == [((2, 3), [3]), ((3, 3), [3])]
+    assert [sender is harness.runtime.test for sender in senders] == [True, False]
+    assert [sent(r) for r in harness.pipeline.requests[-2:]] == [((2, 3), [3]), ((3, 3), [3])]
 
 
 def test_an_entry_counts_only_once_the_peer_has_acknowledged_it():
-    bench = Bench(1).into_pipeline()
+    harness = ReplicatorHarness(1).into_pipeline()
 
-    bench.append(3)
-    assert max(bench.matches) == 1
-    bench.answer_pipeline(yes(), yes())
+    harness.append(3)
+    assert max(harness.matches) == 1
+    harness.answer_pipeline(yes(), yes())
 
-    assert max(bench.matches) == 2
+    assert max(harness.matches) == 2
 
 
 def test_one_thread_sends_at_a_time(with_room):
     """What comes meanwhile leaves with the next request, in order."""
-    bench = Bench(1).into_pipeline()
-    bench.answer_pipeline(yes())
-    door, send = bench.runtime.event(), bench.pipeline.append_entries
-    bench.pipeline.append_entries = lambda request: (door.wait(), send(request))
-    count = len(bench.pipeline.requests)
-    bench.log.append(entries(2, terms=[3]))
-    bench.runtime.spawn("sender", bench.peer.trigger_send)
-    bench.runtime.run()
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.answer_pipeline(yes())
+    door, send = harness.runtime.event(), harness.pipeline.append_entries
+    harness.pipeline.append_entries = lambda request: (door.wait(), send(request))
+    count = len(harness.pipeline.requests)
+    harness.log.append(entries(2, terms=[3]))
+    harness.runtime.spawn("sender", harness.peer.trigger_send)
+    harness.runtime.run()
 
-    bench.append(3)
-    assert len(bench.pipeline.requests) == count
+    harness.append(3)
+    assert len(harness.pipeline.requests) == count
     door.set()
-    bench.runtime.run()
+    harness.runtime.run()
 
-    assert [sent(r) for r in bench.pipeline.requests[count:]] == [((1, 1), [3]), ((2, 3), [3])]
+    assert [sent(r) for r in harness.pipeline.requests[count:]] == [((1, 1), [3]), ((2, 3), [3])]
 
 
-def test_what_fails_where_it_was_new_is_tried_again_by_the_peers_own_thread(with_room):
-    bench = Bench(1).into_pipeline()
-    bench.answer_pipeline(yes())
+def test_the_replicator_thread_retries_a_failed_inline_send(with_room):
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.answer_pipeline(yes())
 
     def fail(_):
         raise RPCTimeoutError("no room after all")
 
-    bench.pipeline.append_entries = fail
-    bench.append(3)
-    bench.into_pipeline()
+    harness.pipeline.append_entries = fail
+    harness.append(3)
+    harness.into_pipeline()
 
-    assert sent(bench.pipeline.requests[0]) == ((1, 1), [3])
+    assert sent(harness.pipeline.requests[0]) == ((1, 1), [3])
 
 
 class Busy(deque):
@@ -930,40 +932,40 @@ def test_a_window_may_be_looked_at_while_others_send():
 
 
 def test_new_records_travel_on_the_open_pipeline_ahead_of_waiting_entries():
-    bench = Bench(1, max_inflight_appends=1).into_pipeline()
-    bench.append(TERM)
-    bench.records = (Note("n3", "abc", 1),)
+    harness = ReplicatorHarness(1, max_inflight_appends=1).into_pipeline()
+    harness.append(TERM)
+    harness.records = (Note("n3", "abc", 1),)
 
-    bench.peer.send_records()
-    bench.answer_pipeline(yes())
-    bench.answer_pipeline(yes())
+    harness.peer.send_records()
+    harness.answer_pipeline(yes())
+    harness.answer_pipeline(yes())
 
-    (pipeline,) = bench.transport.pipelines
+    (pipeline,) = harness.transport.pipelines
     assert [(each.notes, sent(each)) for each in pipeline.requests[1:3]] == [
-        (bench.records, ((1, 1), [])),
+        (harness.records, ((1, 1), [])),
         ((), ((1, 1), [TERM])),
     ]
 
 
 def test_records_that_change_during_a_probe_are_sent_after_it():
-    bench = Bench(1)
-    bench.records = (Note("n3", "abc", 1),)
+    harness = ReplicatorHarness(1)
+    harness.records = (Note("n3", "abc", 1),)
 
-    bench.peer.send_records()
-    bench.into_pipeline()
+    harness.peer.send_records()
+    harness.into_pipeline()
 
-    assert [each.notes for each in bench.pipeline.requests][:1] == [bench.records]
+    assert [each.notes for each in harness.pipeline.requests][:1] == [harness.records]
 
 
 def test_records_are_sent_again_after_the_configuration_that_they_belong_to():
     """Until then, a server that is catching up may not know the leader as a voter."""
-    bench = Bench(1, 1, 1, next_index=2, start=False, max_append_entries=1)
-    bench.records = (Note("n2", "abc", 2),)
-    bench.start()
+    harness = ReplicatorHarness(1, 1, 1, next_index=2, start=False, max_append_entries=1)
+    harness.records = (Note("n2", "abc", 2),)
+    harness.start()
 
-    bench.into_pipeline()
+    harness.into_pipeline()
     for _ in range(3):
-        bench.answer_pipeline(yes())
+        harness.answer_pipeline(yes())
 
-    sent_records = [(each.notes, len(each.entries)) for each in bench.pipeline.requests]
-    assert sent_records == [((), 1), (bench.records, 0), ((), 1)]
+    sent_records = [(each.notes, len(each.entries)) for each in harness.pipeline.requests]
+    assert sent_records == [((), 1), (harness.records, 0), ((), 1)]

@@ -286,7 +286,7 @@ def test_a_known_leader_is_not_disturbed(candidate, transfer, granted):
 
 @pytest.mark.parametrize("candidate", ["n3", "n9"], ids=["nonvoter", "removed"])
 @pytest.mark.parametrize("ask", [vote, partial(vote, transfer=True), pre_vote])
-def test_who_is_no_voter_is_refused_and_cannot_raise_the_term(ask, candidate):
+def test_a_nonvoter_gets_no_vote_and_cannot_raise_the_term(ask, candidate):
     """ELE-15, non-member check: a leader hears an honest one's term by sending entries."""
     node = node_with(1, configuration=servers("n1", "n2", nonvoters=["n3"]))
 
@@ -376,7 +376,7 @@ def test_a_voter_says_who_the_voters_are():
 # ---- timeout-now (3.10) ----
 
 
-def test_who_is_asked_to_campaign_does():
+def test_timeout_now_makes_a_follower_a_candidate():
     """Section 3.10"""
     node = led_by("n2")
 
@@ -416,7 +416,7 @@ def test_a_nonvoter_refuses_to_campaign():
 
 
 @pytest.mark.parametrize("fault", ["disk", "fault", "fsm"])
-def test_who_is_not_fit_to_lead_refuses_to_campaign(fault):
+def test_an_unhealthy_node_rejects_timeout_now(fault):
     """Covers disk failure handling and failed restores."""
     node = led_by("n2")
     if fault == "disk":

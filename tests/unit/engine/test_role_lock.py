@@ -56,7 +56,7 @@ def test_no_guest_is_admitted_while_the_main_thread_waits_for_its_disk(node):
     assert not bring(node, new_entries())[0].is_answered
 
 
-def test_what_came_before_is_handled_before(node):
+def test_an_rpc_is_not_handled_inline_ahead_of_queued_messages(node):
     """The main thread has not begun with it yet, so the guest leaves its own to it."""
     node.start(Follower)
     writers = []
@@ -113,7 +113,7 @@ def test_after_a_write_of_a_guest_that_failed_the_main_thread_probes_the_disk_so
     assert bring(node, new_entries(1))[0].response.success
 
 
-def test_what_halts_the_main_thread_halts_the_node_in_a_guest_too(node, monkeypatch):
+def test_an_internal_error_in_an_inline_handler_halts_the_node(node, monkeypatch):
     def fail(*_):
         raise RaftInternalError("broken")
 

@@ -94,7 +94,7 @@ def test_after_a_long_time_without_a_leader_everybody_is_believed(sender, waited
     assert follows(without_a_leader(waited * LEADERLESS_TRUST_TIMEOUTS), sender) is is_believed
 
 
-def test_who_got_the_vote_of_a_server_is_followed_by_it():
+def test_a_server_follows_an_unknown_leader_that_it_voted_for():
     node = without_a_leader()
 
     assert node.deliver(vote(7, "x", EntryID(7, 9))).response.granted

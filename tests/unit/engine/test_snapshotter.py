@@ -22,7 +22,7 @@ INTERVAL = 10.0
 MIB = 1024 * 1024
 
 
-class Bench:
+class SnapshotterHarness:
     """A node with a snapshot thread; what it takes is handed to `taken`."""
 
     def __init__(self, count=3, fsm=None, log=None, applies=True, **config):
@@ -84,14 +84,14 @@ class WatchedFSM(RecordingFSM):
 
 def test_a_snapshot_is_taken_when_asked_for_and_can_be_opened_once():
     """SNP-10"""
-    bench = Bench()
+    harness = SnapshotterHarness()
 
-    future = bench.request()
+    future = harness.request()
 
-    (listed,) = bench.node.snapshots.list()
+    (listed,) = harness.node.snapshots.list()
     assert future.result(0) == listed.id
-    assert (listed.index, listed.term, listed.configuration) == (4, 1, bench.node.configuration)
-    assert bench.indexes() == [4]
+    assert (listed.index, listed.term, listed.configuration) == (4, 1, harness.node.configuration)
+    assert harness.indexes() == [4]
     meta, reader = future.open()
     assert (meta.index, bool(reader.read())) == (4, True)
     with pytest.raises(SnapshotError):
@@ -100,20 +100,20 @@ def test_a_snapshot_is_taken_when_asked_for_and_can_be_opened_once():
 
 def test_a_snapshot_waits_a_moment_for_the_commit_of_a_restore():
     """Somebody who has restored the wrong backup restores another one at once."""
-    bench = Bench()
-    machine = bench.node.core.fsm._machine
+    harness = SnapshotterHarness()
+    machine = harness.node.core.fsm._machine
     machine._uncommitted_restore_index = 4
-    future = bench.request()
-    bench.node.runtime.advance(0.5)
+    future = harness.request()
+    harness.node.runtime.advance(0.5)
     assert not future.done()
 
     machine._uncommitted_restore_index = 0
-    bench.node.runtime.advance(0.1)
-    assert future.result(0) == bench.taken[0].id
+    harness.node.runtime.advance(0.1)
+    assert future.result(0) == harness.taken[0].id
 
     machine._uncommitted_restore_index = 4
-    late = bench.request()
-    bench.node.runtime.advance(10.1)
+    late = harness.request()
+    harness.node.runtime.advance(10.1)
     with pytest.raises(SnapshotError, match="not committed yet"):
         late.result(0)
 
@@ -123,42 +123,42 @@ def test_a_state_machine_may_return_its_state_in_bytes():
         def snapshot(self):
             return b"all of it"
 
-    bench = Bench(fsm=Bytes())
+    harness = SnapshotterHarness(fsm=Bytes())
 
-    _, reader = bench.request().open()
+    _, reader = harness.request().open()
 
     with closing(reader):
         assert reader.read() == b"all of it"
 
 
 def test_a_snapshot_ends_at_the_last_applied_entry():
-    bench = Bench(applies=False)
-    bench.node.core.apply_committed(2)
-    bench.node.runtime.run()
+    harness = SnapshotterHarness(applies=False)
+    harness.node.core.apply_committed(2)
+    harness.node.runtime.run()
 
-    bench.request()
+    harness.request()
 
-    assert bench.indexes() == [2]
+    assert harness.indexes() == [2]
 
 
 def test_a_snapshot_of_nothing_is_refused():
     """SNP-10"""
-    bench = Bench(applies=False)
+    harness = SnapshotterHarness(applies=False)
 
-    assert isinstance(bench.request().error(0), NothingNewToSnapshotError)
+    assert isinstance(harness.request().error(0), NothingNewToSnapshotError)
 
 
 def test_a_view_that_cannot_be_written_fails_that_snapshot_only():
     view = Watched(fails=True)
-    bench = Bench(fsm=WatchedFSM(view))
+    harness = SnapshotterHarness(fsm=WatchedFSM(view))
 
-    failed = bench.request()
+    failed = harness.request()
     view.fails = False
 
     assert isinstance(failed.error(0), SnapshotError)
     assert view.released == 1
-    assert (bench.node.snapshots.list(), bench.taken) == ([], [])
-    assert bench.request().error(0) is None
+    assert (harness.node.snapshots.list(), harness.taken) == ([], [])
+    assert harness.request().error(0) is None
 
 
 def close_half_way(sink):
@@ -168,23 +168,23 @@ def close_half_way(sink):
 
 
 @pytest.mark.parametrize("persist", [close_half_way, lambda sink: sink.cancel()])
-def test_what_the_fsm_gave_up_is_not_listed_and_costs_no_entries(persist):
+def test_an_aborted_snapshot_is_not_listed_and_compacts_nothing(persist):
     """Neither may the log be deleted for it, nor may a node start from it."""
     view = Watched()
     view.persist = persist
-    bench = Bench(fsm=WatchedFSM(view), trailing_logs=0)
+    harness = SnapshotterHarness(fsm=WatchedFSM(view), trailing_logs=0)
 
-    failed = bench.request()
+    failed = harness.request()
 
     assert isinstance(failed.error(0), SnapshotError)
-    assert (bench.node.snapshots.list(), bench.taken, view.released) == ([], [], 1)
+    assert (harness.node.snapshots.list(), harness.taken, view.released) == ([], [], 1)
 
 
 def test_an_fsm_may_close_the_sink_itself():
     view = Watched()
     view.persist = lambda sink: sink.write(b"all") and sink.close()
 
-    meta, reader = Bench(fsm=WatchedFSM(view)).request().open()
+    meta, reader = SnapshotterHarness(fsm=WatchedFSM(view)).request().open()
 
     assert (meta.index, reader.read()) == (4, b"all")
     assert view.released == 1
@@ -195,64 +195,66 @@ def test_applying_goes_on_while_a_snapshot_is_written():
         def persist(self, sink):
             door.wait()
 
-    bench = Bench(fsm=WatchedFSM(Slow()))
-    door = bench.node.runtime.event()
-    future = bench.request()
+    harness = SnapshotterHarness(fsm=WatchedFSM(Slow()))
+    door = harness.node.runtime.event()
+    future = harness.request()
 
-    bench.node.core.raft_log.append(entries(5, terms=(1,)))
-    bench.node.core.apply_committed(5)
-    bench.node.runtime.run()
+    harness.node.core.raft_log.append(entries(5, terms=(1,)))
+    harness.node.core.apply_committed(5)
+    harness.node.runtime.run()
 
-    assert (future.done(), bench.node.core.state.applied_index) == (False, 5)
+    assert (future.done(), harness.node.core.state.applied_index) == (False, 5)
     door.set()
-    bench.node.runtime.run()
-    assert bench.indexes() == [4]
+    harness.node.runtime.run()
+    assert harness.indexes() == [4]
 
 
 @pytest.mark.parametrize(("count", "taken"), [(99, [100]), (98, [])])
 def test_a_snapshot_is_taken_when_the_log_has_grown(count, taken):
     """SNP-09"""
-    bench = Bench(count=count)
+    harness = SnapshotterHarness(count=count)
 
-    bench.node.runtime.advance(INTERVAL)
+    harness.node.runtime.advance(INTERVAL)
 
-    assert bench.indexes() == taken
+    assert harness.indexes() == taken
 
 
 def test_the_threshold_counts_from_the_last_snapshot():
-    bench = Bench(count=99)
-    bench.node.runtime.advance(INTERVAL * 3)
-    assert bench.indexes() == [100]
+    harness = SnapshotterHarness(count=99)
+    harness.node.runtime.advance(INTERVAL * 3)
+    assert harness.indexes() == [100]
 
-    core = bench.node.core
+    core = harness.node.core
     core.raft_log.append(entries(101, terms=(1,) * 100))
     core.disk.submit("entries", core.raft_log.store_tail)
     core.apply_committed(200)
-    bench.node.runtime.advance(INTERVAL)
+    harness.node.runtime.advance(INTERVAL)
 
-    assert bench.indexes() == [100, 200]
+    assert harness.indexes() == [100, 200]
 
 
 def test_the_log_is_looked_at_once_an_interval_up_to_twice_as_long():
-    bench = Bench(count=99)
-    bench.node.runtime.chance = 0.5
-    bench.node.runtime.advance(INTERVAL - 0.1)
-    assert bench.taken == []
+    harness = SnapshotterHarness(count=99)
+    harness.node.runtime.chance = 0.5
+    harness.node.runtime.advance(INTERVAL - 0.1)
+    assert harness.taken == []
 
-    bench.node.runtime.advance(INTERVAL * 2)
+    harness.node.runtime.advance(INTERVAL * 2)
 
-    assert bench.indexes() == [100]
+    assert harness.indexes() == [100]
 
 
 def apply_much(view, threshold=5):
     """Apply 20 entries of 8 MiB, one by one, long before the next look at the log is due."""
     large = [log._replace(data=bytes(8 * MIB), checksum=0) for log in entries(2, terms=(1,) * 20)]
     log = [log.sealed() for log in large]
-    bench = Bench(log=log, fsm=WatchedFSM(view), applies=False, snapshot_threshold=threshold)
+    harness = SnapshotterHarness(
+        log=log, fsm=WatchedFSM(view), applies=False, snapshot_threshold=threshold
+    )
     for index in range(1, 22):
-        bench.node.core.apply_committed(index)
-        bench.node.runtime.run()
-    return bench
+        harness.node.core.apply_committed(index)
+        harness.node.runtime.run()
+    return harness
 
 
 @pytest.mark.slow
@@ -274,87 +276,87 @@ def test_a_log_that_grows_fast_does_not_wait_for_the_next_look(state, threshold,
 @pytest.mark.slow
 def test_a_snapshot_that_failed_is_tried_again_when_the_log_has_grown_as_much_again():
     view = Watched(fails=True)
-    bench = apply_much(view)
+    harness = apply_much(view)
     assert view.released == 2
 
     view.fails = False
-    bench.node.runtime.advance(INTERVAL)
+    harness.node.runtime.advance(INTERVAL)
 
-    assert bench.indexes() == [21]
+    assert harness.indexes() == [21]
 
 
 @pytest.mark.slow
-def test_what_a_start_has_applied_counts_as_growth():
+def test_entries_applied_at_startup_count_as_log_growth():
     """`Config.restore_committed_logs` applies it before there is a snapshot thread."""
     view = Watched(fails=True)
-    bench = apply_much(view)
+    harness = apply_much(view)
     view.fails = False
 
-    bench.start()
-    bench.node.runtime.run()
+    harness.start()
+    harness.node.runtime.run()
 
-    assert bench.indexes() == [21]
+    assert harness.indexes() == [21]
 
 
 def test_a_snapshot_after_a_membership_change_alone_is_taken():
     """Covers state machine position: no command follows the configuration."""
     bigger = servers("n1", "n2", "n3", "n4")
-    bench = Bench(log=[configuration_entry(2, 1, bigger)])
+    harness = SnapshotterHarness(log=[configuration_entry(2, 1, bigger)])
 
-    bench.request()
+    harness.request()
 
-    assert (bench.taken[0].index, bench.taken[0].configuration) == (2, bigger)
+    assert (harness.taken[0].index, harness.taken[0].configuration) == (2, bigger)
 
 
 def test_a_failure_on_its_own_is_tried_again_next_time(caplog):
     view = Watched(fails=True)
     sink = InmemSink()
-    bench = Bench(count=99, fsm=WatchedFSM(view), metrics=sink)
-    bench.node.runtime.advance(INTERVAL)
+    harness = SnapshotterHarness(count=99, fsm=WatchedFSM(view), metrics=sink)
+    harness.node.runtime.advance(INTERVAL)
     assert "snapshot failed" in caplog.text
     assert sink.intervals()[0].counters["raft.snapshot.failed", ()].sum == 1
 
     view.fails = False
-    bench.node.runtime.advance(INTERVAL)
+    harness.node.runtime.advance(INTERVAL)
 
-    assert bench.indexes() == [100]
+    assert harness.indexes() == [100]
 
 
 def test_a_view_that_cannot_be_released_fails_no_snapshot_that_stands(caplog):
     """Else its caller is told that there is none, and no entry is deleted for it, ever."""
     view = Watched()
     view.release = lambda: 1 / 0
-    bench = Bench(fsm=WatchedFSM(view))
+    harness = SnapshotterHarness(fsm=WatchedFSM(view))
 
-    future = bench.request()
+    future = harness.request()
 
-    assert future.result(0) == bench.node.snapshots.list()[0].id
-    assert bench.indexes() == [4]
+    assert future.result(0) == harness.node.snapshots.list()[0].id
+    assert harness.indexes() == [4]
     assert "failed to release FSM snapshot" in caplog.text
 
 
 @pytest.mark.parametrize("view", [None, object()])
-def test_what_is_no_view_is_named_as_the_reason(view):
-    error = Bench(fsm=WatchedFSM(view)).request().error(0)
+def test_a_snapshot_object_without_persist_is_reported(view):
+    error = SnapshotterHarness(fsm=WatchedFSM(view)).request().error(0)
 
     assert isinstance(error, SnapshotError)
     assert "persist" in str(error)
 
 
-def test_whoever_still_waits_is_answered_and_later_ones_are_refused():
-    bench = Bench()
-    door = bench.node.runtime.event()
-    bench.node.fsm.snapshot = lambda: door.wait()
-    first, second = bench.request(), bench.request()
+def test_abandon_fails_pending_and_later_requests():
+    harness = SnapshotterHarness()
+    door = harness.node.runtime.event()
+    harness.node.fsm.snapshot = lambda: door.wait()
+    first, second = harness.request(), harness.request()
 
-    bench.snapshotter.stop()
-    bench.snapshotter.abandon()
+    harness.snapshotter.stop()
+    harness.snapshotter.abandon()
 
     assert isinstance(first.error(0), ShutdownOutcomeUnknownError)
     assert isinstance(second.error(0), ShutdownNotAppliedError)
     door.set()
-    bench.node.runtime.run()
-    assert isinstance(bench.request().error(0), ShutdownNotAppliedError)
+    harness.node.runtime.run()
+    assert isinstance(harness.request().error(0), ShutdownNotAppliedError)
 
 
 @pytest.mark.parametrize("where", ["snapshot", "persist"])
@@ -363,14 +365,14 @@ def test_user_code_cannot_end_the_thread_nor_the_caller(where):
         raise SystemExit(1)
 
     view = Watched()
-    bench = Bench(fsm=WatchedFSM(view))
-    setattr(bench.node.fsm if where == "snapshot" else view, where, leave)
+    harness = SnapshotterHarness(fsm=WatchedFSM(view))
+    setattr(harness.node.fsm if where == "snapshot" else view, where, leave)
 
-    future = bench.request()
+    future = harness.request()
 
     assert isinstance(future.error(0), SnapshotError)
     assert isinstance(future.error(0).__cause__, SystemExit)
-    assert bench.node.crashes == []
+    assert harness.node.crashes == []
 
 
 class LargeFSM(RecordingFSM):
@@ -405,22 +407,26 @@ def test_a_state_on_disk_is_rewritten_only_after_a_tenth_of_its_size_in_entries(
     log = [
         each._replace(data=bytes(size), checksum=0).sealed() for each in entries(2, terms=(1,) * 12)
     ]
-    bench = Bench(fsm=fsm(), log=log, applies=False, snapshot_threshold=5, max_append_entries=1)
-    bench.node.core.apply_committed(3)
-    bench.node.runtime.run()
-    bench.request()
+    harness = SnapshotterHarness(
+        fsm=fsm(), log=log, applies=False, snapshot_threshold=5, max_append_entries=1
+    )
+    harness.node.core.apply_committed(3)
+    harness.node.runtime.run()
+    harness.request()
 
-    bench.node.core.apply_committed(13)
-    bench.node.runtime.advance(2 * INTERVAL)
+    harness.node.core.apply_committed(13)
+    harness.node.runtime.advance(2 * INTERVAL)
 
-    assert bench.indexes() == ([3, 13] if is_due else [3])
+    assert harness.indexes() == ([3, 13] if is_due else [3])
 
 
 def test_the_retained_log_may_be_as_large_as_the_snapshot(monkeypatch):
     monkeypatch.setattr("raft.engine.snapshotting.compaction._MIN_RETAINED_MIB", 1)
     log = [each._replace(data=bytes(MIB), checksum=0) for each in entries(2, terms=(1,) * 4)]
-    bench = Bench(fsm=LargeFSM(), log=[each.sealed() for each in log], max_append_entries=1)
+    harness = SnapshotterHarness(
+        fsm=LargeFSM(), log=[each.sealed() for each in log], max_append_entries=1
+    )
 
-    bench.request()
+    harness.request()
 
-    assert (bench.indexes(), bench.node.store.first_index()) == ([5], 1)
+    assert (harness.indexes(), harness.node.store.first_index()) == ([5], 1)

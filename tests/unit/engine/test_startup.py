@@ -226,7 +226,7 @@ def fallen_back(store, runtime, configuration=MEMBERS):
     return started(store, shelf, runtime)
 
 
-def test_who_fell_back_behind_what_it_has_acknowledged_does_not_vote(store, runtime):
+def test_a_node_that_lost_acknowledged_entries_in_a_fallback_does_not_vote(store, runtime):
     """Covers entry checksums: who lacks entries of the lost snapshot must not win by it."""
     node = fallen_back(store, runtime)
     ask = vote(2, last=EntryID(1, 7))
@@ -305,7 +305,7 @@ def test_so_is_one_that_was_installed_where_the_log_was_empty_already(store, run
     assert not node.ask(vote(2, last=EntryID(1, 7))).response.granted
 
 
-def test_who_fell_back_votes_when_it_has_as_much_again(store, runtime):
+def test_a_node_that_fell_back_is_intact_once_it_catches_up(store, runtime):
     node = fallen_back(store, runtime)
 
     node.ask(AppendEntriesRequest(header("n2"), 1, 3, 1, tuple(entries(4, terms=(1,) * 4)), 7))

@@ -136,12 +136,12 @@ ANSWERS = [
 
 
 @pytest.mark.parametrize("error", MACHINE_FAULTS, ids=repr)
-def test_what_speaks_of_this_machine_halts(error):
+def test_host_errors_are_machine_faults(error):
     assert is_machine_fault(error)
 
 
 @pytest.mark.parametrize("error", ANSWERS, ids=repr)
-def test_what_speaks_of_the_command_is_its_answer(error):
+def test_command_errors_are_not_machine_faults(error):
     assert not is_machine_fault(error)
 
 
@@ -257,7 +257,7 @@ def test_a_fault_of_the_machine_escapes_and_nothing_later_is_applied():
     ("error", "halt_on"),
     [(SystemExit(3), ()), (asyncio.CancelledError(), None), (GeneratorExit(), None)],
 )
-def test_what_would_end_a_thread_reaches_the_caller_wrapped(error, halt_on):
+def test_a_base_exception_reaches_the_caller_wrapped(error, halt_on):
     fsm = raising(error)
     fsm.query = fsm.snapshot = Mock(side_effect=error)
     machine = machine_of(fsm, halt_on=halt_on)
@@ -354,7 +354,7 @@ class FailingConfigurations(RecordingFSM):
         (FailingConfigurations, "store_configuration raised ValueError"),
     ],
 )
-def test_what_is_no_answer_to_any_command_halts(make_fsm, said):
+def test_an_fsm_failure_not_tied_to_one_command_halts(make_fsm, said):
     with pytest.raises(FSMFailedError, match=said):
         machine_of(make_fsm()).apply(mixed())
 

@@ -41,7 +41,7 @@ IMPOSSIBLE = {
 
 
 @pytest.mark.parametrize("name", IMPOSSIBLE)
-def test_what_cannot_be_is_refused_and_changes_nothing(name):
+def test_an_invalid_request_is_rejected_and_changes_nothing(name):
     node = ScriptedNode(log=entries(2, terms=(1,)))
 
     asked = node.ask(IMPOSSIBLE[name])

@@ -104,7 +104,7 @@ def test_a_slow_commit_stops_nobody_who_does_not_need_the_store(slow_store):
 
 
 @pytest.mark.slow
-def test_whoever_needs_the_store_waits_for_the_end_of_a_commit(slow_store):
+def test_a_reader_waits_for_a_commit_in_progress(slow_store):
     entered = threading.Event()
     database = slow_store._database
     with database.lock, database.reading() as connection:

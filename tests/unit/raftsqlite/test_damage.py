@@ -87,7 +87,7 @@ def test_acknowledged_entries_that_are_gone_are_noticed(store, path, spoil_log, 
     assert refuses(copy, message)
 
 
-def test_what_has_forgotten_something_must_be_removed_before_it_starts_empty(store, path):
+def test_a_deleted_database_is_rejected_with_advice_to_remove_the_server(store, path):
     """Empty under its old id it votes for whoever lacks what it had acknowledged."""
     store.store_logs(entries(1, 5))
     store.close()
@@ -290,7 +290,7 @@ def test_a_torn_last_transaction_never_happened(unmarked):
         assert again.last_index() == 7
 
 
-def test_what_an_earlier_round_left_in_the_write_ahead_log_does_not_matter(store, path):
+def test_wal_frames_from_before_a_checkpoint_are_ignored(store, path):
     store.store_logs(entries(1, 50, size=1000))
     with store._database.writing("checkpoint") as connection:
         connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
@@ -302,7 +302,7 @@ def test_what_an_earlier_round_left_in_the_write_ahead_log_does_not_matter(store
     check_write_ahead_log(str(wal_of(copy)))
 
 
-def test_what_a_transaction_rolled_back_left_in_the_write_ahead_log_is_no_proof(store, path):
+def test_rolled_back_wal_frames_are_not_evidence_of_a_lost_commit(store, path):
     store.store_logs(entries(1, 5))
     with store._database.writing("spill") as connection:
         connection.execute("PRAGMA cache_size = 5")

@@ -65,7 +65,7 @@ def test_a_busy_store_does_not_look_at_each_write(store, path, monkeypatch):
     store.store_logs(entries(5, 5))  # within the period: still acknowledged
 
 
-def test_what_was_there_before_can_be_saved(store, path, tmp_path):
+def test_a_store_can_be_backed_up_after_its_files_are_deleted(store, path, tmp_path):
     shutil.rmtree(path.parent)
 
     store.backup(tmp_path / "saved.db")

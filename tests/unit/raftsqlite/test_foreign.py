@@ -66,7 +66,7 @@ def test_a_file_with_another_schema_is_refused_before_it_is_used(path, what, rea
         ("CREATE TABLE more (a INTEGER PRIMARY KEY, b UNIQUE)", "CREATE INDEX i ON more (b)"),
     ],
 )
-def test_what_tools_add_does_no_harm(path, statements):
+def test_tables_and_indexes_added_by_other_tools_are_tolerated(path, statements):
     """A program that copies databases adds a table of its own, for example."""
     change(path, *statements)
 

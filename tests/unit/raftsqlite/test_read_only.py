@@ -80,7 +80,7 @@ def warnings_of_losses(caplog):
 
 
 @pytest.mark.slow
-def test_who_reads_a_log_that_was_longer_is_told_so(crashed, caplog):
+def test_a_read_only_store_warns_of_lost_entries(crashed, caplog):
     """Else an operator who compares survivors takes a damaged one for one that lags."""
     with SQLiteStore(crashed, read_only=True):
         assert not warnings_of_losses(caplog)
@@ -117,7 +117,7 @@ def test_without_a_mark_a_damaged_write_ahead_log_is_told_of(path, caplog):
 
 
 @pytest.mark.slow
-def test_what_a_crash_left_in_the_write_ahead_log_is_read_and_left_there(crashed):
+def test_a_read_only_store_reads_the_wal_of_a_crash_without_changing_it(crashed):
     before = contents(crashed)
 
     with SQLiteStore(crashed, read_only=True) as store:

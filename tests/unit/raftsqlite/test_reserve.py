@@ -119,7 +119,7 @@ def test_on_a_full_disk_the_reserve_is_given_up_before_the_file_is_opened(tmp_pa
     assert seen == [False]
 
 
-def test_what_is_in_the_reserve_s_way_is_reported_and_the_store_does_without(tmp_path, caplog):
+def test_a_store_warns_and_opens_if_the_reserve_cannot_be_created(tmp_path, caplog):
     (tmp_path / "raft.db.reserve").mkdir()
 
     with SQLiteStore(tmp_path / "raft.db") as store:

@@ -305,7 +305,7 @@ def test_a_lost_file_is_not_replaced_while_its_write_ahead_log_is_there(path):
     assert not path.exists()
 
 
-def test_what_a_crash_during_creation_left_does_not_matter(path):
+def test_files_left_by_a_crash_during_creation_are_removed(path):
     for suffix in ("", "-wal", "-journal"):
         (path.parent / f"raft.db.new{suffix}").write_bytes(b"half a file")
 

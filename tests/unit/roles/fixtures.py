@@ -26,7 +26,7 @@ def failing(_):
     raise OSError("disk")
 
 
-class Bench:
+class LeaderHarness:
     """A leader in term 2, with scripted peers.
 
     Peers in `beating` respond to heartbeats, and peers in `storing` acknowledge entries. `term` is

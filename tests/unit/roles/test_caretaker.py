@@ -18,7 +18,7 @@ from raft.messages import (
 )
 from raft.testing.script import ScriptedNode, entries, header, servers
 from raft.types import ChangeKind, RaftState
-from tests.unit.roles.fixtures import NOOP, THREE, Bench
+from tests.unit.roles.fixtures import NOOP, THREE, LeaderHarness
 
 TOO_OLD = TooOldError("this server's software is too old")
 SHORTER = RequestPreVoteRequest(header("n2"), 2, last_log_index=1, last_log_term=1)
@@ -105,51 +105,53 @@ def test_it_wins_with_the_vote_of_the_server_that_it_refused():
 
 
 def caretaker(configuration=THREE, **more):
-    return Bench(configuration, fsm_failure=TOO_OLD, **more)
+    return LeaderHarness(configuration, fsm_failure=TOO_OLD, **more)
 
 
-def asked(bench):
-    return [c.server_id for c in bench.transport.calls if isinstance(c.request, TimeoutNowRequest)]
+def asked(harness):
+    return [
+        c.server_id for c in harness.transport.calls if isinstance(c.request, TimeoutNowRequest)
+    ]
 
 
 def test_it_appends_nothing_but_its_noop():
-    bench = caretaker()
+    harness = caretaker()
 
-    for refused in (bench.node.apply(b"x"), bench.change(ChangeKind.REMOVE_SERVER, "n3")):
+    for refused in (harness.node.apply(b"x"), harness.change(ChangeKind.REMOVE_SERVER, "n3")):
         assert isinstance(refused.error(0), LeadershipTransferInProgressError)
-    assert bench.core.raft_log.last_index() == NOOP
+    assert harness.core.raft_log.last_index() == NOOP
 
 
 def test_it_hands_over_to_the_first_voter_that_catches_up():
-    bench = caretaker(servers("n1", "n2", "n3", nonvoters=["n4"]), storing=["n4"])
-    bench.core.inbox.post(FSMRestoreFailed(TOO_OLD))
-    bench.runtime.advance(0.05)
-    assert asked(bench) == []
+    harness = caretaker(servers("n1", "n2", "n3", nonvoters=["n4"]), storing=["n4"])
+    harness.core.inbox.post(FSMRestoreFailed(TOO_OLD))
+    harness.runtime.advance(0.05)
+    assert asked(harness) == []
 
-    bench.store("n3")
-    bench.runtime.advance(0.05)
+    harness.store("n3")
+    harness.runtime.advance(0.05)
 
-    assert asked(bench) == ["n3"]
+    assert asked(harness) == ["n3"]
 
 
 @pytest.mark.parametrize(("lagging", "order"), [({"n2"}, "n3 n2"), ({"n2", "n3"}, "n2 n3")])
 def test_it_asks_healthy_voters_first_and_then_the_others_in_turn(lagging, order):
-    bench = caretaker()
-    bench.lagging = lagging
-    bench.store("n2", "n3")
+    harness = caretaker()
+    harness.lagging = lagging
+    harness.store("n2", "n3")
 
     for _ in range(8):
-        bench.runtime.advance(0.02)
-        for call in bench.transport.open_calls(TimeoutNowRequest):
+        harness.runtime.advance(0.02)
+        for call in harness.transport.open_calls(TimeoutNowRequest):
             call.answer(NotLeaderError("its program is too old"))
 
-    assert asked(bench) == order.split() * 2
+    assert asked(harness) == order.split() * 2
 
 
 def test_it_steps_down_when_its_state_machine_has_recovered():
-    bench = caretaker()
+    harness = caretaker()
 
-    bench.core.fsm.restores.failure = None
-    bench.runtime.advance(0.03)
+    harness.core.fsm.restores.failure = None
+    harness.runtime.advance(0.03)
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()

@@ -7,33 +7,35 @@ from raft.engine.state import HardState
 from raft.messages import TimeoutNowRequest
 from raft.testing.script import ScriptedNode, servers
 from raft.types import ChangeKind, RaftState
-from tests.unit.roles.fixtures import TERM, Bench, failing
+from tests.unit.roles.fixtures import TERM, LeaderHarness, failing
 
 DAY = 86400 * 10**9
 
 
-def set_clock(bench, by):
-    shown = bench.runtime.wall_time_ns
-    bench.runtime.wall_time_ns = lambda: shown() + by
+def set_clock(harness, by):
+    shown = harness.runtime.wall_time_ns
+    harness.runtime.wall_time_ns = lambda: shown() + by
 
 
-def asked(bench):
-    return [c.server_id for c in bench.transport.calls if isinstance(c.request, TimeoutNowRequest)]
+def asked(harness):
+    return [
+        c.server_id for c in harness.transport.calls if isinstance(c.request, TimeoutNowRequest)
+    ]
 
 
 @pytest.mark.parametrize("by", [DAY, -DAY])
-def test_who_leads_when_the_clock_is_set_hands_over(by):
+def test_a_leader_transfers_leadership_after_a_clock_jump(by):
     """Entries keep the times of before until another term begins. It is tried now and then."""
-    bench = Bench(storing=["n2", "n3"], election_timeout=0.1)
-    bench.runtime.advance(0.5)
-    assert asked(bench) == []
+    harness = LeaderHarness(storing=["n2", "n3"], election_timeout=0.1)
+    harness.runtime.advance(0.5)
+    assert asked(harness) == []
 
-    set_clock(bench, by)
-    bench.runtime.advance(0.1)
-    assert asked(bench) == ["n2"]
-    bench.runtime.advance(1.4)
+    set_clock(harness, by)
+    harness.runtime.advance(0.1)
+    assert asked(harness) == ["n2"]
+    harness.runtime.advance(1.4)
 
-    assert len(asked(bench)) == 2
+    assert len(asked(harness)) == 2
 
 
 def sole_voter():
@@ -93,14 +95,14 @@ def test_commands_in_flight_succeed_in_the_next_term():
 
 
 def test_a_voter_that_is_no_longer_alone_does_not_elect_itself():
-    bench = Bench(servers("n1"))
-    door = jump_while_the_disk_waits(bench.node)
-    bench.change(ChangeKind.ADD_VOTER, "n2", "n2:1")
+    harness = LeaderHarness(servers("n1"))
+    door = jump_while_the_disk_waits(harness.node)
+    harness.change(ChangeKind.ADD_VOTER, "n2", "n2:1")
 
     door.set()
-    bench.runtime.run()
+    harness.runtime.run()
 
-    assert (bench.state.role, bench.state.term) == (RaftState.FOLLOWER, TERM + 1)
+    assert (harness.state.role, harness.state.term) == (RaftState.FOLLOWER, TERM + 1)
 
 
 def test_a_sole_voter_that_cannot_store_its_vote_steps_down():

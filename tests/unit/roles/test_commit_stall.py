@@ -9,7 +9,7 @@ from raft.engine.roles.leadership.commit_stall import CommitStallDetector
 from raft.errors import LeadershipLostError, OutcomeUnknownError
 from raft.testing.script import DEADLINE, ScriptedNode, servers
 from raft.types import RaftState
-from tests.unit.roles.fixtures import Bench
+from tests.unit.roles.fixtures import LeaderHarness
 
 STALL = 1.0
 FIVE = servers("n1", "n2", "n3", "n4", "n5")
@@ -17,55 +17,55 @@ FIVE = servers("n1", "n2", "n3", "n4", "n5")
 
 def test_a_leader_whose_entries_get_nowhere_gives_up_and_says_why(caplog):
     """Heartbeats are answered, so the lease would never end."""
-    bench = Bench(commit_stall_timeout=STALL)
-    future = bench.node.apply(b"x")
+    harness = LeaderHarness(commit_stall_timeout=STALL)
+    future = harness.node.apply(b"x")
 
-    bench.runtime.advance(0.9 * STALL)
-    assert bench.is_leading()
-    bench.runtime.advance(0.3 * STALL)
+    harness.runtime.advance(0.9 * STALL)
+    assert harness.is_leading()
+    harness.runtime.advance(0.3 * STALL)
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
     assert isinstance(future.error(0), OutcomeUnknownError)
     assert "nothing was committed for 1.0 s though heartbeats are answered" in str(future.error(0))
     assert "does not get to n2, n3" in caplog.text
 
 
 def test_a_leader_that_has_nothing_to_commit_goes_on():
-    bench = Bench(commit_stall_timeout=STALL, storing=["n2"])
-    bench.storing.clear()
+    harness = LeaderHarness(commit_stall_timeout=STALL, storing=["n2"])
+    harness.storing.clear()
 
-    bench.runtime.advance(5 * STALL)
+    harness.runtime.advance(5 * STALL)
 
-    assert bench.is_leading()
+    assert harness.is_leading()
 
 
 def test_a_voter_that_has_the_entry_shows_no_progress():
     """More of the log at one voter commits nothing where another two get none of it."""
-    bench = Bench(FIVE, commit_stall_timeout=STALL, storing=["n2"])
+    harness = LeaderHarness(FIVE, commit_stall_timeout=STALL, storing=["n2"])
 
     for number in range(12):
-        bench.node.apply(b"%d" % number)
-        bench.runtime.advance(0.1 * STALL)
+        harness.node.apply(b"%d" % number)
+        harness.runtime.advance(0.1 * STALL)
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
 
 
 def test_a_voter_that_came_back_empty_shows_no_progress():
     """It gets the log, and counts for nothing (disk-loss detection)."""
-    bench = Bench(commit_stall_timeout=STALL, storing=["n2"])
-    bench.incarnations["n2"] = "old"
-    bench.node.apply(b"x")
-    bench.runtime.advance(0.5 * STALL)
-    bench.incarnations["n2"] = "new"
+    harness = LeaderHarness(commit_stall_timeout=STALL, storing=["n2"])
+    harness.incarnations["n2"] = "old"
+    harness.node.apply(b"x")
+    harness.runtime.advance(0.5 * STALL)
+    harness.incarnations["n2"] = "new"
 
     for number in range(20):
-        bench.node.apply(b"%d" % number)
-        bench.runtime.advance(0.1 * STALL)
+        harness.node.apply(b"%d" % number)
+        harness.runtime.advance(0.1 * STALL)
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
 
 
-def test_who_led_in_vain_leaves_the_next_election_to_the_others():
+def test_a_stalled_former_leader_delays_its_next_campaign():
     node = ScriptedNode()
     node.core.elections.no_campaign_until = node.runtime.now + 1.0
 
@@ -147,14 +147,14 @@ class Counted:
         self.names.append(name)
 
 
-def test_what_arrives_of_a_large_message_is_progress():
+def test_partial_delivery_of_a_large_message_counts_as_progress():
     watch = Watch()
 
     assert watch.advance(5 * STALL, rate=1000.0) is None
     assert isinstance(watch.advance(1.1 * STALL), LeadershipLostError)
 
 
-def test_what_is_sent_again_is_progress_only_where_it_gets_further():
+def test_resending_the_same_bytes_does_not_count_as_progress():
     """A message that fails at its end each time is no progress for ever."""
     watch = Watch()
     for _ in range(3):

@@ -194,7 +194,7 @@ def test_the_latest_configuration_in_the_log_decides_who_campaigns(committed, la
 
 
 @pytest.mark.parametrize("latest", [servers("n2"), servers("n2", nonvoters=["n1"])])
-def test_who_was_removed_leads_by_the_votes_of_the_others_until_that_is_committed(latest):
+def test_a_server_with_an_uncommitted_removal_can_be_elected_by_the_others(latest):
     """Thesis 4.2.2. Of two voters the other lacks the entry, so it cannot win.
 
     Found by the simulation: no leader was ever elected again.
@@ -214,7 +214,7 @@ def test_who_was_removed_leads_by_the_votes_of_the_others_until_that_is_committe
 
 @pytest.mark.parametrize("latest", [servers("n1", "n3"), servers("n1", "n3", nonvoters=["n2"])])
 @pytest.mark.parametrize("request_type", [RequestVoteRequest, RequestPreVoteRequest])
-def test_who_is_not_removed_for_good_gets_votes(request_type, latest):
+def test_a_candidate_with_an_uncommitted_removal_gets_votes(request_type, latest):
     """The removal may be of a leader of the past, and be truncated yet (thesis 4.1).
 
     Found by the simulation: of two voters one had a removal of the other that nobody else had.
@@ -226,7 +226,7 @@ def test_who_is_not_removed_for_good_gets_votes(request_type, latest):
     assert node.ask(request).response.granted
 
 
-def test_who_may_be_removed_for_good_asks_before_it_campaigns(caplog):
+def test_a_possibly_removed_server_uses_pre_vote_even_if_disabled(caplog):
     """It runs up no term and writes nothing, though pre-votes are off; once is enough to say so."""
     node = ScriptedNode(
         configuration=servers("n1", "n2", "n3"),

@@ -12,20 +12,20 @@ from raft.errors import (
 )
 from raft.testing.script import servers
 from raft.types import ChangeKind
-from tests.unit.roles.fixtures import TERM, THREE, Bench
+from tests.unit.roles.fixtures import TERM, THREE, LeaderHarness
 
 ADD, ADD_NONVOTER = ChangeKind.ADD_VOTER, ChangeKind.ADD_NONVOTER
 TIMEOUTS = {"heartbeat_timeout": 0.2, "election_timeout": 0.2, "leader_lease_timeout": 0.2}
 
 
 def alone():
-    leader = Bench(servers("n1"), storing=["n2", "n3"], **TIMEOUTS)
+    leader = LeaderHarness(servers("n1"), storing=["n2", "n3"], **TIMEOUTS)
     leader.beating.clear()
     return leader
 
 
 def of_three():
-    leader = Bench(storing=["n2", "n3", "n4"], **TIMEOUTS)
+    leader = LeaderHarness(storing=["n2", "n3", "n4"], **TIMEOUTS)
     leader.runtime.advance(0.05)
     return leader
 
@@ -172,7 +172,9 @@ def test_a_wiped_voter_catches_up_without_a_vote_and_then_counts(catch_up):
 
 
 def test_a_nonvoter_that_is_wiped_just_before_its_promotion_counts():
-    leader = Bench(servers("n1", "n2", "n3", nonvoters=["n4"]), ["n2", "n3", "n4"], **TIMEOUTS)
+    leader = LeaderHarness(
+        servers("n1", "n2", "n3", nonvoters=["n4"]), ["n2", "n3", "n4"], **TIMEOUTS
+    )
     leader.incarnations["n4"] = "old"
     leader.runtime.advance(0.1)
     leader.incarnations["n4"] = "new"

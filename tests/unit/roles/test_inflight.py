@@ -16,7 +16,7 @@ def waiting(*indexes):
     return inflight
 
 
-def test_what_is_committed_is_taken_out_in_order():
+def test_committed_entries_are_popped_in_order():
     inflight = waiting(4, 5, 6)
 
     assert [index for index, _ in inflight.pop_committed(5)] == [4, 5]

@@ -43,36 +43,36 @@ from raft.observer import PeerObservation
 from raft.runtime import Deadline, ThreadGroup
 from raft.testing.script import Asked, ScriptedNode, configuration_entry, entries, header, servers
 from raft.types import ChangeKind, Configuration, LogType, RaftState, Server, ServerSuffrage
-from tests.unit.roles.fixtures import NOOP, TERM, THREE, Bench, failing
+from tests.unit.roles.fixtures import NOOP, TERM, THREE, LeaderHarness, failing
 from tests.votes import pre_vote, vote
 
 # ---- entering (5.4.2, 8) ----
 
 
 def test_a_new_leader_writes_an_entry_of_its_own_term_and_says_that_it_leads():
-    bench = Bench()
+    harness = LeaderHarness()
 
-    assert bench.node.stored()[-1] == (NOOP, TERM)
-    assert bench.node.store.get_log(NOOP).type is LogType.NOOP
-    assert bench.core.leader_ch.get(block=False) is True
+    assert harness.node.stored()[-1] == (NOOP, TERM)
+    assert harness.node.store.get_log(NOOP).type is LogType.NOOP
+    assert harness.core.leader_ch.get(block=False) is True
 
 
 def test_peers_get_a_replicator_each_and_it_is_observed():
-    bench = Bench(servers("n1", "n2", nonvoters=["n3"]))
+    harness = LeaderHarness(servers("n1", "n2", nonvoters=["n3"]))
 
-    started = [event for event in bench.node.events if isinstance(event, PeerObservation)]
+    started = [event for event in harness.node.events if isinstance(event, PeerObservation)]
 
     assert [(event.removed, event.peer.id) for event in started] == [(False, "n2"), (False, "n3")]
 
 
 def test_committing_the_own_terms_first_entry_commits_what_came_before():
     """PAP-21: section 5.4.2"""
-    bench = Bench(log=entries(2, terms=(1, 1)))
+    harness = LeaderHarness(log=entries(2, terms=(1, 1)))
 
-    bench.store("n2")
+    harness.store("n2")
 
-    assert (bench.state.commit_index, bench.state.applied_index) == (4, 4)
-    assert bench.node.fsm.commands() == [b"2/1", b"3/1"]
+    assert (harness.state.commit_index, harness.state.applied_index) == (4, 4)
+    assert harness.node.fsm.commands() == [b"2/1", b"3/1"]
 
 
 # ---- commands: batches, peers and disk at the same time (section 5) ----
@@ -85,128 +85,128 @@ def test_committing_the_own_terms_first_entry_commits_what_came_before():
 def test_a_command_is_answered_once_a_majority_has_it_on_disk(size, reached, commits):
     """ELE-06, ETC-42, ETC-45, PAP-18, PAP-19, PAP-20: section 5.3; the leader is one of them."""
     names = ["n1", "n2", "n3", "n4", "n5"]
-    bench = Bench(servers(*names[:size]))
-    future = bench.node.apply(b"x")
+    harness = LeaderHarness(servers(*names[:size]))
+    future = harness.node.apply(b"x")
     assert future.done() is (size == 1)
 
-    bench.store(*names[1:reached])
+    harness.store(*names[1:reached])
 
     assert future.done() is commits
-    assert bench.state.commit_index == (future.index() if commits else 0)
+    assert harness.state.commit_index == (future.index() if commits else 0)
     assert not commits or future.result(0) == 2
 
 
 def test_nonvoters_do_not_make_a_majority():
-    bench = Bench(servers("n1", "n2", "n3", nonvoters=["n4", "n5"]))
-    future = bench.node.apply(b"x")
+    harness = LeaderHarness(servers("n1", "n2", "n3", nonvoters=["n4", "n5"]))
+    future = harness.node.apply(b"x")
 
-    bench.store("n4", "n5")
+    harness.store("n4", "n5")
 
     assert not future.done()
 
 
 def test_a_barrier_is_answered_by_nothing_once_all_before_it_is_applied():
     """REP-05"""
-    bench = Bench(storing=["n2"])
+    harness = LeaderHarness(storing=["n2"])
 
-    bench.node.apply(b"x")
+    harness.node.apply(b"x")
 
-    assert bench.node.apply(b"", LogType.BARRIER).result(0) is None
-    assert bench.node.fsm.commands() == [b"2/1", b"x"]
+    assert harness.node.apply(b"", LogType.BARRIER).result(0) is None
+    assert harness.node.fsm.commands() == [b"2/1", b"x"]
 
 
 def test_a_majority_of_the_others_commits_without_the_own_disk():
     """Covers commit ahead of the disk: peers get a batch while the leader is still writing it."""
-    bench = Bench(storing=["n2", "n3"])
-    bench.shut_disk()
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.shut_disk()
 
-    future = bench.node.apply(b"x")
+    future = harness.node.apply(b"x")
 
-    assert (NOOP + 1, TERM) in bench.sent_to("n2")
+    assert (NOOP + 1, TERM) in harness.sent_to("n2")
     assert future.result(0) == 2
-    assert bench.node.store.last_index() == NOOP
+    assert harness.node.store.last_index() == NOOP
 
 
 def test_the_own_match_moves_only_when_the_own_write_has_ended():
     """Covers commit ahead of the disk."""
-    bench = Bench(storing=["n2"])
-    door = bench.shut_disk()
-    future = bench.node.apply(b"x")
-    assert (future.done(), bench.leader.commitment.match_indexes()["n1"]) == (False, NOOP)
+    harness = LeaderHarness(storing=["n2"])
+    door = harness.shut_disk()
+    future = harness.node.apply(b"x")
+    assert (future.done(), harness.leader.commitment.match_indexes()["n1"]) == (False, NOOP)
 
     door.set()
-    bench.runtime.run()
+    harness.runtime.run()
 
     assert future.result(0) == 2
-    assert bench.leader.commitment.match_indexes()["n1"] == NOOP + 1
+    assert harness.leader.commitment.match_indexes()["n1"] == NOOP + 1
 
 
 def test_a_write_does_not_count_for_entries_that_were_appended_during_it():
-    bench = Bench(storing=["n2"])
-    door = bench.shut_disk()
-    bench.node.apply(b"written")
-    bench.node.apply(b"in memory")
-    bench.shut_disk()
+    harness = LeaderHarness(storing=["n2"])
+    door = harness.shut_disk()
+    harness.node.apply(b"written")
+    harness.node.apply(b"in memory")
+    harness.shut_disk()
 
     door.set()
-    bench.runtime.run()
+    harness.runtime.run()
 
-    assert bench.state.commit_index == NOOP + 1
+    assert harness.state.commit_index == NOOP + 1
 
 
 def test_a_failed_write_does_not_count_toward_a_majority():
-    bench = Bench(storing=["n2"])
-    bench.node.store.before_write = failing
+    harness = LeaderHarness(storing=["n2"])
+    harness.node.store.before_write = failing
 
-    bench.node.apply(b"x")
+    harness.node.apply(b"x")
 
-    assert bench.leader.commitment.match_indexes()["n1"] == NOOP
+    assert harness.leader.commitment.match_indexes()["n1"] == NOOP
 
 
-def test_what_waits_while_the_disk_is_busy_goes_into_one_transaction():
+def test_commands_queued_during_a_write_share_one_transaction():
     """Group commit."""
-    bench = Bench(storing=["n2"])
-    bench.core.inbox.batcher = None  # each command leaves at once
-    bench.node.store.writes.clear()
-    door = bench.shut_disk()
+    harness = LeaderHarness(storing=["n2"])
+    harness.core.inbox.batcher = None  # each command leaves at once
+    harness.node.store.writes.clear()
+    door = harness.shut_disk()
 
-    futures = [bench.node.apply(b"%d" % n) for n in range(5)]
+    futures = [harness.node.apply(b"%d" % n) for n in range(5)]
     door.set()
-    bench.runtime.run()
+    harness.runtime.run()
 
     assert [future.result(0) for future in futures] == [2, 3, 4, 5, 6]
-    assert bench.node.store.writes == ["store 4-4", "store 5-8"]
+    assert harness.node.store.writes == ["store 4-4", "store 5-8"]
 
 
 def test_callers_who_were_answered_together_share_the_next_message():
-    bench = Bench(storing=["n2"])
-    door = bench.shut_disk()
-    together = [bench.node.apply(b"first"), bench.node.apply(b"first, too")]
+    harness = LeaderHarness(storing=["n2"])
+    door = harness.shut_disk()
+    together = [harness.node.apply(b"first"), harness.node.apply(b"first, too")]
     door.set()
-    bench.runtime.advance(0.1)
+    harness.runtime.advance(0.1)
     assert [future.error(0) for future in together] == [None, None]
 
     def come(moment):
-        bench.runtime.event().wait(moment)
-        together.append(bench.node.apply(b"second"))
+        harness.runtime.event().wait(moment)
+        together.append(harness.node.apply(b"second"))
 
-    bench.node.store.writes.clear()
+    harness.node.store.writes.clear()
     for moment in (0.001, 0.0011):
-        bench.runtime.spawn("caller", lambda moment=moment: come(moment))
-    bench.runtime.advance(0.1)
+        harness.runtime.spawn("caller", lambda moment=moment: come(moment))
+    harness.runtime.advance(0.1)
 
     assert [future.error(0) for future in together] == [None] * 4
-    assert bench.node.store.writes == ["store 6-7"]
+    assert harness.node.store.writes == ["store 6-7"]
 
 
 def test_entries_carry_the_term_of_this_leadership_and_a_checksum():
     """Covers heartbeat handling and entry checksums, even if the published term is changed."""
-    bench = Bench(servers("n1"))
-    bench.state.set_term(TERM + 5)
+    harness = LeaderHarness(servers("n1"))
+    harness.state.set_term(TERM + 5)
 
-    bench.node.apply(b"x")
+    harness.node.apply(b"x")
 
-    log = bench.node.store.get_log(NOOP + 1)
+    log = harness.node.store.get_log(NOOP + 1)
     assert (log.term, log.is_intact()) == (TERM, True)
 
 
@@ -215,34 +215,34 @@ def test_entries_carry_the_term_of_this_leadership_and_a_checksum():
 
 def test_a_failed_write_ends_the_leadership_and_its_callers_are_told_unknown():
     """Covers disk failure handling: sent entries are immutable, because peers may have them."""
-    bench = Bench()
-    bench.node.store.before_write = failing
+    harness = LeaderHarness()
+    harness.node.store.before_write = failing
 
-    future = bench.node.apply(b"x")
+    future = harness.node.apply(b"x")
 
     assert isinstance(future.error(0), StorageFailedError)
-    assert bench.state.role is RaftState.FOLLOWER
-    assert isinstance(bench.core.storage_error, OSError)
+    assert harness.state.role is RaftState.FOLLOWER
+    assert isinstance(harness.core.storage_error, OSError)
 
 
 def test_nothing_more_is_appended_in_a_term_whose_write_failed():
     """Checks that sent entries are immutable: an index and term never get different content."""
-    bench = Bench()
-    bench.store("n2")
-    bench.node.store.before_write = failing
-    bench.storing.clear()
-    bench.node.apply(b"x")
-    bench.node.store.before_write = lambda _: None
+    harness = LeaderHarness()
+    harness.store("n2")
+    harness.node.store.before_write = failing
+    harness.storing.clear()
+    harness.node.apply(b"x")
+    harness.node.store.before_write = lambda _: None
 
-    bench.node.start(Follower)
-    later = bench.node.apply(b"y")
-    bench.runtime.advance(1.0)
+    harness.node.start(Follower)
+    later = harness.node.apply(b"y")
+    harness.runtime.advance(1.0)
 
     assert isinstance(later.error(0), NotLeaderError)
-    assert bench.node.stored()[-1] == (NOOP, TERM)
+    assert harness.node.stored()[-1] == (NOOP, TERM)
     contents = {
         (log.index, log.data)
-        for call in bench.transport.calls
+        for call in harness.transport.calls
         if isinstance(call.request, AppendEntriesRequest)
         for log in call.request.entries
     }
@@ -251,87 +251,87 @@ def test_nothing_more_is_appended_in_a_term_whose_write_failed():
 
 def test_a_follower_that_led_before_does_not_acknowledge_on_a_failed_disk():
     """Covers stepping down and durable before acknowledged, also if leadership was lost first."""
-    bench = Bench()
-    door = bench.runtime.event()
+    harness = LeaderHarness()
+    door = harness.runtime.event()
 
     def fail_late(_):
         door.wait()
         raise OSError("disk")
 
-    bench.node.store.before_write = fail_late
-    bench.node.apply(b"x")
-    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+    harness.node.store.before_write = fail_late
+    harness.node.apply(b"x")
+    harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
     door.set()
-    bench.runtime.run()
-    bench.node.store.before_write = lambda _: None
+    harness.runtime.run()
+    harness.node.store.before_write = lambda _: None
 
-    bench.node.start(Follower)
-    asked = bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1, 2, 1))
+    harness.node.start(Follower)
+    asked = harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1, 2, 1))
 
     assert isinstance(asked.error, StorageFailedError)
 
 
 def test_the_end_of_a_leadership_does_not_wait_until_the_log_is_read():
     """A log of ten thousand entries takes half a second, in which this server gives no vote."""
-    bench = Bench(storing=["n2", "n3"])
+    harness = LeaderHarness(storing=["n2", "n3"])
     for _ in range(10):
-        bench.node.apply(b"x")
+        harness.node.apply(b"x")
     read = []
-    get_range = bench.node.store.get_range
-    bench.node.store.get_range = lambda *args: read.append(args) or get_range(*args)
+    get_range = harness.node.store.get_range
+    harness.node.store.get_range = lambda *args: read.append(args) or get_range(*args)
 
-    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+    harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
     assert read == []
 
 
 def test_a_stalled_disk_ends_the_leadership_and_the_heartbeats():
     """Covers disk failure handling: so that another one is elected."""
-    bench = Bench(storing=["n2", "n3"], disk_stall_timeout=1.0)
-    bench.shut_disk()
-    bench.node.apply(b"x")
+    harness = LeaderHarness(storing=["n2", "n3"], disk_stall_timeout=1.0)
+    harness.shut_disk()
+    harness.node.apply(b"x")
 
-    bench.runtime.advance(0.95)
-    assert bench.is_leading()
-    bench.runtime.advance(0.25)
-    assert not bench.is_leading()
-    count = len(bench.transport.calls)
-    bench.runtime.advance(1.0)
+    harness.runtime.advance(0.95)
+    assert harness.is_leading()
+    harness.runtime.advance(0.25)
+    assert not harness.is_leading()
+    count = len(harness.transport.calls)
+    harness.runtime.advance(1.0)
 
-    assert len(bench.transport.calls) == count
+    assert len(harness.transport.calls) == count
 
 
 def test_a_write_that_overran_ends_the_leadership_although_it_has_ended():
     """Covers disk failure handling: a probe has to be durable first."""
-    bench = Bench(storing=["n2", "n3"])
+    harness = LeaderHarness(storing=["n2", "n3"])
 
-    bench.core.disk.is_unhealthy = True
-    bench.runtime.advance(0.2)
+    harness.core.disk.is_unhealthy = True
+    harness.runtime.advance(0.2)
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
 
 
 def test_a_batch_that_was_not_begun_when_leadership_ended_is_not_stored():
     """Covers stepping down."""
-    bench = Bench()
-    door = bench.shut_disk()
-    first, second = bench.node.apply(b"x"), bench.node.apply(b"y")
+    harness = LeaderHarness()
+    door = harness.shut_disk()
+    first, second = harness.node.apply(b"x"), harness.node.apply(b"y")
 
-    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+    harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
     door.set()
-    bench.runtime.run()
+    harness.runtime.run()
 
-    assert bench.node.store.last_index() == NOOP + 1, "the first was begun"
+    assert harness.node.store.last_index() == NOOP + 1, "the first was begun"
     assert [type(f.error(0)) for f in (first, second)] == [LeadershipLostError] * 2
-    assert bench.core.raft_log.last_index() == NOOP + 1
+    assert harness.core.raft_log.last_index() == NOOP + 1
 
 
 def test_a_write_of_an_earlier_leadership_moves_no_match_of_a_later_one():
     """Covers commit ahead of the disk."""
-    bench = Bench()
-    old = bench.leader
-    later = Leader(bench.core, bench.node.receiver)
+    harness = LeaderHarness()
+    old = harness.leader
+    later = Leader(harness.core, harness.node.receiver)
 
     old._on_tail_written(old.tail_write)
 
@@ -339,24 +339,24 @@ def test_a_write_of_an_earlier_leadership_moves_no_match_of_a_later_one():
 
 
 def test_a_commit_of_another_leadership_is_ignored():
-    bench = Bench()
+    harness = LeaderHarness()
 
-    bench.core.inbox.post(CommitAdvanced(TERM - 1))
-    bench.runtime.run()
+    harness.core.inbox.post(CommitAdvanced(TERM - 1))
+    harness.runtime.run()
 
-    assert bench.state.commit_index == 0
+    assert harness.state.commit_index == 0
 
 
 # ---- leaving ----
 
 
-def test_whoever_waits_is_answered_when_leadership_ends():
-    bench = Bench()
-    command, change = bench.node.apply(b"x"), bench.change(ChangeKind.REMOVE_SERVER, "n3")
-    bench.beating.clear()
-    verify = bench.verify()
+def test_pending_futures_fail_when_leadership_ends():
+    harness = LeaderHarness()
+    command, change = harness.node.apply(b"x"), harness.change(ChangeKind.REMOVE_SERVER, "n3")
+    harness.beating.clear()
+    verify = harness.verify()
 
-    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+    harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
 
     assert isinstance(command.error(0), LeadershipLostError)
     assert isinstance(change.error(0), NotLeaderError)
@@ -365,16 +365,16 @@ def test_whoever_waits_is_answered_when_leadership_ends():
 
 def test_the_end_of_a_leadership_is_told_and_ends_replication():
     """All of a leader's state is one object for one term."""
-    bench = Bench()
-    bench.core.leader_ch.get(block=False)
+    harness = LeaderHarness()
+    harness.core.leader_ch.get(block=False)
 
-    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
-    assert bench.core.leader_ch.get(block=False) is False
-    assert bench.state.leader() == ("", "")
-    count = len(bench.transport.calls)
-    bench.runtime.advance(5.0)
+    harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+    assert harness.core.leader_ch.get(block=False) is False
+    assert harness.state.leader() == ("", "")
+    count = len(harness.transport.calls)
+    harness.runtime.advance(5.0)
 
-    assert len(bench.transport.calls) == count
+    assert len(harness.transport.calls) == count
 
 
 def test_replication_ends_also_when_leadership_could_not_quite_begin(monkeypatch):
@@ -388,37 +388,37 @@ def test_replication_ends_also_when_leadership_could_not_quite_begin(monkeypatch
         return spawn(group, name, target)
 
     monkeypatch.setattr(ThreadGroup, "spawn", short_of_threads)
-    bench = Bench()
-    bench.runtime.advance(1.0)
-    sent = len(bench.transport.calls)
-    bench.runtime.advance(1.0)
+    harness = LeaderHarness()
+    harness.runtime.advance(1.0)
+    sent = len(harness.transport.calls)
+    harness.runtime.advance(1.0)
 
-    assert bench.node.crashes == [failure]
-    assert len(bench.transport.calls) == sent
+    assert harness.node.crashes == [failure]
+    assert len(harness.transport.calls) == sent
 
 
 def test_a_shutdown_answers_unknown_for_what_is_under_way():
-    bench = Bench()
-    waiting = [bench.node.apply(b"x"), bench.read(), bench.transfer("n2", "n2:1")]
+    harness = LeaderHarness()
+    waiting = [harness.node.apply(b"x"), harness.read(), harness.transfer("n2", "n2:1")]
 
-    bench.core.inbox.close()
-    bench.runtime.run()
+    harness.core.inbox.close()
+    harness.runtime.run()
 
     assert [type(future.error(0)) for future in waiting] == [ShutdownOutcomeUnknownError] * 3
 
 
-def test_whose_request_halts_the_node_is_answered():
+def test_a_request_that_halts_the_node_fails_its_future():
     """Nobody else holds the message any more."""
-    bench = Bench()
+    harness = LeaderHarness()
     defect = TypeError("a defect")
 
     def broken(*_):
         raise defect
 
-    bench.leader.handlers[ChangeConfiguration] = broken
-    change = bench.change(ChangeKind.REMOVE_SERVER, "n3")
+    harness.leader.handlers[ChangeConfiguration] = broken
+    change = harness.change(ChangeKind.REMOVE_SERVER, "n3")
 
-    assert bench.node.crashes == [defect]
+    assert harness.node.crashes == [defect]
     assert isinstance(change.error(0), ShutdownOutcomeUnknownError)
 
 
@@ -469,12 +469,12 @@ def test_a_nonvoter_that_ends_leaderships_is_not_believed_for_a_while(times, pau
 
 def test_a_poisoned_fsm_ends_the_leadership():
     """Covers failed restores."""
-    bench = Bench()
+    harness = LeaderHarness()
 
-    bench.core.inbox.post(FSMRestoreFailed(ValueError("half restored")))
-    bench.runtime.run()
+    harness.core.inbox.post(FSMRestoreFailed(ValueError("half restored")))
+    harness.runtime.run()
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
 
 
 # ---- deposed, or not ----
@@ -483,16 +483,16 @@ def test_a_poisoned_fsm_ends_the_leadership():
 @pytest.mark.parametrize("beat", [True, False], ids=["heartbeat", "entries"])
 def test_an_answer_of_a_newer_term_deposes(beat):
     """ELE-07: section 5.1"""
-    bench = Bench()
-    bench.term = TERM + 1
-    bench.beating = {"n2"} if beat else set()
+    harness = LeaderHarness()
+    harness.term = TERM + 1
+    harness.beating = {"n2"} if beat else set()
 
     if beat:
-        bench.runtime.advance(0.02)
+        harness.runtime.advance(0.02)
     else:
-        bench.store("n2")
+        harness.store("n2")
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
 
 
 @pytest.mark.parametrize(("sender", "leads"), [("n9", True), ("n3", False)])
@@ -518,14 +518,14 @@ def test_the_newer_term_of_a_member_alone_ends_the_leadership(sender, leads):
 )
 def test_a_request_of_a_newer_term_deposes_and_is_answered(request_):
     """PAP-03: sections 5.1 and 3.10"""
-    bench = Bench()
+    harness = LeaderHarness()
 
-    asked = bench.node.deliver(request_)
-    assert not bench.is_leading()
-    bench.node.start(Follower)
+    asked = harness.node.deliver(request_)
+    assert not harness.is_leading()
+    harness.node.start(Follower)
 
     assert getattr(asked.response, "granted", None) or asked.response.success
-    assert bench.state.term == TERM + 1
+    assert harness.state.term == TERM + 1
 
 
 @pytest.mark.parametrize(
@@ -534,45 +534,45 @@ def test_a_request_of_a_newer_term_deposes_and_is_answered(request_):
 )
 def test_another_leader_of_the_same_term_is_not_believed(request_):
     """Section 5.2: one leader a term. A misdirected request must not halt a healthy leader."""
-    bench = Bench(storing=["n2", "n3"])
+    harness = LeaderHarness(storing=["n2", "n3"])
 
-    asked = bench.node.deliver(request_)
+    asked = harness.node.deliver(request_)
 
     assert isinstance(asked.error, RaftInternalError)
-    assert (bench.node.crashes, bench.core.storage_error) == ([], None)
-    assert bench.is_leading()
-    assert bench.node.apply(b"x").error(0) is None
+    assert (harness.node.crashes, harness.core.storage_error) == ([], None)
+    assert harness.is_leading()
+    assert harness.node.apply(b"x").error(0) is None
 
 
 def test_the_node_knows_its_leadership_only_while_it_leads():
-    bench = Bench()
-    assert bench.core.leadership is bench.leader
-    assert [peer.id for peer in bench.core.peers()] == ["n2", "n3"]
+    harness = LeaderHarness()
+    assert harness.core.leadership is harness.leader
+    assert [peer.id for peer in harness.core.peers()] == ["n2", "n3"]
 
-    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+    harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
 
-    assert bench.core.leadership is None
-    assert (bench.core.peers(), bench.core.peer_headers()) == ((), [])
+    assert harness.core.leadership is None
+    assert (harness.core.peers(), harness.core.peer_headers()) == ((), [])
 
 
 def test_a_leader_of_the_past_is_refused():
     """ETC-14: what it sent when it still led changes nothing, and the logs become this one's."""
-    bench = Bench()
+    harness = LeaderHarness()
     old = tuple(entries(3, terms=(TERM - 1,)))
 
-    asked = bench.node.deliver(AppendEntriesRequest(header("n2"), TERM - 1, 2, 1, old, 3))
-    bench.store("n2", "n3")
+    asked = harness.node.deliver(AppendEntriesRequest(header("n2"), TERM - 1, 2, 1, old, 3))
+    harness.store("n2", "n3")
 
     assert (asked.response.success, asked.response.term) == (False, TERM)
-    assert (bench.is_leading(), bench.node.stored()[-1]) == (True, (NOOP, TERM))
-    assert (NOOP, TERM) in bench.sent_to("n2")
+    assert (harness.is_leading(), harness.node.stored()[-1]) == (True, (NOOP, TERM))
+    assert (NOOP, TERM) in harness.sent_to("n2")
 
 
 @pytest.mark.parametrize("kind", [AppendEntriesRequest, RequestVoteRequest])
 @pytest.mark.parametrize(
     ("role", "pre_vote"), [(Follower, True), (Candidate, True), (Candidate, False)]
 )
-def test_whoever_does_not_lead_yields_to_a_newer_term(role, pre_vote, kind):
+def test_followers_and_candidates_adopt_a_newer_term(role, pre_vote, kind):
     """ETC-16; what a leader does: the tests before this one and the next."""
     node = ScriptedNode(log=entries(2, terms=(1,)), config={"pre_vote_disabled": not pre_vote})
     asked = Asked(kind(header("n2"), TERM + 1, 2, 1))
@@ -587,35 +587,35 @@ def test_whoever_does_not_lead_yields_to_a_newer_term(role, pre_vote, kind):
 
 def test_a_follower_that_campaigned_for_no_reason_costs_an_election_and_no_more():
     """ETC-36: without pre-votes the newer term in its answer deposes, and it can win."""
-    bench = Bench()
-    bench.term = TERM + 1
-    bench.runtime.advance(0.02)
-    assert not bench.is_leading()
+    harness = LeaderHarness()
+    harness.term = TERM + 1
+    harness.runtime.advance(0.02)
+    assert not harness.is_leading()
 
     asked = Asked(vote(TERM + 1))
-    bench.node.play(Follower, asked)
+    harness.node.play(Follower, asked)
 
-    assert (asked.response.granted, bench.state.term) == (True, TERM + 1)
+    assert (asked.response.granted, harness.state.term) == (True, TERM + 1)
 
 
 @pytest.mark.parametrize("request_", [vote(TERM + 5), pre_vote(9)])
 def test_a_candidate_does_not_disturb_a_leader(request_):
     """ETC-08, ETC-09"""
-    bench = Bench()
+    harness = LeaderHarness()
 
-    asked = bench.node.deliver(request_)
+    asked = harness.node.deliver(request_)
 
     assert not asked.response.granted
-    assert (bench.is_leading(), bench.state.term) == (True, TERM)
+    assert (harness.is_leading(), harness.state.term) == (True, TERM)
 
 
 def test_a_leader_asked_to_campaign_leads_on():
     """ETC-26: only the leader that a server follows may ask it to."""
-    bench = Bench()
+    harness = LeaderHarness()
 
-    bench.node.deliver(TimeoutNowRequest(header("n2")))
+    harness.node.deliver(TimeoutNowRequest(header("n2")))
 
-    assert bench.is_leading()
+    assert harness.is_leading()
 
 
 # ---- membership (4.1) ----
@@ -627,87 +627,87 @@ DEMOTE, REMOVE = ChangeKind.DEMOTE_VOTER, ChangeKind.REMOVE_SERVER
 
 def test_a_change_waits_for_the_no_op_of_the_own_term():
     """ETC-71: section 4.1 and the correction to it."""
-    bench = Bench(committed=2)
-    assert bench.core.membership.is_stable()
+    harness = LeaderHarness(committed=2)
+    assert harness.core.membership.is_stable()
 
-    future = bench.change(ADD_NONVOTER, "n4", "n4:1")
-    assert bench.core.membership.latest == THREE
-    bench.store("n2")
+    future = harness.change(ADD_NONVOTER, "n4", "n4:1")
+    assert harness.core.membership.latest == THREE
+    harness.store("n2")
 
-    assert bench.core.membership.latest == servers("n1", "n2", "n3", nonvoters=["n4"])
+    assert harness.core.membership.latest == servers("n1", "n2", "n3", nonvoters=["n4"])
     assert future.result(0) is None
     assert future.index() == NOOP + 1
 
 
 def test_a_change_waits_until_the_one_before_is_committed():
     """ETC-70: section 4.1, one at a time."""
-    bench = Bench(storing=["n2"])
-    bench.storing.clear()
+    harness = LeaderHarness(storing=["n2"])
+    harness.storing.clear()
 
-    first = bench.change(ADD_NONVOTER, "n4", "n4:1")
-    second = bench.change(ADD_NONVOTER, "n5", "n5:1")
-    assert bench.core.membership.latest == servers("n1", "n2", "n3", nonvoters=["n4"])
-    bench.store("n2")
+    first = harness.change(ADD_NONVOTER, "n4", "n4:1")
+    second = harness.change(ADD_NONVOTER, "n5", "n5:1")
+    assert harness.core.membership.latest == servers("n1", "n2", "n3", nonvoters=["n4"])
+    harness.store("n2")
 
     assert (first.result(0), second.result(0)) == (None, None)
-    assert bench.core.membership.latest == servers("n1", "n2", "n3", nonvoters=["n4", "n5"])
+    assert harness.core.membership.latest == servers("n1", "n2", "n3", nonvoters=["n4", "n5"])
 
 
 def test_a_configuration_from_an_earlier_leader_is_committed_before_the_next():
     """ETC-71"""
     pending = [configuration_entry(2, 1, servers("n1", "n2", "n3", "n4"))]
-    bench = Bench(log=pending)
+    harness = LeaderHarness(log=pending)
 
-    bench.change(REMOVE, "n4")
-    assert bench.core.membership.latest_index == 2
-    bench.store("n2", "n3")
+    harness.change(REMOVE, "n4")
+    assert harness.core.membership.latest_index == 2
+    harness.store("n2", "n3")
 
-    assert bench.core.membership.latest == THREE
+    assert harness.core.membership.latest == THREE
 
 
 def test_a_change_counts_by_its_own_majority_as_soon_as_it_is_appended():
     """ETC-73, section 4.1"""
-    bench = Bench(servers("n1", "n2"), storing=["n2"])
-    bench.storing.clear()
+    harness = LeaderHarness(servers("n1", "n2"), storing=["n2"])
+    harness.storing.clear()
 
-    future = bench.change(REMOVE, "n2")
+    future = harness.change(REMOVE, "n2")
 
     assert future.result(0) is None
 
 
 def test_a_voter_added_counts_at_once():
     """Section 4.1"""
-    bench = Bench(servers("n1", "n2"), storing=["n2"])
-    bench.change(ADD, "n3", "n3:1")
-    bench.storing.clear()
+    harness = LeaderHarness(servers("n1", "n2"), storing=["n2"])
+    harness.change(ADD, "n3", "n3:1")
+    harness.storing.clear()
 
-    future = bench.node.apply(b"x")
+    future = harness.node.apply(b"x")
     assert not future.done()
-    bench.store("n2")
+    harness.store("n2")
 
     assert future.done()
 
 
 @pytest.mark.parametrize(("kind", "catch_up"), [(ADD_NONVOTER, False), (ADD, True)])
 def test_a_change_that_waits_too_long_is_not_made(kind, catch_up):
-    bench = Bench()
+    harness = LeaderHarness()
 
-    future = bench.change(kind, "n4", "n4:1", timeout=0.3, catch_up=catch_up)
-    bench.runtime.advance(0.35)
-    bench.store("n2")
+    future = harness.change(kind, "n4", "n4:1", timeout=0.3, catch_up=catch_up)
+    harness.runtime.advance(0.35)
+    harness.store("n2")
 
     assert isinstance(future.error(0), EnqueueTimeoutError)
-    assert bench.core.membership.latest == THREE
+    assert harness.core.membership.latest == THREE
 
 
 def test_a_change_without_effect_takes_a_place_in_the_log_all_the_same():
     """MEM-07"""
-    bench = Bench(storing=["n2"])
+    harness = LeaderHarness(storing=["n2"])
 
-    future = bench.change(ADD, "n3", "n3:1")
+    future = harness.change(ADD, "n3", "n3:1")
 
     assert future.result(0) is None
-    assert bench.node.store.get_log(future.index()).type is LogType.CONFIGURATION
+    assert harness.node.store.get_log(future.index()).type is LogType.CONFIGURATION
 
 
 @pytest.mark.parametrize(
@@ -722,34 +722,34 @@ def test_a_change_without_effect_takes_a_place_in_the_log_all_the_same():
 def test_a_change_that_cannot_be_made_is_refused_and_nothing_logged(
     kind, server_id, address, prev_index, error, catch_up
 ):
-    bench = Bench(storing=["n2"])
+    harness = LeaderHarness(storing=["n2"])
 
-    future = bench.change(kind, server_id, address, prev_index, catch_up=catch_up)
+    future = harness.change(kind, server_id, address, prev_index, catch_up=catch_up)
 
     assert isinstance(future.error(0), error)
-    assert bench.core.raft_log.last_index() == NOOP
+    assert harness.core.raft_log.last_index() == NOOP
 
 
 def test_replication_starts_and_stops_with_the_membership():
-    bench = Bench(storing=["n2", "n3", "n4"])
+    harness = LeaderHarness(storing=["n2", "n3", "n4"])
 
-    bench.change(ADD_NONVOTER, "n4", "n4:1")
-    bench.change(REMOVE, "n3")
-    bench.runtime.advance(1.0)
-    calls = len(bench.transport.calls)
-    bench.runtime.advance(0.2)
+    harness.change(ADD_NONVOTER, "n4", "n4:1")
+    harness.change(REMOVE, "n3")
+    harness.runtime.advance(1.0)
+    calls = len(harness.transport.calls)
+    harness.runtime.advance(0.2)
 
-    recent = {call.server_id for call in bench.transport.calls[calls:]}
+    recent = {call.server_id for call in harness.transport.calls[calls:]}
     assert recent == {"n2", "n4"}
-    assert PeerObservation(True, Server("n3", "n3:1")) in bench.node.events
+    assert PeerObservation(True, Server("n3", "n3:1")) in harness.node.events
 
 
 def test_a_removed_machine_does_not_speak_for_the_next_of_its_id():
     """One node must not acknowledge, or confirm, for two."""
-    bench = Bench(storing=("n2",))
-    bench.change(ChangeKind.REMOVE_SERVER, "n3").result(0)
-    bench.storing.clear()
-    added = bench.change(ChangeKind.ADD_VOTER, "n3", "new:1")
+    harness = LeaderHarness(storing=("n2",))
+    harness.change(ChangeKind.REMOVE_SERVER, "n3").result(0)
+    harness.storing.clear()
+    added = harness.change(ChangeKind.ADD_VOTER, "n3", "new:1")
 
     def respond(call):
         old_machine = call.server_id == "n3" and call.address == "n3:1"
@@ -758,15 +758,15 @@ def test_a_removed_machine_does_not_speak_for_the_next_of_its_id():
         yes = AppendEntriesResponse(header("n3"), TERM, last, success=True)
         return yes if old_machine and is_append else None
 
-    bench.transport.respond = respond
-    for call in bench.transport.open_calls(AppendEntriesRequest):
+    harness.transport.respond = respond
+    for call in harness.transport.open_calls(AppendEntriesRequest):
         if (answer := respond(call)) is not None:
             call.answer(answer)
-    verified = bench.verify()
-    bench.runtime.advance(0.09)
+    verified = harness.verify()
+    harness.runtime.advance(0.09)
 
-    assert bench.sent_to("n3") >= {(NOOP + 2, TERM)}
-    assert bench.is_leading()
+    assert harness.sent_to("n3") >= {(NOOP + 2, TERM)}
+    assert harness.is_leading()
     assert not added.done()
     assert not verified.done()
 
@@ -774,68 +774,68 @@ def test_a_removed_machine_does_not_speak_for_the_next_of_its_id():
 @pytest.mark.slow
 def test_nothing_is_kept_of_a_server_that_was_removed():
     """It was some kilobytes for each, as long as the leadership lasted."""
-    bench = Bench(storing=["n2", "n3"])
-    replicator = ref(bench.leader.peers._replicators["n3"])
+    harness = LeaderHarness(storing=["n2", "n3"])
+    replicator = ref(harness.leader.peers._replicators["n3"])
 
-    bench.change(REMOVE, "n3").result(0)
-    bench.runtime.advance(10.0)
+    harness.change(REMOVE, "n3").result(0)
+    harness.runtime.advance(10.0)
     gc.collect()
 
     assert replicator() is None
 
 
 def test_a_server_whose_address_changed_is_reached_there():
-    bench = Bench(storing=["n2", "n3"])
+    harness = LeaderHarness(storing=["n2", "n3"])
 
-    bench.change(ADD, "n3", "elsewhere:1")
-    calls = len(bench.transport.calls)
-    bench.runtime.advance(0.3)
+    harness.change(ADD, "n3", "elsewhere:1")
+    calls = len(harness.transport.calls)
+    harness.runtime.advance(0.3)
 
-    addresses = {c.address for c in bench.transport.calls[calls:] if c.server_id == "n3"}
+    addresses = {c.address for c in harness.transport.calls[calls:] if c.server_id == "n3"}
     assert addresses == {"elsewhere:1"}
 
 
 def test_a_new_peer_counts_as_in_contact_from_when_it_was_added():
     """ETC-38"""
-    bench = Bench(servers("n1"))
-    bench.change(ADD, "n2", "n2:1")
-    bench.beating.clear()
+    harness = LeaderHarness(servers("n1"))
+    harness.change(ADD, "n2", "n2:1")
+    harness.beating.clear()
 
-    bench.runtime.advance(0.05)
-    assert bench.is_leading()
-    bench.runtime.advance(0.1)
+    harness.runtime.advance(0.05)
+    assert harness.is_leading()
+    harness.runtime.advance(0.1)
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
 
 
 @pytest.mark.parametrize("kind", [REMOVE, DEMOTE])
 def test_a_leader_that_loses_its_vote_leads_until_that_is_committed(kind):
     """MEM: section 4.2.2"""
-    bench = Bench(storing=["n2", "n3"], shutdown_on_remove=False)
-    bench.storing.clear()
+    harness = LeaderHarness(storing=["n2", "n3"], shutdown_on_remove=False)
+    harness.storing.clear()
 
-    future = bench.change(kind, "n1")
-    assert bench.is_leading()
-    bench.store("n2")
-    assert bench.is_leading(), "it does not count itself any more"
-    bench.store("n3")
+    future = harness.change(kind, "n1")
+    assert harness.is_leading()
+    harness.store("n2")
+    assert harness.is_leading(), "it does not count itself any more"
+    harness.store("n3")
 
     assert future.result(0) is None
-    assert bench.state.role is RaftState.FOLLOWER
+    assert harness.state.role is RaftState.FOLLOWER
 
 
 def test_a_leader_that_was_removed_tells_the_others_before_it_stops(monkeypatch):
     """Until they know, they would follow whoever has the certificate of this one."""
-    bench = Bench(storing=["n2", "n3"], shutdown_on_remove=False)
-    told, kick = [], bench.leader.peers.kick
+    harness = LeaderHarness(storing=["n2", "n3"], shutdown_on_remove=False)
+    told, kick = [], harness.leader.peers.kick
 
     def tell():
-        told.append(bench.state.commit_index)
+        told.append(harness.state.commit_index)
         kick()
 
-    monkeypatch.setattr(bench.leader.peers, "kick", tell)
+    monkeypatch.setattr(harness.leader.peers, "kick", tell)
 
-    future = bench.change(REMOVE, "n1")
+    future = harness.change(REMOVE, "n1")
 
     assert told[-1] == future.index()
 
@@ -843,33 +843,33 @@ def test_a_leader_that_was_removed_tells_the_others_before_it_stops(monkeypatch)
 @pytest.mark.parametrize(("kind", "shutdown"), [(REMOVE, True), (REMOVE, False), (DEMOTE, True)])
 def test_a_leader_that_is_no_member_any_more_shuts_down_if_it_is_told_to(kind, shutdown):
     """MEM-05: or else it is a follower, and refuses commands."""
-    bench = Bench(storing=["n2", "n3"], shutdown_on_remove=shutdown)
+    harness = LeaderHarness(storing=["n2", "n3"], shutdown_on_remove=shutdown)
     asked = []
-    bench.core.request_shutdown = lambda: asked.append("shutdown")
+    harness.core.request_shutdown = lambda: asked.append("shutdown")
 
-    bench.change(kind, "n1")
+    harness.change(kind, "n1")
 
-    bench.runtime.advance(bench.core.config.election_timeout)  # its successor does not respond
+    harness.runtime.advance(harness.core.config.election_timeout)  # its successor does not respond
     assert asked == (["shutdown"] if shutdown and kind is REMOVE else [])
-    assert not bench.is_leading()
-    bench.node.start(Follower)
-    assert isinstance(bench.node.apply(b"x").error(0), NotLeaderError)
+    assert not harness.is_leading()
+    harness.node.start(Follower)
+    assert isinstance(harness.node.apply(b"x").error(0), NotLeaderError)
 
 
 def test_a_leader_alone_cannot_remove_itself():
-    bench = Bench(servers("n1"))
+    harness = LeaderHarness(servers("n1"))
 
-    assert isinstance(bench.change(REMOVE, "n1").error(0), InvalidConfigurationError)
+    assert isinstance(harness.change(REMOVE, "n1").error(0), InvalidConfigurationError)
 
 
 def test_a_staging_server_is_promoted():
     staging = Server("n3", "n3:1", ServerSuffrage.STAGING)
     configuration = Configuration([*servers("n1", "n2").servers, staging])
-    bench = Bench(configuration, storing=["n2", "n3"])
+    harness = LeaderHarness(configuration, storing=["n2", "n3"])
 
-    bench.change(ChangeKind.PROMOTE, "n3")
+    harness.change(ChangeKind.PROMOTE, "n3")
 
-    assert bench.core.membership.latest == THREE
+    assert harness.core.membership.latest == THREE
 
 
 # ---- leading still? ----
@@ -878,22 +878,22 @@ def test_a_staging_server_is_promoted():
 @pytest.mark.parametrize("members", [servers("n1"), THREE])
 def test_a_quorum_of_answers_to_later_rounds_verifies(members):
     """ELE-05, ELE-06, ELE-08: a single voter is one."""
-    bench = Bench(members)
-    bench.beating = {"n2"}
+    harness = LeaderHarness(members)
+    harness.beating = {"n2"}
 
-    assert bench.verify().error(0) is None
+    assert harness.verify().error(0) is None
 
 
 def test_a_leader_without_a_quorum_for_a_lease_steps_down():
     """ELE-04, ETC-31"""
-    bench = Bench()
-    bench.beating.clear()
+    harness = LeaderHarness()
+    harness.beating.clear()
 
-    bench.runtime.advance(0.09)
-    assert bench.is_leading()
-    bench.runtime.advance(0.12)
+    harness.runtime.advance(0.09)
+    assert harness.is_leading()
+    harness.runtime.advance(0.12)
 
-    assert not bench.is_leading()
+    assert not harness.is_leading()
 
 
 FAR_AWAY = {"heartbeat_timeout": 0.2, "election_timeout": 0.2, "commit_timeout": 0.01}
@@ -901,65 +901,67 @@ FAR_AWAY = {"heartbeat_timeout": 0.2, "election_timeout": 0.2, "commit_timeout":
 
 def test_a_leader_stays_whose_peers_are_far_away():
     """An answer is contact when it comes: the lease is for silence, and a way is not silence."""
-    bench = Bench(**FAR_AWAY)
+    harness = LeaderHarness(**FAR_AWAY)
 
-    bench.advance_far_away(3.0, way=0.075)
+    harness.advance_far_away(3.0, way=0.075)
 
-    assert bench.is_leading()
+    assert harness.is_leading()
 
 
 def test_a_new_leader_has_a_heartbeat_timeout_to_be_heard():
     """The first contact may need a connection, which is three ways there and back."""
-    bench = Bench(**FAR_AWAY)
+    harness = LeaderHarness(**FAR_AWAY)
 
-    bench.advance_far_away(0.19, way=0.18)
-    assert bench.is_leading()
-    bench.beating = {"n2"}
-    bench.runtime.advance(1.0)
+    harness.advance_far_away(0.19, way=0.18)
+    assert harness.is_leading()
+    harness.beating = {"n2"}
+    harness.runtime.advance(1.0)
 
-    assert bench.is_leading()
+    assert harness.is_leading()
 
 
 @pytest.mark.slow
 def test_a_leader_with_a_quorum_goes_on():
     """ETC-30"""
-    bench = Bench(servers("n1", "n2", "n3", "n4", "n5"))
-    bench.beating = {"n2", "n3"}
+    harness = LeaderHarness(servers("n1", "n2", "n3", "n4", "n5"))
+    harness.beating = {"n2", "n3"}
 
-    bench.runtime.advance(5.0)
+    harness.runtime.advance(5.0)
 
-    assert bench.is_leading()
+    assert harness.is_leading()
 
 
 @pytest.mark.parametrize("are_heard", [True, False])
 def test_a_process_that_did_not_run_gives_its_peers_one_lease_to_be_heard(are_heard):
     """The gap alone costs no election."""
-    bench = Bench(leader_lease_timeout=0.1)
+    harness = LeaderHarness(leader_lease_timeout=0.1)
     if not are_heard:
-        bench.beating.clear()
+        harness.beating.clear()
 
-    bench.runtime.now += 0.6
-    bench.runtime.advance(0.05)
-    assert bench.is_leading()
-    bench.runtime.advance(0.2)
+    harness.runtime.now += 0.6
+    harness.runtime.advance(0.05)
+    assert harness.is_leading()
+    harness.runtime.advance(0.2)
 
-    assert bench.is_leading() is are_heard
+    assert harness.is_leading() is are_heard
 
 
 # ---- what breaks in the middle ----
 
 
 def test_a_batch_that_breaks_the_node_leaves_no_caller_behind(monkeypatch):
-    bench = Bench()
-    applies = [Apply(LogType.COMMAND, b"%d" % n, b"", ApplyFuture(bench.node.host)) for n in (1, 2)]
+    harness = LeaderHarness()
+    applies = [
+        Apply(LogType.COMMAND, b"%d" % n, b"", ApplyFuture(harness.node.host)) for n in (1, 2)
+    ]
 
     def out_of_memory(*_):
         raise MemoryError
 
     monkeypatch.setattr(raft.engine.roles.leader, "log_checksum", out_of_memory)
     for apply in applies:
-        bench.core.inbox.submit(apply, Deadline(bench.runtime, None))
-    bench.runtime.run()
+        harness.core.inbox.submit(apply, Deadline(harness.runtime, None))
+    harness.runtime.run()
 
     assert all(isinstance(a.future.error(0), OutcomeUnknownError) for a in applies)
 
@@ -975,10 +977,10 @@ def test_a_batch_that_breaks_the_node_leaves_no_caller_behind(monkeypatch):
     ],
 )
 def test_a_request_of_no_honest_server_deposes_nobody(sender, term):
-    bench = Bench()
+    harness = LeaderHarness()
 
-    asked = bench.node.deliver(AppendEntriesRequest(sender, term))
-    bench.runtime.run()
+    asked = harness.node.deliver(AppendEntriesRequest(sender, term))
+    harness.runtime.run()
 
     assert isinstance(asked.error, RaftError)
-    assert bench.is_leading()
+    assert harness.is_leading()

@@ -22,15 +22,15 @@ from raft.errors import (
 from raft.messages import Note
 from raft.testing.script import servers
 from raft.types import ChangeKind, ServerSuffrage
-from tests.unit.roles.fixtures import NOOP, TERM, THREE, Bench
+from tests.unit.roles.fixtures import NOOP, TERM, THREE, LeaderHarness
 
 ADD, REMOVE = ChangeKind.ADD_VOTER, ChangeKind.REMOVE_SERVER
 ADD_NONVOTER = ChangeKind.ADD_NONVOTER
 ENTERED = servers("n1", "n2", "n3", nonvoters=["n4"])
 
 
-def bench(**config):
-    made = Bench(storing=["n2", "n3"], **{"election_timeout": 0.1} | config)
+def make_leader(**config):
+    made = LeaderHarness(storing=["n2", "n3"], **{"election_timeout": 0.1} | config)
     assert made.core.membership.is_stable()
     return made
 
@@ -41,7 +41,7 @@ def add(leader, **options):
 
 def test_a_new_voter_enters_without_a_vote():
     """It cannot hold up commits before it has the log."""
-    leader = bench()
+    leader = make_leader()
 
     future = add(leader)
 
@@ -52,7 +52,7 @@ def test_a_new_voter_enters_without_a_vote():
 
 def test_it_gets_its_vote_when_it_has_caught_up():
     """The previous index is looked at when it enters only."""
-    leader = bench()
+    leader = make_leader()
     future = add(leader, prev_index=1)
 
     leader.store("n4")
@@ -65,7 +65,7 @@ def test_it_gets_its_vote_when_it_has_caught_up():
 
 def test_a_round_longer_than_an_election_timeout_is_followed_by_another():
     """What came meanwhile must be shown to arrive faster than that."""
-    leader = bench()
+    leader = make_leader()
     future = add(leader)
     leader.node.apply(b"x")
     leader.runtime.advance(0.3)
@@ -81,7 +81,7 @@ def test_a_round_longer_than_an_election_timeout_is_followed_by_another():
 
 
 def test_one_that_stays_too_slow_gets_no_vote():
-    leader = bench()
+    leader = make_leader()
     future = add(leader)
 
     for _ in range(10):
@@ -95,7 +95,7 @@ def test_one_that_stays_too_slow_gets_no_vote():
 
 
 def test_one_that_does_not_answer_is_given_up():
-    leader = bench()
+    leader = make_leader()
     leader.beating.discard("n4")
 
     future = add(leader)
@@ -111,7 +111,7 @@ def test_one_that_does_not_answer_is_given_up():
 
 
 def test_the_callers_timeout_covers_catching_up():
-    leader = bench()
+    leader = make_leader()
 
     future = add(leader, timeout=0.3)
     leader.runtime.advance(0.35)
@@ -122,7 +122,7 @@ def test_the_callers_timeout_covers_catching_up():
 
 
 def test_one_that_is_removed_meanwhile_is_given_up():
-    leader = bench()
+    leader = make_leader()
     future = add(leader)
 
     leader.change(REMOVE, "n4").result(0)
@@ -132,7 +132,7 @@ def test_one_that_is_removed_meanwhile_is_given_up():
 
 
 def test_a_non_voter_of_long_standing_is_promoted_alike():
-    leader = Bench(ENTERED, storing=["n2", "n3", "n4"])
+    leader = LeaderHarness(ENTERED, storing=["n2", "n3", "n4"])
 
     future = add(leader)
     leader.runtime.advance(0.01)
@@ -143,7 +143,7 @@ def test_a_non_voter_of_long_standing_is_promoted_alike():
 
 @pytest.mark.parametrize("storing", [["n2", "n3"], ["n2"]], ids=["up to date", "behind"])
 def test_a_voter_has_nothing_to_catch_up(storing):
-    leader = Bench(storing=storing)
+    leader = LeaderHarness(storing=storing)
 
     future = leader.change(ADD, "n3", "elsewhere:1", catch_up=True)
 
@@ -152,7 +152,7 @@ def test_a_voter_has_nothing_to_catch_up(storing):
 
 
 def test_asking_twice_is_refused_while_it_catches_up():
-    leader = bench()
+    leader = make_leader()
     first = add(leader)
 
     second = add(leader)
@@ -162,7 +162,7 @@ def test_asking_twice_is_refused_while_it_catches_up():
 
 
 def test_the_end_of_the_leadership_is_the_end_of_catching_up():
-    leader = bench()
+    leader = make_leader()
     future = add(leader)
 
     leader.core.inbox.post(NewerTermSeen(TERM, TERM + 1, "n2"))
@@ -172,14 +172,14 @@ def test_the_end_of_the_leadership_is_the_end_of_catching_up():
 
 
 def test_other_changes_do_not_wait_for_it():
-    leader = bench()
+    leader = make_leader()
     add(leader)
 
     assert leader.change(REMOVE, "n3").error(0) is None
 
 
 def test_a_further_round_goes_to_where_the_log_ended_when_it_began():
-    leader = bench()
+    leader = make_leader()
     add(leader)
     goal = leader.core.raft_log.last_index()
     leader.node.apply(b"x")
@@ -205,7 +205,7 @@ def caught_up_while_another_change_is_under_way(leader, **options):
 
 
 def test_a_promotion_comes_before_the_changes_that_wait():
-    leader = bench()
+    leader = make_leader()
     promoted, last = caught_up_while_another_change_is_under_way(leader)
 
     leader.store("n2", "n3", "n4")
@@ -216,7 +216,7 @@ def test_a_promotion_comes_before_the_changes_that_wait():
 
 def test_a_promotion_is_not_given_up_for_the_callers_timeout():
     """The timeout covers catching up, and that is done."""
-    leader = bench()
+    leader = make_leader()
     promoted, _ = caught_up_while_another_change_is_under_way(leader, timeout=0.3)
     leader.runtime.advance(0.4)
 
@@ -227,7 +227,7 @@ def test_a_promotion_is_not_given_up_for_the_callers_timeout():
 
 
 def test_a_change_that_waited_and_breaks_the_node_is_answered(monkeypatch):
-    leader = bench()
+    leader = make_leader()
     leader.storing = set()
     leader.change(ChangeKind.ADD_NONVOTER, "n5", "n5:1")
     waiting = leader.change(ChangeKind.ADD_NONVOTER, "n6", "n6:1")
@@ -245,7 +245,7 @@ def test_a_change_that_waited_and_breaks_the_node_is_answered(monkeypatch):
 
 def test_a_promotion_that_waits_is_no_change_without_effect_when_leadership_ends():
     """Its server is in the configuration already, as a non-voter."""
-    leader = bench()
+    leader = make_leader()
     promoted, last = caught_up_while_another_change_is_under_way(leader)
 
     leader.core.inbox.post(NewerTermSeen(TERM, TERM + 1, "n2"))
@@ -256,7 +256,7 @@ def test_a_promotion_that_waits_is_no_change_without_effect_when_leadership_ends
 
 
 def test_a_promotion_outlives_a_transfer_that_fails():
-    leader = bench()
+    leader = make_leader()
     promoted, last = caught_up_while_another_change_is_under_way(leader)
 
     leader.transfer("n2", "n2:1")
@@ -268,8 +268,8 @@ def test_a_promotion_outlives_a_transfer_that_fails():
     assert promoted.error(0) is None
 
 
-def test_who_has_moved_meanwhile_is_promoted_where_it_is():
-    leader = bench()
+def test_a_server_that_moves_during_catch_up_is_promoted_at_its_new_address():
+    leader = make_leader()
     future = add(leader)
     leader.change(ChangeKind.ADD_NONVOTER, "n4", "n4:2").result(0)
 
@@ -286,7 +286,7 @@ def test_who_has_moved_meanwhile_is_promoted_where_it_is():
 @pytest.mark.parametrize("name", ["repl", "beat"])
 def test_a_server_added_when_there_is_no_thread_is_served_as_soon_as_there_is_one(name):
     """The change stands: it is in the log, and its caller hears what became of it."""
-    leader = Bench(storing=["n2", "n3", "n4"])
+    leader = LeaderHarness(storing=["n2", "n3", "n4"])
     leader.runtime.no_thread_for = f"{name}-n4"
 
     future = leader.change(ADD_NONVOTER, "n4", "n4:1")
@@ -302,7 +302,7 @@ def test_a_server_added_when_there_is_no_thread_is_served_as_soon_as_there_is_on
 
 
 def test_a_change_made_later_when_there_is_no_thread_halts_nobody():
-    leader = Bench()
+    leader = LeaderHarness()
     leader.runtime.no_thread_for = "-n5"
     door = leader.shut_disk()
 
@@ -318,7 +318,7 @@ def test_a_change_made_later_when_there_is_no_thread_halts_nobody():
 
 
 def test_a_change_that_need_not_wait_is_made_though_nobody_would_wait():
-    leader = bench()
+    leader = make_leader()
     leader.storing.clear()
 
     made = leader.change(ADD, "n4", "n4:1", timeout=0)
@@ -331,7 +331,7 @@ def test_a_change_that_need_not_wait_is_made_though_nobody_would_wait():
 
 
 def test_a_change_whose_time_passed_while_the_main_thread_was_busy_is_not_made():
-    leader = Bench()
+    leader = LeaderHarness()
     first = leader.change(ADD, "n4", "n4:1")
     late = leader.change(ADD, "n5", "n5:1", timeout=0.2)
 
@@ -344,9 +344,9 @@ def test_a_change_whose_time_passed_while_the_main_thread_was_busy_is_not_made()
 
 
 @pytest.mark.parametrize("kind", [ChangeKind.DEMOTE_VOTER, REMOVE])
-def test_who_lost_its_vote_may_have_another_directory_though_it_had_none(kind):
+def test_demoting_or_removing_a_nonvoter_forgets_its_incarnation(kind):
     """Its old one must not be what the next vote is for (disk-loss detection)."""
-    leader = bench()
+    leader = make_leader()
     leader.change(ADD_NONVOTER, "n4", "n4:1")
     leader.core.inbox.post(PeerIncarnationSeen(TERM, "n4", "old"))
     leader.store("n4")
@@ -365,7 +365,7 @@ def test_who_lost_its_vote_may_have_another_directory_though_it_had_none(kind):
 
 def test_a_third_server_gets_its_vote_only_once_both_others_have_the_entry():
     """One that lacks it would count the other one at once, should that come back empty."""
-    leader = Bench(servers("n1", "n2", nonvoters=["n3"]), storing=["n2", "n3"])
+    leader = LeaderHarness(servers("n1", "n2", nonvoters=["n3"]), storing=["n2", "n3"])
     leader.storing.remove("n2")
 
     written, added = leader.node.apply(b"x"), leader.change(ADD, "n3", "n3:1")
@@ -380,7 +380,7 @@ def test_a_third_server_gets_its_vote_only_once_both_others_have_the_entry():
 
 def test_a_third_voter_is_told_which_directories_of_the_other_two_count():
     """As a non-voter it may have heard of one that has been emptied since."""
-    leader = Bench(servers("n1", "n2", nonvoters=["n3"]), storing=["n2", "n3"])
+    leader = LeaderHarness(servers("n1", "n2", nonvoters=["n3"]), storing=["n2", "n3"])
     leader.empty("n2")
 
     index = leader.change(ADD, "n3", "n3:1").index()
@@ -396,7 +396,7 @@ def test_a_third_voter_is_told_which_directories_of_the_other_two_count():
 def without(silent, configuration=THREE):
     """Return a leader that was just elected, and that one voter has never answered."""
     answering = {server.id for server in configuration.voters()} - {"n1", silent}
-    leader = Bench(configuration, storing=answering)
+    leader = LeaderHarness(configuration, storing=answering)
     leader.beating = answering
     return leader
 
@@ -430,7 +430,7 @@ def test_a_change_is_made_as_soon_as_enough_have_answered():
 
 
 def test_a_voter_that_has_lost_its_data_does_not_answer_for_this():
-    leader = bench()
+    leader = make_leader()
     leader.empty("n3")
 
     assert "because n3" in str(leader.change(REMOVE, "n2", timeout=0).error(0))

@@ -8,10 +8,10 @@ from raft.errors import SnapshotError
 from raft.messages import AppendEntriesResponse, InstallSnapshotRequest, TimeoutNowRequest
 from raft.testing.fsm import RecordedSnapshot
 from raft.testing.script import header, servers
-from tests.unit.roles.fixtures import TERM, THREE, Bench
+from tests.unit.roles.fixtures import TERM, THREE, LeaderHarness
 
 
-class Wanting(Bench):
+class Wanting(LeaderHarness):
     """A leader whose snapshots are taken by the test."""
 
     def __init__(self, configuration=None, storing=("n2", "n3")):
@@ -32,74 +32,74 @@ class Wanting(Bench):
 
 
 def test_a_snapshot_is_taken_at_once_and_then_no_more_than_now_and_then():
-    bench = Wanting()
+    harness = Wanting()
 
     for _ in range(5):
-        bench.want()
-    assert len(bench.attempts) == 1
-    bench.runtime.advance(1.1)
-    bench.want()
-    assert len(bench.attempts) == 2
+        harness.want()
+    assert len(harness.attempts) == 1
+    harness.runtime.advance(1.1)
+    harness.want()
+    assert len(harness.attempts) == 2
 
 
-def test_what_another_leadership_wanted_does_not_count():
-    bench = Wanting()
+def test_a_snapshot_request_from_an_earlier_term_is_ignored():
+    harness = Wanting()
 
-    bench.want(TERM - 1)
+    harness.want(TERM - 1)
 
-    assert bench.attempts == []
+    assert harness.attempts == []
 
 
 def test_a_snapshot_that_is_there_is_offered_at_once():
-    bench = Wanting()
-    before = len(bench.transport.calls)
-    bench.want()
+    harness = Wanting()
+    before = len(harness.transport.calls)
+    harness.want()
 
-    bench.end()
+    harness.end()
 
-    assert len(bench.transport.calls) > before
-    assert bench.asked_to_campaign() == []
+    assert len(harness.transport.calls) > before
+    assert harness.asked_to_campaign() == []
 
 
 def test_a_leader_that_cannot_take_one_hands_over():
-    bench = Wanting()
-    bench.want()
+    harness = Wanting()
+    harness.want()
 
-    bench.end(SnapshotError("the directory cannot be written"))
+    harness.end(SnapshotError("the directory cannot be written"))
 
-    assert len(bench.asked_to_campaign()) == 1
+    assert len(harness.asked_to_campaign()) == 1
 
 
 def test_a_leader_alone_leads_on():
-    bench = Wanting(servers("n1"), storing=())
-    bench.want()
+    harness = Wanting(servers("n1"), storing=())
+    harness.want()
 
-    bench.end(SnapshotError("the directory cannot be written"))
+    harness.end(SnapshotError("the directory cannot be written"))
 
-    assert bench.asked_to_campaign() == []
-    assert bench.leader.transfers.rejection() is None
+    assert harness.asked_to_campaign() == []
+    assert harness.leader.transfers.rejection() is None
 
 
-def test_what_follows_a_snapshot_on_its_way_is_kept():
+def test_entries_after_an_in_flight_snapshot_are_not_compacted():
     """Who is slower than the leader takes snapshots would need the next one each time."""
-    bench = Bench(storing=["n2"], trailing_logs=0)
+    harness = LeaderHarness(storing=["n2"], trailing_logs=0)
     has_nothing = AppendEntriesResponse(header("n3"), TERM)
 
     def respond(call):
         if isinstance(call.request, InstallSnapshotRequest):
             return None  # it takes its time
-        return bench._respond(call) or has_nothing
+        return harness._respond(call) or has_nothing
 
-    bench.transport.respond = respond
+    harness.transport.respond = respond
 
     for last in (5, 8):
-        while bench.core.raft_log.last_index() < last:
-            bench.node.apply(b"x")
-        sink = bench.node.snapshots.create(1, last, TERM, THREE, 1)
+        while harness.core.raft_log.last_index() < last:
+            harness.node.apply(b"x")
+        sink = harness.node.snapshots.create(1, last, TERM, THREE, 1)
         RecordedSnapshot([]).persist(sink)
         sink.close()
-        bench.core.on_snapshot_taken(bench.node.snapshots.list()[0])
-        bench.runtime.advance(0.5)
+        harness.core.on_snapshot_taken(harness.node.snapshots.list()[0])
+        harness.runtime.advance(0.5)
 
-    (sending,) = bench.transport.open_calls(InstallSnapshotRequest)
-    assert (sending.request.last_log_index, bench.node.store.first_index()) == (5, 6)
+    (sending,) = harness.transport.open_calls(InstallSnapshotRequest)
+    assert (sending.request.last_log_index, harness.node.store.first_index()) == (5, 6)

@@ -61,7 +61,7 @@ def test_it_waits_ten_election_timeouts_for_who_is_not_there_and_says_so(silence
     assert node.core.state.role is RaftState.LEADER
 
 
-def test_who_has_had_a_leader_since_its_start_asks_nobody():
+def test_a_node_that_has_had_a_leader_skips_the_startup_probe():
     """That one has removed itself, and may have shut down."""
     node = alone({"n2": OFF})
     node.core.state.set_last_contact(node.runtime.now)

@@ -193,7 +193,7 @@ def test_a_vote_by_a_log_that_lacks_what_was_acknowledged_is_found(invariants):
     assert found.startswith("vote: a votes with last entry ")
 
 
-def test_what_a_later_leader_hears_of_is_not_all_that_was_acknowledged_before(invariants):
+def test_a_later_leader_may_truncate_entries_acknowledged_only_to_an_earlier_one(invariants):
     """It may cut back what comes behind, before it is told of anything there."""
     invariants.acknowledged("a", EntryID(2, 9), 2)
     invariants.acknowledged("a", EntryID(1, 6), 3)

@@ -110,12 +110,12 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_what_one_order_explains_is_linearizable(name):
+def test_a_history_with_a_valid_order_is_linearizable(name):
     assert violations(GOOD[name]) == []
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_no_order_explains_is_a_violation(name):
+def test_a_history_without_a_valid_order_is_a_violation(name):
     assert len(violations(BAD[name])) == 1
 
 
@@ -199,7 +199,7 @@ def test_many_clients_and_open_writes_are_decided_in_time():
     assert violations(operations) == []
 
 
-def test_what_is_too_tangled_is_said_to_be_undecided(monkeypatch):
+def test_a_history_over_the_step_limit_is_undecided(monkeypatch):
     monkeypatch.setattr(linearizability, "_MAX_STEPS", 3)
 
     with pytest.raises(UndecidedError, match="key k"):

@@ -152,7 +152,7 @@ def greeting_of(payload, crc=None, length=None):
         greeting_of(b"", length=60000),
     ],
 )
-def test_what_is_no_greeting_is_refused(data):
+def test_a_malformed_handshake_is_rejected(data):
     with bare() as (ours, sock):
         sock.sendall(data)
 

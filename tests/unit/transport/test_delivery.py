@@ -44,7 +44,7 @@ def test_a_heartbeat_has_a_leader_and_a_term_and_no_more(request_, is_heartbeat)
     assert delivery.queue.qsize() == (0 if is_heartbeat else 1)
 
 
-def test_what_is_delivered_directly_leaves_the_queue_alone():
+def test_direct_delivery_bypasses_the_queue():
     delivery, taken = Delivery(THREADS, 1), []
     delivery.put = taken.append
     rpcs = [RPC(HEARTBEAT, lambda *_: None) for _ in range(3)]

@@ -180,7 +180,7 @@ def test_every_form_of_a_time_is_understood(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", cases("legacy_codecs"))
-def test_what_older_releases_write_is_understood(case: dict[str, Any]) -> None:
+def test_legacy_encodings_are_decoded(case: dict[str, Any]) -> None:
     (fields,) = unpack(bytes.fromhex(case["hex"]))
     if case["name"].startswith("log"):
         request = decode_request(0, {b"Entries": [fields]})
@@ -207,6 +207,6 @@ def test_what_older_releases_write_is_understood(case: dict[str, Any]) -> None:
         (2, {b"SnapshotVersion": 1, b"Configuration": b"?"}),
     ],
 )
-def test_what_no_server_sends_is_refused(code: int, fields: Any) -> None:
+def test_a_malformed_request_is_rejected(code: int, fields: Any) -> None:
     with pytest.raises(ProtocolError):
         decode_request(code, fields)

@@ -118,7 +118,7 @@ def test_a_full_queue_times_out():
     assert str(second).startswith("send timed out")
 
 
-def test_what_the_heartbeat_handler_raises_is_the_answer(pair):
+def test_a_heartbeat_handler_exception_reaches_the_sender(pair):
     a, b = pair
 
     def fail(_):

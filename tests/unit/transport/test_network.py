@@ -509,7 +509,7 @@ def test_timeouts_above_a_minute_are_doubted(make, caplog):
 @pytest.mark.parametrize(
     ("options", "greets"), [({"handshake_timeout": 0.05}, False), ({"timeout": 0.05}, True)]
 )
-def test_who_says_nothing_or_half_a_frame_is_not_waited_for(make, caplog, options, greets):
+def test_a_stalled_handshake_or_frame_times_out(make, caplog, options, greets):
     b = make("b", **options)
     b.consumer()
     with dial(b) as sock:
@@ -623,7 +623,7 @@ def test_requests_that_come_in_take_no_more_memory_than_they_may(make, monkeypat
         assert make("a").append_entries("b", b.local_addr(), REQUEST) == RESPONSE
 
 
-def test_who_fills_the_memory_loses_its_own_connections_first(make):
+def test_the_peer_using_the_most_memory_loses_its_connections_first(make):
     """A member on a slow link sends as slowly as an attacker can, and holds less."""
 
     class Held:
@@ -647,7 +647,7 @@ def test_who_fills_the_memory_loses_its_own_connections_first(make):
     b._listener._inbound = {}
 
 
-def test_who_holds_more_places_than_it_needs_gives_one_up(make, monkeypatch):
+def test_a_peer_with_excess_connections_yields_one_to_a_new_peer(make, monkeypatch):
     monkeypatch.setattr(listener, "_CONNECTIONS_PER_PEER", 2)
     b = make("b", max_inbound=3)
     greedy, late = make("a", max_pool=3), make("c")

@@ -53,7 +53,7 @@ def test_a_connection_that_the_peer_closed_is_not_taken(pool):
         assert pool.acquire(TARGET, None) is one
 
 
-def test_what_a_server_closed_that_nobody_calls_any_more_is_swept_out(pool):
+def test_close_stale_removes_idle_connections_closed_by_the_peer(pool):
     """Else each server that moved or was removed would keep its descriptors for good."""
     with connected() as (one, far), connected() as (two, _):
         pool.release(("gone", "b:1"), one, 0)
@@ -128,7 +128,7 @@ def test_clearing_closes_what_is_kept_and_keeping_goes_on(pool):
         assert pool.acquire(TARGET, None) is two
 
 
-def test_what_was_in_use_while_the_pool_was_cleared_is_not_kept(pool):
+def test_a_connection_in_use_during_clear_is_closed_on_release(pool):
     with connected() as (one, far):
         generation = pool.generation
         pool.clear()

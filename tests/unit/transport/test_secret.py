@@ -59,7 +59,7 @@ def call(one, other):
         (TEXT + b"\r\n" + TEXT + b"\r\n", TEXT + b"\n" + TEXT),
     ],
 )
-def test_who_knows_the_secret_comes_in(make, dialing, dialed):
+def test_a_peer_with_a_matching_secret_is_accepted(make, dialing, dialed):
     """Several let one be replaced by another while servers restart in turn.
 
     A file that an editor has saved with another end holds the same.
@@ -86,7 +86,7 @@ def test_a_server_that_knows_only_the_exact_bytes_is_reached(make):
         (NEW, None, "only one end uses a secret", "uses a secret, and this side does not"),
     ],
 )
-def test_who_does_not_is_refused_and_both_learn_why(
+def test_a_secret_mismatch_is_rejected_and_reported_at_both_ends(
     make, caplog, dialing, dialed, reason, complaint
 ):
     caplog.set_level(logging.WARNING, "raft.transport")
@@ -147,7 +147,7 @@ def wire():
     wire.close()
 
 
-def test_what_is_sent_arrives(wire):
+def test_authenticated_frames_arrive_unchanged(wire):
     assert wire.arrives(wire.sent(b"one")) == b"one"
     assert wire.arrives(wire.sent(b"two")) == b"two"
 

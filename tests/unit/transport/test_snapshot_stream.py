@@ -41,7 +41,7 @@ def received(connection, size, *, frames):
 
 @pytest.mark.parametrize("size", [0, 1, 256 * 1024, 256 * 1024 + 1, 3_000_000])
 @pytest.mark.parametrize("piece", [-1, 1000, 256 * 1024, 10**7])
-def test_what_is_sent_is_read_in_pieces_of_any_size(size, piece):
+def test_a_snapshot_can_be_read_in_chunks_of_any_size(size, piece):
     data = hashlib.shake_128(b"snapshot").digest(size)
     with connected() as (ours, theirs):
         call = sending(ours, size, io.BytesIO(data))
@@ -138,7 +138,7 @@ def test_a_sender_does_not_send_what_it_did_not_announce(data):
         assert isinstance(sending(ours, 10, io.BytesIO(data)).outcome(), SnapshotError)
 
 
-def test_what_the_senders_reader_raises_passes_through():
+def test_a_read_error_at_the_sender_propagates():
     class Broken(Zeros):
         def read(self, size=-1, /):
             raise OSError("disk is gone")

@@ -44,7 +44,7 @@ def test_addresses_are_taken_apart_and_put_together(text, parts):
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:", "host:x", "host:65536", "::1:7000", "h:-1"])
-def test_what_is_no_address_is_refused(text):
+def test_a_malformed_address_is_rejected(text):
     with pytest.raises(ValueError, match=r"form host:port|brackets"):
         split_address(text)
 
@@ -111,7 +111,7 @@ def test_an_argument_out_of_range_is_named_and_the_port_is_free_again(layer, arg
     TCPTransport(f"127.0.0.1:{port}").close()
 
 
-def test_what_the_system_says_of_a_bind_passes_through(layer):
+def test_a_bind_error_propagates(layer):
     with pytest.raises(OSError, match="in use"):
         TCPStreamLayer(layer.local_addr(), None, THREADS)
 

@@ -165,7 +165,7 @@ def test_a_server_is_known_by_any_id_in_its_certificate(make, authority, inbox, 
 
 
 @pytest.mark.parametrize("authorize", [{"a", "b"}, ["a", "b"], lambda server_id: server_id in "ab"])
-def test_who_is_authorized_comes_in_and_nobody_else(make, inbox, authorize):
+def test_only_authorized_clients_are_accepted(make, inbox, authorize):
     b = serving(make("b", authorize=authorize), inbox)
 
     assert call(make("a"), b) == RESPONSE
@@ -173,7 +173,7 @@ def test_who_is_authorized_comes_in_and_nobody_else(make, inbox, authorize):
         call(make("c"), b)
 
 
-def test_who_is_not_authorized_is_not_talked_to(make, inbox):
+def test_a_client_rejects_an_unauthorized_server(make, inbox):
     b = serving(make("b"), inbox)
 
     with pytest.raises(WrongServerError, match="is not authorized: b"):
@@ -283,7 +283,7 @@ def test_tls_does_not_warn_of_a_lack_of_protection(make, caplog):
     assert complaints(caplog) == []
 
 
-def test_what_is_spoken_is_the_latest_version(make, b):
+def test_connections_use_tls_1_3_without_compression(make, b):
     context = make("a")._tls.contexts.client
     with context.wrap_socket(dial(b)) as sock:
         assert sock.version() == "TLSv1.3"
@@ -327,7 +327,7 @@ def test_the_dialed_side_wants_the_claimed_id_in_the_certificate(make, authority
     assert len(complaints(caplog)) == 1
 
 
-def test_who_claims_no_id_is_refused(make, authority, b, inbox):
+def test_a_client_without_an_id_is_rejected(make, authority, b, inbox):
     with pytest.raises(WrongServerError, match="no id given"):
         call(make("", authority.contexts("a")), b)
 
@@ -345,7 +345,7 @@ def test_a_certificate_that_names_nobody_is_refused(make, authority, b, inbox):
     assert inbox == []
 
 
-def test_who_dials_any_server_learns_a_proved_id(make, authority, b, inbox):
+def test_the_server_id_is_verified_even_if_none_is_expected(make, authority, b, inbox):
     assert call(make("a"), b, "") == RESPONSE
 
     liar = serving(make("c", authority.contexts("x")), inbox)
@@ -378,7 +378,7 @@ def refused_dialing(make, authority, stranger, how):
         ("plain text", "does not speak TLS", "TLS is on at one end only"),
     ],
 )
-def test_who_cannot_prove_itself_is_refused_with_one_line(
+def test_a_client_without_a_valid_certificate_is_rejected_and_logged_once(
     make, authority, stranger, b, inbox, caplog, how, logged, told
 ):
     refused, good = refused_dialing(make, authority, stranger, how), make("c")
@@ -402,7 +402,9 @@ def test_who_cannot_prove_itself_is_refused_with_one_line(
 @pytest.mark.parametrize(
     ("how", "told"), [("other authority", "certificate is refused"), ("expired", "has expired")]
 )
-def test_who_is_dialed_must_prove_itself_too(make, authority, stranger, inbox, caplog, how, told):
+def test_an_invalid_server_certificate_is_rejected(
+    make, authority, stranger, inbox, caplog, how, told
+):
     contexts = (
         authority.contexts("b", expired=True)
         if how == "expired"
@@ -679,7 +681,7 @@ def test_the_key_exchange_is_post_quantum_if_both_sides_can(make, authority, inb
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl program")
-def test_who_asks_for_new_keys_all_the_time_is_let_go(make, authority, inbox, caplog):
+def test_a_peer_sending_too_many_key_updates_is_disconnected(make, authority, inbox, caplog):
     """Each demand makes an answer that waits here until something is sent."""
     caplog.set_level("DEBUG", logger="raft")
     b = serving(make("b"), inbox)

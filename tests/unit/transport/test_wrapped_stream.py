@@ -67,7 +67,7 @@ def test_both_ends_send_and_receive_at_once(streams):
     assert [s.outcome() for s in sending] == [None, None]
 
 
-def test_what_was_looked_for_is_received_first(streams):
+def test_wait_readable_loses_no_data(streams):
     near, far = streams
     assert near.wait_readable(0.01) is False
 

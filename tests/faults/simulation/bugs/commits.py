@@ -123,7 +123,7 @@ BUGS = (
         "FsmRunner._apply_limit",
         "        return min(self._commit_index, self._log.last_index())",
         "        return self._log.last_index()",
-        caught_by="tests/unit/engine/test_fsm_runner.py::test_what_is_committed_is_applied_and_published_and_no_more",
+        caught_by="tests/unit/engine/test_fsm_runner.py::test_only_committed_entries_are_applied_and_published",
     ),
     bug(
         "window of one has no room",

@@ -12,7 +12,7 @@ BUGS = (
         "                    self._mark_in_doubt(batch, refusal)\n                    return"
         " True\n",
         "                    pass\n",
-        caught_by="tests/unit/engine/test_forwarding.py::test_what_may_have_been_taken_is_never_sent_again",
+        caught_by="tests/unit/engine/test_forwarding.py::test_a_command_in_doubt_is_not_retried",
     ),
     bug(
         "command in a snapshot is forwarded again",
@@ -28,7 +28,7 @@ BUGS = (
         "Forwarder.time_out",
         "        if call.withdraw():\n",
         "        if True:\n",
-        caught_by="tests/unit/engine/test_client_session.py::test_who_gives_up_is_told_whether_the_command_may_have_an_effect",
+        caught_by="tests/unit/engine/test_client_session.py::test_an_abandoned_call_reports_whether_it_is_in_doubt",
     ),
     bug(
         "forwarded commands of two runs have one id",
@@ -93,7 +93,7 @@ BUGS = (
         "ClientSession.assign_sequence_number",
         "        if call.is_numbered:\n",
         "        if call.is_numbered and not (self._name and call.is_in_doubt):\n",
-        caught_by="tests/unit/engine/test_client_session.py::test_what_may_have_been_taken_is_sent_again_as_the_same_operation",
+        caught_by="tests/unit/engine/test_client_session.py::test_a_command_in_doubt_is_retried_with_the_same_operation_id",
     ),
     bug(
         "command that was sent twice is called not applied",
@@ -101,6 +101,6 @@ BUGS = (
         "ForwardedCall.withdraw",
         "        return not self.is_in_doubt\n",
         "        return True\n",
-        caught_by="tests/unit/engine/test_client_session.py::test_who_gives_up_is_told_whether_the_command_may_have_an_effect",
+        caught_by="tests/unit/engine/test_client_session.py::test_an_abandoned_call_reports_whether_it_is_in_doubt",
     ),
 )

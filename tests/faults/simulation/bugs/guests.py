@@ -43,7 +43,7 @@ BUGS = (
         "PeerReplicator._release_send",
         "            if not is_sent:\n",
         "            if False:\n",
-        caught_by="tests/unit/engine/test_replication.py::test_who_has_new_entries_sends_them_if_there_is_room",
+        caught_by="tests/unit/engine/test_replication.py::test_the_appending_thread_sends_entries_if_the_pipeline_has_room",
     ),
     bug(
         "turn is lent in the midst of a decision",

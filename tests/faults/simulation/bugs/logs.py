@@ -12,7 +12,7 @@ BUGS = (
         "append_entries._store_entries",
         'core.write("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
         'core.disk.submit("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
-        caught_by="tests/unit/engine/test_append_entries.py::test_what_is_acknowledged_is_durable",
+        caught_by="tests/unit/engine/test_append_entries.py::test_entries_are_durable_before_they_are_acknowledged",
     ),
     bug(
         "previous entry is not compared",

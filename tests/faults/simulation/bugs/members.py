@@ -63,7 +63,7 @@ BUGS = (
         "request_vote._candidate_rejection",
         "    if not is_trusted_sender(core, candidate.id):\n",
         "    if core.membership.latest.server(candidate.id) is None:\n",
-        caught_by="tests/unit/engine/test_request_vote.py::test_who_is_no_voter_is_refused_and_cannot_raise_the_term",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_nonvoter_gets_no_vote_and_cannot_raise_the_term",
     ),
     bug(
         "anybody hands leadership over",

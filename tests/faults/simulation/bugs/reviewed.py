@@ -37,7 +37,7 @@ BUGS = (
         "Compaction.compact",
         "        elif behind:\n",
         "        elif False:\n",
-        caught_by="tests/unit/roles/test_missing_snapshot.py::test_what_follows_a_snapshot_on_its_way_is_kept",
+        caught_by="tests/unit/roles/test_missing_snapshot.py::test_entries_after_an_in_flight_snapshot_are_not_compacted",
     ),
     bug(
         "server halts over a restore that others lack",
@@ -89,7 +89,7 @@ BUGS = (
                 "        pass\n",
             ),
         ),
-        caught_by="tests/unit/roles/test_membership_changes.py::test_who_lost_its_vote_may_have_another_directory_though_it_had_none",
+        caught_by="tests/unit/roles/test_membership_changes.py::test_demoting_or_removing_a_nonvoter_forgets_its_incarnation",
     ),
     bug(
         "server with a full disk is preferred",

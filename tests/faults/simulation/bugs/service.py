@@ -29,7 +29,7 @@ BUGS = (
         "HealthHandover.on_tick",
         "self._core, self._core.is_apply_lagging()",
         "self._core, False",
-        caught_by="tests/unit/roles/test_health.py::test_who_is_late_with_its_state_machine_lets_somebody_lead_who_is_not",
+        caught_by="tests/unit/roles/test_health.py::test_a_leader_with_a_lagging_fsm_transfers_leadership",
     ),
     bug(
         "late server says that it is well",
@@ -37,7 +37,7 @@ BUGS = (
         "explain.update_advertised_health",
         "core.is_apply_lagging(0.5)",
         "False",
-        caught_by="tests/unit/roles/test_health.py::test_who_is_late_with_its_state_machine_lets_somebody_lead_who_is_not",
+        caught_by="tests/unit/roles/test_health.py::test_a_leader_with_a_lagging_fsm_transfers_leadership",
     ),
     bug(
         "late server does not campaign",
@@ -61,7 +61,7 @@ BUGS = (
         "Compaction.free_disk_space",
         "if self._pending_restore.meta is not None:",
         "if True:",
-        caught_by="tests/unit/roles/test_health.py::test_what_a_snapshot_covers_gives_way_to_commands",
+        caught_by="tests/unit/roles/test_health.py::test_a_full_disk_compacts_entries_covered_by_a_snapshot",
     ),
     bug(
         "snapshot is due by entries alone",
@@ -106,7 +106,7 @@ BUGS = (
         "Leader.enter",
         "        core.budget.track_unwritten(core.raft_log.bytes_over_cache_limit)\n",
         "",
-        caught_by="tests/unit/roles/test_forwarded.py::test_what_waits_for_the_leader_s_own_disk_counts_until_it_is_stored",
+        caught_by="tests/unit/roles/test_forwarded.py::test_entries_count_as_pending_bytes_until_the_leader_stores_them",
     ),
     bug(
         "old replica stops all writes",

@@ -109,7 +109,7 @@ def test_a_failed_command_leaves_nothing_and_spares_its_batch(start, command, ki
         ("create trigger x after insert on _raft_state begin select 1; end", "belong to SQLiteFSM"),
     ],
 )
-def test_what_would_make_replicas_differ_is_refused_with_the_reason(machine, command, words):
+def test_sql_that_could_make_replicas_diverge_is_rejected(machine, command, words):
     for _ in range(2):  # the second time, the statement may be cached
         with pytest.raises(sqlite3.NotSupportedError, match=words):
             machine.run(after_a_write(command))

@@ -162,7 +162,7 @@ def other_database(_snapshot):
         other_database,
     ],
 )
-def test_what_is_not_an_intact_state_is_refused_and_changes_nothing(machine, spoil):
+def test_an_invalid_snapshot_is_rejected_and_changes_nothing(machine, spoil):
     snapshot = spoil(machine.snapshot())
     machine.run(insert("a"))
     before = machine.files()
