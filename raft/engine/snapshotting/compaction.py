@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raft.config import Config
 from raft.engine.context import NodeContext
 from raft.engine.current_leadership import Leadership
 from raft.engine.log.raft_log import RaftLog
@@ -20,6 +21,7 @@ _MIN_LAGGING_ENTRIES = 4096
 # The entries that are kept after a snapshot covers them may be as large in total as that snapshot.
 # For a small snapshot, the limit is this many MiB instead.
 _MIN_RETAINED_MIB = 32
+_DEFAULT_TRAILING_LOGS = Config().trailing_logs
 _LAGGING_SIZE_FACTOR = 4  # multiplies the retained log's size limit while a peer is lagging
 _FREE_SPACE_INTERVAL = 10  # election timeouts between attempts to free space on a full disk
 
@@ -66,8 +68,11 @@ class Compaction:
         entries are deleted.
         """
         config, marks = self._config, self._size_index
+        # A user who asks for more entries gets as much room for each as the default has.
+        requested_mib = _MIN_RETAINED_MIB * config.trailing_logs // _DEFAULT_TRAILING_LOGS
+        retained_mib = max(self._retained_mib, requested_mib)
         upto = min(snapshot_index, self._raft_log.durable_index() - config.trailing_logs)
-        upto = max(upto, min(snapshot_index, marks.index_before_last_mib(self._retained_mib)))
+        upto = max(upto, min(snapshot_index, marks.index_before_last_mib(retained_mib)))
         peer_indexes = [] if leadership is None else leadership.peer_indexes()
         behind = [i for i in peer_indexes if i < self._raft_log.snapshot_boundary().index]
         if self._disk.is_full:
@@ -79,7 +84,7 @@ class Compaction:
             )
             floor = max(
                 upto - max_extra,
-                marks.index_before_last_mib(_LAGGING_SIZE_FACTOR * self._retained_mib),
+                marks.index_before_last_mib(_LAGGING_SIZE_FACTOR * retained_mib),
             )
             upto = min(upto, max(floor, min(behind)))
         if upto >= self._raft_log.first_index() > 0:
