@@ -223,5 +223,5 @@ def _compare_timeouts(views: Sequence[NodeReport]) -> Iterator[str]:
             f"heartbeat_timeout and election_timeout differ ({found}), so the servers do not agree"
             " on when a leader is missing. Use the same on all: `raft config set-all"
             f" heartbeat_timeout={heartbeat} election_timeout={election}` changes them until the"
-            " next restart; change your application's Config to make that permanent."
+            " next restart; to make that permanent, set them in RAFT_CONFIG, or in your own Config."
         )

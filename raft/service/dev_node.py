@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raft.compat.texts import DEVELOPMENT_ADDRESS
+from raft.config import Config
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
@@ -14,12 +15,13 @@ _NAME = "dev"
 _LOCK_TIMEOUT = 3.0  # seconds to wait for a previous process to release the data directory
 
 
-def open_dev_node(folder: str | Path, fsm: FSM) -> Raft:
+def open_dev_node(folder: str | Path, fsm: FSM, config: Config | None = None) -> Raft:
     """Start a single-node cluster on an in-memory transport.
 
     It opens no port, so several can run on one machine, and other users cannot connect to it.
     """
     transport = InmemTransport(DEVELOPMENT_ADDRESS)
+    members = {_NAME: DEVELOPMENT_ADDRESS}
     return open_node(
-        folder, fsm, _NAME, {_NAME: DEVELOPMENT_ADDRESS}, transport=transport, wait=_LOCK_TIMEOUT
+        folder, fsm, _NAME, members, config=config, transport=transport, wait=_LOCK_TIMEOUT
     )

@@ -9,7 +9,10 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from raft.config import Config
+from raft.errors import InvalidConfigError
 from raft.node import Raft
+from raft.service.config_variable import read_config
 from raft.transport.network import NetworkTransport
 from raft.transport.tcp import TCPStreamLayer
 from raft.transport.tls import TLSStreamLayer
@@ -25,6 +28,7 @@ def find_ignored_variables(node: Raft, environment: Mapping[str, str]) -> list[s
     is_ignored = {
         "MEMBERS": any(each not in members for each in core.seed_addresses.values()),
         "FOLDER": bool(folder) and not _is_inside(folder or "", wanted_folder),
+        "RAFT_CONFIG": not _follows_variable(core.config, environment),
         "RAFT_METRICS": core.config.metrics is None,
         "RAFT_PRIORITY": str(core.config.priority) != read_variable(environment, "RAFT_PRIORITY"),
         "RAFT_REMOVE_DEAD_AFTER": getattr(node, "_remove_dead_after", None) is None,
@@ -39,6 +43,13 @@ def find_ignored_variables(node: Raft, environment: Mapping[str, str]) -> list[s
         is_ignored["RAFT_TLS"] = not is_tls and not has_port
         is_ignored["RAFT_LISTEN"] = layer._listener.peer != listen
     return [name for name, flag in is_ignored.items() if flag and read_variable(environment, name)]
+
+
+def _follows_variable(config: Config, environment: Mapping[str, str]) -> bool:
+    try:
+        return all(getattr(config, name) == i for name, i in read_config(environment).items())
+    except InvalidConfigError:  # a released application may have its own use for RAFT_CONFIG
+        return False
 
 
 def _is_inside(folder: str, parent: str) -> bool:

@@ -11,11 +11,13 @@ from raft.util.variables import read_variable
 
 
 def export_settings() -> None:
-    """Export the settings RAFT_APP and RAFT_SOCKET, unless the environment already has them."""
-    for name in ("RAFT_APP", "RAFT_SOCKET"):
+    """Export RAFT_APP, RAFT_SOCKET and RAFT_CONFIG, unless the environment already has them."""
+    for name, joint in (("RAFT_APP", ","), ("RAFT_SOCKET", ","), ("RAFT_CONFIG", " ")):
         value = getattr(settings, name, None)
+        if isinstance(value, dict):
+            value = [f"{key}={each}" for key, each in value.items()]
         if value and not read_variable(os.environ, name):
-            os.environ[name] = ",".join(value) if isinstance(value, list | tuple) else str(value)
+            os.environ[name] = joint.join(value) if isinstance(value, list | tuple) else str(value)
     test_node = read_variable(os.environ, "RAFT_TEST_SOCKET")
     if test_node and test_node == os.environ.get("RAFT_SOCKET") and GUARDED_VARIABLE in os.environ:
         settings.RAFT_SOCKET = test_node  # this is a child process of a test with a fresh node

@@ -88,8 +88,9 @@ def command_halt_error(log: Log, error: BaseException) -> FSMFailedError:
         f"FSM.apply raised {safe_repr(error)} for entry {log.index} of term {log.term}, so this"
         " node"
         " stopped before it applied anything later. If this machine is at fault, fix it and restart"
-        " the node. If the command is at fault, set Config.fsm_halt_on=() on every node and"
-        " restart them: the exception then becomes the command's result, and the nodes continue",
+        " the node. If the command is at fault, add `fsm_halt_on=` to RAFT_CONFIG (in your own"
+        " Config, fsm_halt_on=()) on every node and restart them: the exception then becomes the"
+        " command's result. Run `raft snapshot` on each before you fix the state machine",
         log.index,
     )
 

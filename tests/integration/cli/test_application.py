@@ -113,6 +113,8 @@ def test_a_development_node_refuses_a_folder_that_it_would_ignore(monkeypatch):
         ("RAFT_LISTEN", "0.0.0.0:7000"),
         ("RAFT_METRICS", "127.0.0.1:9100"),
         ("RAFT_PRIORITY", "1"),
+        ("RAFT_CONFIG", "trailing_logs=5"),
+        ("RAFT_CONFIG", "/etc/shop.toml"),
         ("RAFT_REMOVE_DEAD_AFTER", "86400"),
         ("RAFT_MAX_BACKUP_AGE", "7200"),
     ],

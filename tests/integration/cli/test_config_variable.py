@@ -1,0 +1,131 @@
+"""Test RAFT_CONFIG, and the procedures of the manual that use it."""
+
+import os
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raft import InvalidConfigError, RaftError
+from raft.cli.application import start_node
+from raft.cli.main import main
+from raft.contrib.django import environment
+from raft.endpoint import Endpoint
+from raft.service.config_variable import read_config
+from tests.integration.cluster.helpers import ANSWER
+
+pytestmark = pytest.mark.usefixtures("project")
+
+DOCS = Path(__file__).parents[3] / "docs"
+SEAT = f"{__name__}:Seat"
+
+
+@pytest.fixture
+def member(project, monkeypatch):
+    Path("secret").write_text("s" * 32)
+    for name, value in {"HOST": "n1", "MEMBERS": f"n1={project}", "SECRET_FILE": "secret"}.items():
+        monkeypatch.setenv(name, value)
+
+
+@pytest.mark.parametrize("is_member", [True, False])
+@pytest.mark.parametrize("name", ["shop:Shop", ""])
+def test_a_node_follows_the_line_of_the_manual(name, is_member, monkeypatch, request):
+    if is_member:
+        request.getfixturevalue("member")
+    line = re.search('RAFT_CONFIG="(.*)"', (DOCS / "operating.md").read_text())[1]
+    monkeypatch.setenv("RAFT_CONFIG", f"{line} lease_reads=true priority=3")
+
+    with start_node(name) as node:
+        config = node._core.config
+        assert (config.trailing_logs, config.heartbeat_timeout) == (864000, 2)
+        assert (config.lease_reads, config.priority) == (True, 3)
+        assert not is_member or node._core.transport._layer._secrets
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ("heartbeat=2", "one of .*heartbeat_timeout"),
+        ("local_id=n2", "one of"),
+        ("fsm_halt_on", "expected name=value"),
+        ("fsm_halt_on=OSError", "only an empty value"),
+        ("trailing_logs=1e6", "a whole number"),
+        ("lease_reads=maybe", "true or false"),
+        ("commit_timeout=nan", "too low"),
+        ("heartbeat_timeout=2", "election_timeout .* must be equal"),
+        ("trailing_logs=1 trailing_logs=2", "conflicting"),
+        ("priority=2", "conflicting.*RAFT_PRIORITY"),
+    ],
+)
+def test_a_wrong_setting_is_refused_before_any_file_is_written(value, message, member, monkeypatch):
+    monkeypatch.setenv("RAFT_PRIORITY", "1")
+    monkeypatch.setenv("RAFT_CONFIG", value)
+
+    with pytest.raises(InvalidConfigError, match=f"RAFT_CONFIG: .*{message}"):
+        start_node("shop:Shop")
+
+    assert not Path("data").exists()
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["priority=1 fsm_halt_on=", ["priority=1", "fsm_halt_on="], {"priority": 1, "fsm_halt_on": ()}],
+)
+def test_a_django_setting_may_be_a_string_a_list_or_a_dict(value, monkeypatch):
+    monkeypatch.setenv("RAFT_CONFIG", "")
+    monkeypatch.setitem(vars(environment), "settings", SimpleNamespace(RAFT_CONFIG=value))
+
+    environment.export_settings()
+
+    assert read_config(os.environ) == {"priority": 1, "fsm_halt_on": ()}
+
+
+class Seat:
+    holder, is_fixed = b"", False
+
+    def apply(self, log):
+        if log.data == b"ada" and not self.is_fixed:
+            raise MemoryError
+        self.holder = self.holder or log.data
+        return self.holder
+
+    def snapshot(self):
+        return self.holder
+
+    def restore(self, reader):
+        self.holder = reader.read()
+
+
+def halt():
+    """Halt a node, and return the setting that its message advises."""
+    with start_node(SEAT) as node, pytest.raises(RaftError):
+        node.call(b"ada", ANSWER)
+    return re.search(r"add `(\S+)` to RAFT_CONFIG", str(node.failure))[1]
+
+
+def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch):
+    page = (DOCS / "state-machines.md").read_text()
+    steps = re.search("# When a node has halted(.*?)Deploy the fix", page, re.S)[1]
+    setting = halt()
+    assert f"`{setting}`" in steps
+
+    monkeypatch.setenv("RAFT_CONFIG", setting)
+    with start_node(SEAT) as node, Endpoint(node, "n1.sock"):
+        assert node.call(b"bob", ANSWER) == b"bob"
+        for command in re.findall(r"`raft (\w+)`", steps):
+            assert main([command, "--socket", "n1.sock"]) == 0
+    monkeypatch.setattr(Seat, "is_fixed", True)
+    monkeypatch.delenv("RAFT_CONFIG")
+
+    with start_node(SEAT) as node:
+        assert node.call(b"eve", ANSWER) == b"bob"
+
+
+def test_a_recovery_follows_the_variable(member, monkeypatch):
+    setting = halt()
+    assert main(["recover", SEAT, "--yes"]) != 0
+
+    monkeypatch.setenv("RAFT_CONFIG", setting)
+
+    assert main(["recover", SEAT, "--yes"]) == 0
