@@ -12,4 +12,5 @@ USE_TZ = True
 
 RAFT_APP = "examples.board:Board"
 TEST_RUNNER = "raft.contrib.django.testing.Runner"
+RAFT_TEST_REPLAY = True
 RAFT_SOCKET = os.environ.get("RAFT_SOCKET", "unix:///run/board/raft.sock")

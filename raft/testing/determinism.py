@@ -148,8 +148,8 @@ def persisted(view: FSMSnapshot) -> bytes:
     return sink.getvalue()
 
 
-def result_of(fsm: Any, log: Log) -> object:
-    """Apply a command, and return its result or exception in a form that compares by value."""
+def outcome_of(fsm: Any, log: Log) -> object:
+    """Apply a command, and return its result, or its exception as a `Failure`."""
     try:
         batch = getattr(fsm, "apply_batch", None)
         result = fsm.apply(log) if batch is None else batch([log])[0]
@@ -159,6 +159,12 @@ def result_of(fsm: Any, log: Log) -> object:
         result = result.error
     if isinstance(result, BaseException):
         return Failure(type(result).__name__, str(result))
+    return result
+
+
+def result_of(fsm: Any, log: Log) -> object:
+    """Apply a command, and return its result or exception in a form that compares by value."""
+    result = outcome_of(fsm, log)
     if type(result).__eq__ is _IDENTITY_EQ and result is not None:
         return type(result).__name__, getattr(result, "__dict__", None)
     return result

@@ -82,6 +82,7 @@ VARIABLES = {
     "RAFT_WEB_TOKEN": f"the login token of `raft web`, with at least {MIN_TOKEN_LENGTH} characters",
     "RAFT_LOCK_TOKEN": "the fencing token, which `raft lock` sets for its command",
     "RAFT_TEST_SOCKET": "the address of a real node that [tests](testing.md) may use",
+    "RAFT_TEST_REPLAY": "1 to [replay each test](testing.md#replaying-each-test)",
     "RAFT_TEST_SCALE": "a factor that lengthens the timeouts of `raft.testing.Cluster`",
 }
 

@@ -23,6 +23,8 @@ from typing import Any
 
 from raft.interfaces import FSM, FSMSnapshot, SnapshotSink, take_fsm_snapshot
 from raft.messages import SnapshotReader
+from raft.persistent import PersistentFSM
+from raft.testing._replay_check.fields import LostFields, application_of, load
 from raft.testing.determinism import (
     Commands,
     NotDeterministicError,
@@ -34,6 +36,7 @@ from raft.testing.determinism import (
     persisted,
     result_of,
     short,
+    snapshot_bytes,
     with_newest_rules,
 )
 from raft.testing.invariants import InvariantViolation
@@ -42,6 +45,7 @@ from raft.testing.simulation.scenario import SeedFailedError, run_seed
 from raft.types import Log
 
 _NULL_HANDLER = logging.NullHandler()
+_FIELD_CHECK_COMMANDS = 200
 
 # A position in history: (mark of the user restore, last command index).
 HistoryPosition = tuple[bytes, int]
@@ -68,7 +72,8 @@ def simulate(
     command, and should raise `AssertionError` if the state is invalid. Replicas are compared by the
     bytes of their snapshots. If equal states can serialize differently, pass `view` to return a
     value to compare instead. A `PersistentFSM` needs new files in every call of `make_fsm`, and is
-    compared by its `digest` if it has one. A crash discards its state.
+    compared by its `digest` if it has one. A crash discards its state. Without `view`, a snapshot
+    must also keep the types of keys, and the attributes that commands change and queries read.
 
     Raises `NotDeterministicError`, a subclass of `AssertionError`, naming the command and the seed.
     """
@@ -88,6 +93,23 @@ def simulate(
             ) from None
         finally:
             replicas.close()
+    if view is None:
+        _check_fields(make_fsm, commands)
+
+
+def _check_fields(make_fsm: Callable[[], FSM], commands: Commands) -> None:
+    """Look for a field that all snapshots lack, which comparing them cannot show."""
+    fsm, rng = application_of(new_replica(make_fsm)), random.Random(0)
+    if isinstance(fsm, PersistentFSM):
+        close_replica(fsm)
+        return
+    lost_fields = LostFields(fsm)
+    for index in range(1, _FIELD_CHECK_COMMANDS + 1):
+        data = commands(rng)
+        result_of(fsm, Log(index, 1, data=data))
+        restored = load(application_of(new_replica(make_fsm)), snapshot_bytes(fsm))
+        for text in lost_fields.describe(fsm, restored):
+            raise NotDeterministicError(f"after command {index}, {short(data)}, {text}")
 
 
 class ReplicaChecker:

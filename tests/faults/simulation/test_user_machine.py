@@ -204,3 +204,18 @@ def test_a_view_takes_the_place_of_the_snapshots_bytes() -> None:
 def test_simulate_rejects_a_factory_that_cannot_be_imported() -> None:
     with pytest.raises(TypeError, match="at the top level of a module"):
         simulate(lambda: Tags(), commands)
+
+
+class CountedTags(Tags):
+    count = 0
+
+    def apply(self, log: Any) -> None:
+        self.count += 1
+
+    def query(self, question: bytes) -> int:
+        return self.count
+
+
+def test_a_forgotten_field_is_found_although_no_result_shows_it() -> None:
+    with pytest.raises(NotDeterministicError, match=r"command 1, b'.*forget the field `count`"):
+        simulate(CountedTags, commands, seeds=[])

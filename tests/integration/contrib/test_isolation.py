@@ -278,6 +278,54 @@ def test_djangos_runner_gives_each_test_a_fresh_node(project, options):
     assert project.real.commands() == []
 
 
+RANDOM_SHOP = f"""{SHOP}
+import random
+
+class Lottery(Shop):
+    def apply(self, log):
+        self.sold = random.getrandbits(60)
+"""
+
+
+def test_a_replay_fails_a_pytest_test_unless_it_opts_out(project):
+    tests = """
+def test_checked(raft_node):
+    raft_node.call(b"1")
+
+def test_exempt(raft_node, monkeypatch):
+    monkeypatch.setenv("RAFT_TEST_REPLAY", "0")
+    raft_node.call(b"2")
+"""
+    files = {"shop.py": RANDOM_SHOP, "conftest.py": PLUGIN, "test_it.py": tests}
+
+    _, output = project.run(["pytest", "-q"], files, RAFT_APP="shop:Lottery", RAFT_TEST_REPLAY="1")
+
+    assert "1 failed, 1 passed in" in output
+    assert "after command 1, b'1'" in output
+
+
+def test_a_replay_fails_a_django_test_unless_it_opts_out(project):
+    tests = """
+from django.test import TestCase, override_settings
+from raft.contrib.django import client
+
+class Tests(TestCase):
+    def test_checked(self):
+        client().call(b"1")
+
+    @override_settings(RAFT_TEST_REPLAY=False)
+    def test_exempt(self):
+        client().call(b"2")
+"""
+    settings = f'{SETTINGS}{RUNNER}RAFT_APP = "shop:Lottery"\nRAFT_TEST_REPLAY = True'
+    files = {"shop.py": RANDOM_SHOP, "settings.py": settings, "tests.py": tests}
+
+    _, output = project.run(["django", "test"], files, DJANGO_SETTINGS_MODULE="settings")
+
+    assert "FAILED (failures=1)" in output
+    assert "after command 1, b'1'" in output
+
+
 def test_django_needs_no_node_to_import_and_check_a_project(project):
     status, output = project.django(APP + RUNNER, RAFT_SOCKET="")
 

@@ -1,0 +1,245 @@
+"""Test which state machines RAFT_TEST_REPLAY accepts, and what it says about the others."""
+
+import datetime
+import gzip
+import json
+import pickle
+import random
+import sys
+import threading
+import time
+import uuid
+from contextlib import contextmanager
+from datetime import date
+from time import time_ns
+from unittest import mock
+
+import pytest
+from freezegun import freeze_time
+
+from raft import ExactlyOnce, InvalidConfigError
+from raft.contrib.testing import fresh_node, temporary_folder
+from raft.shared import Shared, SharedMachine
+from raft.testing._replay_check.recording import Recording
+from raft.testing.determinism import NotDeterministicError
+from raftsqlite import SQLiteFSM
+
+SENT = []
+
+
+def send(text):
+    SENT.append(text)
+
+
+@pytest.fixture(autouse=True)
+def _replay(monkeypatch):
+    monkeypatch.setenv("RAFT_TEST_REPLAY", "1")
+    SENT.clear()
+
+
+@contextmanager
+def checked(make, *, is_copied=False):
+    with temporary_folder() as folder:
+        fsm = ExactlyOnce(make(folder))
+        with fresh_node(folder, fsm, Recording(fsm, None if is_copied else make)) as node:
+            yield node
+
+
+def use(make, **options):
+    with checked(make, **options) as node:
+        for command in b"z", b"a", b"m":
+            node.call(command)
+            node.query(b"")
+
+
+class Blog:
+    def __init__(self, _=None, value=lambda: 1):
+        self.posts, self.count, self.value, self.lock = {}, 0, value, threading.Lock()
+
+    def apply(self, log):
+        self.count += 1  # a statistic, unless a subclass reads it
+        self.posts[self.key(log)] = (self.value(), log.appended_at)
+
+    def key(self, log):
+        return log.data.decode()
+
+    def query(self, question):
+        return list(self.posts.values())
+
+    def snapshot(self):
+        return json.dumps(self.posts, sort_keys=True).encode()
+
+    def restore(self, reader):
+        self.posts = json.load(reader)
+
+
+SOURCES = {
+    "uuid4": lambda: uuid.uuid4().hex,
+    "random": lambda: random.random() + 1,
+    "time": lambda: int(time.time()),
+    "time_ns": lambda: time_ns() // 10**12,
+    "strftime": lambda: time.strftime("%Y"),
+    "now": lambda: datetime.datetime.now(datetime.UTC).year,
+    "today": lambda: str(date.today()),
+}
+
+
+@pytest.mark.parametrize("name", SOURCES)
+def test_a_random_value_or_a_clock_in_the_state_is_named(name):
+    before = time.time, time_ns, datetime, date
+
+    with pytest.raises(NotDeterministicError, match=f"command 1, b'z'.*`posts`.*`{name}`"):
+        use(lambda _: Blog(value=SOURCES[name]))
+
+    assert (time.time, time_ns, datetime, date) == before
+
+
+def test_freezegun_does_not_hide_a_clock():
+    blog = checked(lambda _: Blog(value=SOURCES["today"]))
+
+    with pytest.raises(NotDeterministicError, match="today"), blog as node, freeze_time():
+        node.call(b"a")
+
+
+def test_a_machine_without_a_factory_is_copied():
+    with pytest.raises(NotDeterministicError, match="uuid4"):
+        use(lambda _: Blog(value=SOURCES["uuid4"]), is_copied=True)
+
+
+class IntegerKeys(Blog):
+    def key(self, log):
+        return len(self.posts)
+
+
+class CountInKeys(Blog):
+    def key(self, log):
+        return str(self.count)
+
+
+class CountInUnusedQuery(Blog):
+    def query(self, question):
+        return question and self.count
+
+
+class CountInResult(Blog):
+    def apply(self, log):
+        super().apply(log)
+        return self.count
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (IntegerKeys, "command 1, b'z'.* key 0 in `posts` into a string"),
+        (CountInKeys, "command 2, b'a'.* differs in `posts`.*`count`"),
+        (CountInUnusedQuery, "command 1, b'z'.* forget the field `count`"),
+        (CountInResult, "command 2, b'a'.* with 1 instead of 2.*`count`"),
+        (lambda _: Blog(value=set), "command 1, b'z'.* not JSON serializable"),
+    ],
+)
+def test_a_lossy_snapshot_is_explained(make, message):
+    with pytest.raises(NotDeterministicError, match=message):
+        use(make)
+
+
+class Post:
+    def __init__(self, text, siblings):
+        self.text, self.siblings = text, siblings
+
+
+class PickledSet(Blog):
+    def apply(self, log):
+        posts = self.posts.setdefault(1, set())
+        posts.update(Post(f"{log.data}{number}", posts) for number in range(9))
+        return ",".join(each.text for each in posts)
+
+    def snapshot(self):
+        return gzip.compress(pickle.dumps((self.posts, time.time())))
+
+    def restore(self, reader):
+        self.posts, self.saved_at = pickle.loads(gzip.decompress(reader.read()))
+
+
+class Timed(Blog):
+    def apply(self, log):
+        self.began = datetime.datetime.now(datetime.UTC)
+        assert isinstance(self.began, datetime.datetime)
+        super().apply(log)
+        return (datetime.datetime.now(datetime.UTC) - self.began).total_seconds()
+
+    def query(self, question):
+        return random.choice(sorted(self.posts))
+
+
+class CountedQueries(Blog):
+    hits = 0
+
+    def query(self, question):
+        self.hits += 1
+        return self.hits
+
+
+class GlobalState(Blog):
+    def apply(self, log):
+        send(log.data)
+        return len(SENT) % 2
+
+
+@pytest.mark.parametrize("make", [Blog, PickledSet, Timed, CountedQueries, GlobalState])
+def test_harmless_differences_pass(make):
+    use(make)
+
+
+def database(value):
+    def apply(db, command):
+        db.execute("insert into posts values (?, random(), datetime('now'))", [value()])
+
+    return lambda folder: SQLiteFSM(folder, apply, migrations=["create table posts (a, b, c)"])
+
+
+@pytest.mark.slow
+def test_a_database_is_compared_by_its_digest():
+    with checked(database(int)) as node:
+        node.call(b"a")
+
+    wrong = checked(database(SOURCES["time"]))
+    with pytest.raises(NotDeterministicError, match=r"`digest`.*`time`"), wrong as node:
+        node.call(b"a")
+
+
+class Mailer(Blog):
+    def apply(self, log):
+        send(log.data)
+
+
+@pytest.mark.parametrize("fake", [mock.Mock(), lambda _: None, [].append])
+def test_a_side_effect_whose_mock_has_ended_never_happens(fake):
+    with checked(Mailer) as node, mock.patch.object(sys.modules[__name__], "send", fake):
+        node.call(b"a")
+
+    assert SENT == []
+
+
+def test_retries_and_shared_commands_are_not_replayed():
+    fsm = SharedMachine(Mailer())
+    with temporary_folder() as folder, fresh_node(folder, fsm, Recording(fsm, Mailer)) as node:
+        for _ in range(2):
+            node.call(b"a", operation_id="once")
+        Shared(node).counter("visits").add()
+
+    assert SENT == [b"a"] * 4
+
+
+def test_nothing_runs_again_without_the_variable(monkeypatch):
+    monkeypatch.delenv("RAFT_TEST_REPLAY")
+
+    use(Mailer)
+
+    assert SENT == [b"z", b"a", b"m"]
+
+
+def test_a_wrong_value_is_refused(monkeypatch):
+    monkeypatch.setenv("RAFT_TEST_REPLAY", "maybe")
+
+    with pytest.raises(InvalidConfigError, match="must be 1 or 0"):
+        use(Blog)
