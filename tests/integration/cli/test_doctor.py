@@ -182,7 +182,7 @@ def run_other_rules_on_one(hosts: Hosts) -> str:
     hosts.start("n3", fsm=Picky())
     hosts.write()
     hosts.nodes["n1"].call(b"new", ANSWER)
-    return "their states differ"
+    return "had one result on n1 and n2, another on n3"
 
 
 class Newer(RecordingFSM, VersionedFSM):

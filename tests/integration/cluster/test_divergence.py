@@ -102,7 +102,7 @@ def test_comparison_reports_an_unreachable_replica_and_both_sides_of_a_tie(
         found = leader.node.compare_replicas(0.5 * SCALE)
 
         assert (set(found.different), found.silent) == ({leader.id, other.id}, (down.id,))
-    assert caplog.text.count("find out which state is correct before you remove any") == 2
+    assert caplog.text.count("Find out whose state is right") == 2
 
 
 @pytest.mark.slow
