@@ -9,7 +9,9 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import os
 import sys
+import threading
 import tokenize
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -22,6 +24,16 @@ from raft.shared.durable.replay.frames import is_library
 _texts: dict[str, list[str]] = {}  # each version of a file, by its path
 _specs: dict[str, object] = {}  # of the modules that were read; a reload replaces the spec
 _packages: set[str] = set()  # those that define a durable function, or use `step`
+# Python 3.11.7 raises `SystemError` if two threads build syntax trees at once.
+_parsing = threading.RLock()
+
+
+def _renew_lock() -> None:
+    global _parsing
+    _parsing = threading.RLock()  # the thread that held it does not exist in a child
+
+
+os.register_at_fork(after_in_child=_renew_lock)
 
 
 def _read(path: str, module: dict[str, Any] | None = None) -> None:
@@ -93,7 +105,8 @@ def is_api(value: object) -> bool:
 @lru_cache(maxsize=64)
 def _compile(path: str, text: str) -> tuple[list[Any], list[CodeType]]:
     try:
-        tree = ast.parse(text, path)
+        with _parsing:
+            tree = ast.parse(text, path)
         codes = [compile(tree, path, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
     except (SyntaxError, ValueError, RecursionError):
         return [], []
