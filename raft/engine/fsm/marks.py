@@ -2,7 +2,8 @@
 
 A mark ignores what correct programs vary: the order of a set or a dict, and the class and text of
 an exception. From the lowest bit, it has 32 bits for the value, `HAS_VALUE`, the number of fields,
-and a Bloom filter of their names. Servers exchange marks, so a released mark must never change.
+and a Bloom filter of their names and boolean values. Servers exchange marks, so a released mark
+must never change.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ def mark_of(result: Any, encoded: bytes = b"") -> int:
             return OPAQUE
         count, names = _fields(result, 3)
         shape = min(count, _MAX_COUNT) << _COUNT_SHIFT | names << _NAMES_SHIFT
-        return _hash_bytes(encoded or dump_result(result)) | shape
+        try:
+            return _hash_bytes(encoded or dump_result(result)) | shape
+        except ValueError:  # such as `datetime.now()`, which has no time zone
+            return _hash_bytes(repr(result).encode()) | shape
     except Exception:  # noqa: BLE001 - not plain data, or a subclass with the user's code
         return OPAQUE
 
@@ -92,6 +96,9 @@ def _fields(value: Any, depth: int) -> tuple[int, int]:
         items = [next(iter(items), None)]
     else:
         count, names = len(value), _hash_names(*value) if isinstance(value, dict) else 0
+        if bool in map(type, items):  # a success is not a refusal with more fields
+            pairs = value.items() if isinstance(value, dict) else enumerate(value)
+            names |= _hash_names(*[f"{key}={each}" for key, each in pairs if type(each) is bool])
     if depth and not IMMUTABLE_TYPES.issuperset(map(type, items)):
         for item in items:
             more, further_names = _fields(item, depth - 1)

@@ -44,7 +44,12 @@ class ReplayCheck:
         if self.suspects and are_comparable(before, now := self._hasher.hash_and_wait()):
             self._is_confirmed = now != before
             if now == before:
-                self._excuse(self.suspects)
+                self._excuse([i for i in self.suspects if not self._has_begun_to_raise(i)])
+
+    def _has_begun_to_raise(self, index: int) -> bool:
+        """Such a command may miss a field that snapshots forget, and that no hash shows either."""
+        *_, mark, acknowledged = self._record.slot(index)
+        return mark == RAISED != acknowledged
 
     def _excuse(self, indexes: list[int]) -> None:
         for index in indexes:
@@ -61,6 +66,12 @@ class ReplayCheck:
         elif found.results_vary and not self._is_confirmed:
             varied = [i for i in self.suspects if RAISED not in record.slot(i)[2:]]
             self._excuse(varied)
+            if varied:
+                self._logger.warning(
+                    "the replay has changed results that have varied before, and cannot tell"
+                    " whether the state has changed index=%d",
+                    varied[0],
+                )
         if self._has_compared:
             found.results_vary = self._has_varied
         if self.suspects and not found.changed:

@@ -25,7 +25,7 @@ from raft.codec import loads
 from raft.engine.fsm.marks import NOT_APPLIED, RAISED, differ
 from raft.engine.fsm.replay_check import ReplayCheck
 from raft.engine.fsm.result_record import WINDOW, ResultRecord
-from raft.engine.fsm.state_hash import PENDING, StateHasher
+from raft.engine.fsm.state_hash import BUSY, PENDING, StateHasher
 from raft.errors import ProtocolError
 from raft.futures import AnyFuture
 from raft.logs import Logger
@@ -194,11 +194,14 @@ class ResultChecks:
             self._clear(index := log.index - 1)
         if index != log.index:
             before = acknowledged = 0
-        if log.type is LogType.COMMAND and self.was_skipped(log.index, mark):
-            mark = before
-        elif acknowledged:
-            self.replay.compare(log, mark, acknowledged)
         found = record.findings
+        is_skipped = log.type is LogType.COMMAND and self.was_skipped(log.index, mark)
+        # Right after a clean stop, the state shows whether the machine has really skipped it.
+        is_provable = found.stopped >= self.startup_index and found.stopped_state > BUSY
+        if acknowledged and (is_provable or not is_skipped):
+            self.replay.compare(log, mark, acknowledged)
+        if is_skipped:
+            mark = before
         if mark and log.index == found.disputed:
             found.disputed_mark = mark
         if before and differ(before, mark):

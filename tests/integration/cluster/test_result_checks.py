@@ -261,9 +261,56 @@ def test_an_accepted_replay_is_what_the_next_one_is_compared_with(running):
         assert "Since a restart" in servers.finding()
 
 
-def test_results_that_vary_are_no_finding_after_a_stop_and_then_a_crash(running):
+def test_results_that_vary_are_no_finding_after_a_stop_and_then_a_crash(running, caplog):
     with running(Timed) as servers:
         for crash in False, True, True:
             servers.call(b"ada")
             servers.deploy("n1", Timed, crash=crash)
             assert not servers.finding()
+    assert "cannot tell whether the state has changed" in caplog.text
+
+
+def test_a_refusal_that_a_replay_carries_out_is_reported_although_it_has_no_result(running):
+    class Silent(Users):
+        def result(self):
+            return None
+
+    with running(Refusing) as servers:
+        with pytest.raises(AssertionError):
+            servers.call(b"Bob")
+        servers.deploy("n1", Silent)
+
+        assert "Since a restart" in servers.finding()
+
+
+def test_equal_snapshots_do_not_excuse_a_command_that_fails_for_a_field_which_they_lack(running):
+    class Forgetful(Users):
+        def apply(self, log):
+            self.coupons = 1 if log.data == b"create" else self.coupons - 1
+
+    with running(Forgetful) as servers:
+        servers.call(b"create")
+        servers.cluster["n1"].node.snapshot().result(ANSWER)
+        servers.call(b"redeem")
+        servers.deploy("n1", Forgetful)
+
+        assert "snapshots lack a part of the state" in servers.finding()
+
+
+@pytest.mark.parametrize("running", [lambda fsm: fsm], indirect=True)
+@pytest.mark.parametrize("crash", [False, True])
+def test_a_machine_that_skips_replayed_commands_by_itself_is_not_reported(running, crash):
+    on_disk = {}
+
+    class Skipping(Users):
+        def apply(self, log):
+            return None if log.index in on_disk else on_disk.setdefault(log.index, log.data)
+
+        def snapshot(self):
+            return repr(on_disk).encode()
+
+    with running(Skipping) as servers:
+        servers.call(b"ada")
+        servers.deploy("n1", Skipping, crash=crash)
+
+        assert not servers.finding()

@@ -3,6 +3,7 @@
 import logging
 import random
 import struct
+from datetime import datetime
 
 import pytest
 
@@ -20,6 +21,9 @@ from raft.engine.fsm.result_record import WINDOW, ResultRecord
         ([], [{"id": 1}]),
         ({"error": "taken"}, {"id": 1, "name": "ada"}),
         ({"id": 1}, {"id": 2}),
+        ({"ok": False}, {"ok": True, "id": 3}),
+        ((False, "no"), (True, 5, "x")),
+        ({"at": datetime(2026, 1, 1)}, {"at": datetime(2026, 1, 2)}),
         (Raised(ValueError()), None),
         (ValueError(), object()),
     ],
@@ -33,6 +37,7 @@ def test_these_results_differ(one, other):
     ("one", "other"),
     [
         ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
+        ({"ok": True}, {"id": 1, "is_new": False, "ok": True}),
         ("tea,milk", "milk,tea"),
         (float("nan"), -float("nan")),
         ([{"row": {"id": 1}}], [{"row": {"id": 1, "likes": 0}}]),
