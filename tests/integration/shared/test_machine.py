@@ -373,4 +373,4 @@ def check(table: SharedFSM) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_replicas_agree_through_crashes_and_snapshots() -> None:
-    simulate_eventfully(SharedFSM, draw, check=check, seeds=range(amount(1, full=2)))
+    simulate_eventfully(SharedFSM, draw, check=check, at_least=amount(1, full=2))

@@ -340,8 +340,8 @@ def any_command(chance):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_replicas_agree_through_crashes_and_snapshots():
-    seeds = range(int(os.environ.get("RAFT_TEST_SEEDS", "1")))
-    simulate_eventfully(Knowing, any_command, check=check, seeds=seeds)
+    seeds = int(os.environ.get("RAFT_TEST_SEEDS", "1"))
+    simulate_eventfully(Knowing, any_command, check=check, at_least=seeds)
 
 
 # ---- command by command ----
