@@ -13,6 +13,8 @@ import pytest
 
 _TESTS = Path(__file__).parent
 _SLOW_FOLDERS = (_TESTS / "e2e", _TESTS / "faults")
+# Seconds. The limit is for hangs, and a test that computes may get a fraction of a slow core.
+_SLOW_TIMEOUT = 240
 _LEFT_OUT = pytest.StashKey[int]()
 
 
@@ -36,6 +38,8 @@ def pytest_collection_modifyitems(
     for item in items:
         if folder_is_slow[item.path] and not item.get_closest_marker("quick"):
             item.add_marker(pytest.mark.slow)
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(_SLOW_TIMEOUT))
     yield
     if config.getoption("quick"):
         _leave_out_slow_tests(config, items)
