@@ -28,7 +28,7 @@ from raft.client import RaftClient
 from raft.encoding.sql_control import MIGRATION_FAILURE
 from raft.engine.diagnostics.explain import BACKUP_OVERDUE
 from raft.errors import RaftError
-from raft.service.operations import advise_on_socket, wait_for
+from raft.service.operations import advise_on_socket, describe_releases, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.inspection import diagnose_functions
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
@@ -88,6 +88,8 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
     lines = [one_line(text if who in ("", own) else f"{who}: {text}") for who, text in problems]
     if leader is not None:
         lines.insert(0, f"{leader.leader} leads in term {leader.stats['term']}.")
+        if releases := leader.stats.get("releases"):
+            lines.insert(1, one_line(f"Releases: {releases}."))
         if not problems:
             lines.append("Nothing is wrong, as far as is known here.")
             if leader.voters < _MIN_FAULT_TOLERANT_VOTERS:
@@ -130,6 +132,7 @@ def _collect_report(address: str) -> NodeReport:
                 # The leader may be unreachable from this node.
                 with suppress(RaftError, TimeoutError):
                     of_leader = client.explain(of_leader=True)
+            stats["releases"] = describe_releases(client, stats)
             of_functions = _check_functions(client, stats) if leader else []
     except (RaftError, TimeoutError) as error:
         return NodeReport(address, [f"{advise_on_socket(error)}."])

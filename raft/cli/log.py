@@ -19,6 +19,7 @@ from raft.compat.shared_format import SHARED_NAME, shared_version_of
 from raft.compat.texts import is_unknown_method
 from raft.encoding.entries import unpack_entries
 from raft.encoding.values import load_value
+from raft.engine.fsm.releases import SEALED, parse_release_entry
 from raft.engine.fsm.versions import parse_version_entry
 from raft.errors import LogNotFoundError, NotAppliedError, ProtocolError, RaftError
 from raft.sessions import opens_session
@@ -104,6 +105,9 @@ def show_log(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         kind, at = _kind_of(log), format_time(log)
         outcome = (recorded or "unknown") if kind == "command" else None
         lines = _describe_command(log.data) if outcome else [f"({kind})"]
+        if labels := parse_release_entry(log):
+            opened = f"release {labels[0]} opens" if labels[0] else "releases end"
+            lines = [f"(release {labels[1]} is sealed)" if labels[0] == SEALED else f"({opened})"]
         if options.json:
             head = {"index": log.index, "term": log.term, "type": kind, "time": at or None}
             exact = {"data": text_or_bytes(log.data), "extensions": text_or_bytes(log.extensions)}
@@ -143,6 +147,8 @@ def _latest_commands(log: CommittedLog) -> Iterable[Entry]:
 def _kind_of(log: Log) -> str:
     if parse_version_entry(log):
         return "version"
+    if parse_release_entry(log):
+        return "release"
     is_session = log.type is LogType.COMMAND and opens_session(log.extensions)
     return "session" if is_session else log.type.name.lower()
 

@@ -10,7 +10,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
@@ -18,6 +18,7 @@ from raft.backup import (
     PathOrFile,
     Progress,
     ProgressReader,
+    as_backup,
     catch_up,
     open_backup,
     record_backup,
@@ -177,7 +178,7 @@ class BackupTransfers:
             with suppress(SnapshotError):
                 meta, reader = internals_of(self._node).snapshots.open(snapshot_id)
                 if not meta.unsettled:
-                    return replace(meta, cluster_id=self._node.cluster_id() or ""), reader
+                    return as_backup(meta, reader, self._node.cluster_id())
                 reader.close()
             return take_and_open_snapshot(self._node)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import threading
 import time
@@ -120,3 +121,18 @@ def check_remaining_quorum(members: Configuration, peers: Mapping[str, Peer], le
             f" count toward a quorum of the remaining voters ({', '.join(voters)}). Fix or"
             " remove the unavailable servers first"
         )
+
+
+def describe_releases(client: RaftClient, stats: Mapping[str, str]) -> str:
+    """Return each server's release as the leader knows it, or else the one in a node's `stats`."""
+    known = stats.get("releases", "")
+    if known and stats["state"] == "Follower":
+        with suppress(RaftError, TimeoutError):
+            return str(client._request_status("stats", of_leader=True).get("releases", known))
+    return known
+
+
+def parse_releases(text: str) -> dict[str, dict[str, str]]:
+    """Return the release and its state for each server in the statistic `releases`."""
+    found = re.findall(r"(.+?) (\S+) ([a-z]+)(?:; |$)", text)
+    return {server_id: {"release": name, "state": state} for server_id, name, state in found}

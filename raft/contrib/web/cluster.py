@@ -15,7 +15,7 @@ from raft.compat.texts import voters_without
 from raft.engine.diagnostics.explain import BACKUP_OVERDUE
 from raft.errors import DiskFullError, RaftError
 from raft.runtime import start_thread
-from raft.service.operations import check_remaining_quorum
+from raft.service.operations import check_remaining_quorum, parse_releases
 from raft.types import Configuration, LeadershipEvent, Peer, Server, ServerSuffrage
 
 T = TypeVar("T")
@@ -29,11 +29,11 @@ _MAX_HEALTHY_LAG = 1000  # a follower that is more than this many entries behind
 
 
 class _LeaderReport(NamedTuple):
-    """Status that only the leader has: follower progress, problems and state machine versions."""
+    """Status that only the leader has: follower progress, problems, versions and releases."""
 
     peers: list[Peer]
     problems: list[str]
-    versions: str
+    stats: dict[str, str]
 
 
 class _WriteProbeResult(NamedTuple):
@@ -74,6 +74,7 @@ class ClusterView:
     """True if the leader sent its status. Otherwise this host cannot submit membership changes."""
     outdated_voters: str
     """Names the voters that must be upgraded before durable functions can run; empty if none."""
+    releases: dict[str, dict[str, str]]
     write_seconds: float | None
     free_disk_bytes: int | None
     events: list[LeadershipEvent]
@@ -144,7 +145,7 @@ class ClusterMonitor:
             client.get_configuration(),
         )
         if leader == local_id:
-            report = _LeaderReport(client.peers(), [], stats.get("fsm_versions", ""))
+            report = _LeaderReport(client.peers(), [], stats)
         elif not leader:
             report = None
         if report is not None:
@@ -154,7 +155,7 @@ class ClusterMonitor:
             problems += [f"{leader} reports: {each}" for each in others]
         peers = {peer.id: peer for peer in (client.peers() if report is None else report.peers)}
         verdict, mood = _summarize_health(leader, write, is_ready, problems)
-        outdated_voters = voters_without("raft.shared", 3, report.versions if report else "")
+        versions = report.stats.get("fsm_versions", "") if report else ""
         return ClusterView(
             stats=stats,
             leader=leader,
@@ -173,7 +174,8 @@ class ClusterMonitor:
                 for server in members.servers
             ],
             has_leader_report=report is not None,
-            outdated_voters=outdated_voters,
+            outdated_voters=voters_without("raft.shared", 3, versions),
+            releases=parse_releases((report.stats if report else stats).get("releases", "")),
             write_seconds=write.seconds,
             free_disk_bytes=client.store_stats().get("room_bytes"),
             events=client.history()[: -_MAX_LEADERSHIP_EVENTS - 1 : -1],
@@ -196,9 +198,9 @@ class ClusterMonitor:
         """
         client = self._client
         with suppress(RaftError, TimeoutError):
-            versions = client._request_status("stats", of_leader=True).get("fsm_versions", "")
+            stats = client._request_status("stats", of_leader=True)
             return _LeaderReport(
-                client.peers(of_leader=True), client.explain(of_leader=True), versions
+                client.peers(of_leader=True), client.explain(of_leader=True), stats
             )
         return None
 

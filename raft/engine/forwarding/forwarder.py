@@ -15,6 +15,8 @@ bypass the forwarder thread.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import NamedTuple, cast
@@ -22,6 +24,7 @@ from typing import NamedTuple, cast
 from raft.engine.context import NodeContext
 from raft.engine.forwarding.client_session import ClientSession
 from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.forwarding.relay import RelayClient
 from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.errors import (
     EnqueueTimeoutError,
@@ -30,10 +33,11 @@ from raft.errors import (
     PeerUnreachableError,
     RaftError,
     ResultTimeoutError,
+    ShutdownNotAppliedError,
     describe_error,
 )
 from raft.futures import ApplyFuture
-from raft.messages import ForwardRequest, ForwardResponse, Response
+from raft.messages import ForwardRequest, ForwardResponse, RelayResponse, Response
 from raft.sessions import join_extensions, name_in_log
 from raft.util.lockfree import drain
 
@@ -93,6 +97,8 @@ class Forwarder:
         self._stop_signal = runtime.gate()
         self._stopped = False
         self.calls = ForwardedCalls(self._send_again)
+        self.relay = RelayClient(context, leader_client, self.calls, self._wakeup.open)
+        self.is_standing_by: Callable[[], object] = bool
         self._session = (
             None
             if lifetime is None
@@ -217,6 +223,8 @@ class Forwarder:
                 self._stop_signal.wait(_RETRY_DELAY)
             batch = self._next_batch()
             if not batch:
+                if (delay := self._poll_relay()) is not None:
+                    left = min(delay, left or delay)
                 self._wakeup.wait(
                     min(_REJECTED_RETRY_DELAY, left or _REJECTED_RETRY_DELAY)
                     if self._deferred
@@ -224,6 +232,15 @@ class Forwarder:
                 )
             elif not self._forward(batch):
                 self._wakeup.wait(_RETRY_DELAY)
+        self.relay.close(ShutdownNotAppliedError("the node is shut down"))
+
+    def _poll_relay(self) -> float | None:
+        """Fetch the leader's answers if any are awaited. Return the seconds until the next time."""
+        if self.relay.poll_delay() is None:
+            return None
+        with suppress(RaftError, OSError):  # the relay has handled it
+            self.relay.exchange([])
+        return self.relay.poll_delay()
 
     def _next_batch(self) -> list[ForwardedCall]:
         """Claim the next batch of calls, or the session-opening command if that must go first."""
@@ -270,7 +287,13 @@ class Forwarder:
 
     def _forward(self, batch: list[ForwardedCall]) -> bool:
         """Send a batch to the leader. Return False if the commands were requeued for a retry."""
+        is_relayed = bool(self.is_standing_by())
+        for call in batch:
+            call.is_relayed = is_relayed
         try:
+            if is_relayed:
+                return self._handle_response(batch, self.relay.exchange(batch))
+            self._poll_relay()
             return self._handle_response(
                 batch, self._leader_client.forward(self._build_request(batch))
             )
@@ -295,7 +318,8 @@ class Forwarder:
         if isinstance(response, ForwardResponse):
             if response.first_index:
                 for index, call in enumerate(batch, response.first_index):
-                    self.calls.record_entry(call, index, response.term)
+                    if not isinstance(response, RelayResponse):
+                        self.calls.record_entry(call, index, response.term)
                 return True
             refusal = response.reason
             at_fault = {batch[place] for place in response.refused if place < len(batch)}

@@ -14,7 +14,7 @@ from raft.types import SnapshotMeta
 BUFFER_BYTES = 64 * 1024  # read-ahead buffer, for an FSM that reads its snapshot in small pieces
 
 # Length of the prefix that identifies a snapshot's format. The first read fetches the whole prefix.
-_PREFIX_BYTES = 80
+_PREFIX_BYTES = 256
 # A reader may get this many seconds ahead of the rate limit, so that small reads do not sleep.
 _BURST_SECONDS = 0.05
 # One read returns at most the data that the rate limit allows in this many seconds, so that the
@@ -88,6 +88,14 @@ class RestoreReader(io.BufferedReader):
         """The first bytes of the snapshot, which identify its format. Empty before any read."""
         return self._stream.prefix
 
+    def count(self) -> int:
+        """Return how many bytes have been read from the underlying stream. Thread-safe."""
+        return self._stream._count
+
+    def has_failed(self) -> bool:
+        """Return True if the underlying stream has raised an error, so the FSM is not at fault."""
+        return self._stream.has_failed
+
     def wrapped(self) -> SnapshotReader:
         """Return the underlying stream."""
         return self._wrapped
@@ -103,6 +111,7 @@ class _ProgressStream(io.RawIOBase):
         self._meta = meta
         self._count = 0
         self.prefix = b""
+        self.has_failed = False
         self._report_at = runtime.monotonic() + _PROGRESS_INTERVAL
 
     def readable(self) -> bool:
@@ -127,6 +136,7 @@ class _ProgressStream(io.RawIOBase):
         super().close()
 
     def _read(self, size: int) -> bytes:
+        self.has_failed = True
         data = self._reader.read(size)
         if not self._count:
             while 0 < len(data) < min(size, _PREFIX_BYTES):
@@ -134,6 +144,7 @@ class _ProgressStream(io.RawIOBase):
                     break
                 data += more
             self.prefix = data[:_PREFIX_BYTES]
+        self.has_failed = False
         self._count += len(data)
         if self._runtime.monotonic() >= self._report_at:
             self._log_progress()

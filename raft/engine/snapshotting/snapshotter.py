@@ -16,6 +16,7 @@ from raft.engine.log.raft_log import RaftLog
 from raft.engine.log.size_index import MIB
 from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.errors import (
+    NotAppliedError,
     NothingNewToSnapshotError,
     RaftShutdownError,
     ShutdownNotAppliedError,
@@ -67,6 +68,7 @@ class Snapshotter:
         self._requests: deque[SnapshotFuture] = deque()
         self._current: SnapshotFuture | None = None  # the request that is being served
         self.failure = ""  # the error of the latest snapshot, or empty if it succeeded
+        self.written_bytes = 0  # of all snapshots, to show progress
         self._reloaded = False
         self._stopped = False
         self._is_taking = False
@@ -95,6 +97,12 @@ class Snapshotter:
     def has_requests(self) -> bool:
         """Return True if a snapshot request is queued. Thread-safe."""
         return bool(self._requests)
+
+    def is_busy(self) -> bool:
+        """Return True if a snapshot is requested or being taken. Thread-safe."""
+        return bool(
+            self._requests or (self._current and not self._current.done()) or self._is_taking
+        )
 
     def reset_timer(self) -> None:
         """Restart the interval timer with the current `snapshot_interval`. Thread-safe."""
@@ -238,7 +246,7 @@ class Snapshotter:
     def _take_automatic(self) -> None:
         try:
             self._take()
-        except NothingNewToSnapshotError:
+        except (NothingNewToSnapshotError, NotAppliedError):  # the latter while standing by
             pass
         except Exception:  # errors of the store or the FSM; retried at the next check
             self._logger.exception("snapshot failed")
@@ -248,7 +256,7 @@ class Snapshotter:
         try:
             with measure(self._world.metrics, "raft.snapshot.takeSnapshot"):
                 meta = self._capture_and_write()
-        except (NothingNewToSnapshotError, RaftShutdownError):
+        except (NothingNewToSnapshotError, NotAppliedError, RaftShutdownError):
             raise
         except BaseException as error:
             self.failure = describe_error(error)
@@ -293,9 +301,13 @@ class Snapshotter:
     def _write(self, view: Capture) -> SnapshotMeta:
         last, configuration = view.last, view.configuration
         meta = SnapshotMeta("", last.index, last.term, configuration, view.configuration_index)
+        count_bytes = self._count_bytes if self._world.config.release else None
         return write_snapshot(
             self._snapshots,
             meta,
-            lambda sink: persist(view.snapshot, sink),
+            lambda sink: persist(view.snapshot, sink, count_bytes),
             self._world.metrics,
         )
+
+    def _count_bytes(self, count: int) -> None:
+        self.written_bytes += count

@@ -73,7 +73,9 @@ def _copy(reader: SnapshotReader, sink: SnapshotSink, size: int) -> None:
         raise SnapshotError(f"snapshot has {copied} bytes instead of {size}")
 
 
-def persist(view: FSMSnapshot, sink: SnapshotSink) -> None:
+def persist(
+    view: FSMSnapshot, sink: SnapshotSink, on_write: Callable[[int], None] | None = None
+) -> None:
     """Write an FSM snapshot view to `sink`. Raises `SnapshotError` on any failure.
 
     The FSM gets a wrapper of `sink`, and only the caller closes or cancels the real sink. The
@@ -83,7 +85,7 @@ def persist(view: FSMSnapshot, sink: SnapshotSink) -> None:
     If the FSM cancels its sink, this function raises. The log is then not compacted for a snapshot
     that does not exist.
     """
-    held = _GuardedSink(sink)
+    held = _GuardedSink(sink, on_write)
     try:
         view.persist(held)
     except BaseException as error:
@@ -96,8 +98,14 @@ def persist(view: FSMSnapshot, sink: SnapshotSink) -> None:
 class _GuardedSink:
     """A sink wrapper that keeps the FSM from closing or cancelling the real sink."""
 
-    def __init__(self, sink: SnapshotSink) -> None:
-        self.write = sink.write
+    def __init__(self, sink: SnapshotSink, on_write: Callable[[int], None] | None) -> None:
+        def write(data: bytes, /) -> int:
+            count = sink.write(data)
+            if on_write is not None:
+                on_write(count or 0)
+            return count
+
+        self.write = sink.write if on_write is None else write
         self.id = sink.id
         self.is_cancelled = False
 

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raft.engine.core import Core
+from raft.engine.fsm.releases import Report
 from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded, TailWriteFailed
 from raft.engine.log.writer import Write
 from raft.engine.roles.leadership.peers import Peers
@@ -66,12 +67,15 @@ class CaretakerHandover:
         self._transfers = transfers
         has_others = core.membership.latest.has_other_voter(core.local_id)
         self.is_active = has_others and core.fsm.restores.failure is not None
+        self._began_at = core.runtime.monotonic()
         self._asked_at: dict[ServerID, float] = {}
 
     def rejection(self) -> LeadershipTransferInProgressError | None:
         """Return the error for new entries if this leader is a caretaker, or else None."""
         if not self.is_active:
             return None
+        if standby := self._core.fsm.standby():
+            return LeadershipTransferInProgressError(f"{self._core.local_id} stands by: {standby}")
         return LeadershipTransferInProgressError(
             f"{self._core.local_id} cannot apply commands, and leads only until a voter that can"
             " has caught up with its log"
@@ -85,10 +89,18 @@ class CaretakerHandover:
         if core.fsm.restores.failure is None:
             return "its state machine has recovered, so it can stand in an ordinary election"
         responsive, healthy = self._peers.responsive_voters(), self._peers.healthy_voters()
+        reports = {each.id: Report.decode(each.release) for each in core.peer_headers()}
+        reports = {i: reports.get(i, Report()) for i in responsive}
+        if all(each.state == "standby" for each in reports.values()):
+            own = core.release_report().needs
+            is_behind = own and any(each.needs > own for each in reports.values())
+            is_due = now > self._began_at + _HEALTH_RETRY_TIMEOUTS * core.config.election_timeout
+            return "another voter may have a newer snapshot" if is_behind and is_due else ""
         ready = [
             peer
             for peer in core.peers()
             if peer.id in responsive
+            and reports[peer.id].can_apply()
             and peer.lag == 0
             and now - self._asked_at.get(peer.id, -math.inf) >= core.config.election_timeout
         ]

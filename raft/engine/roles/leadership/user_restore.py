@@ -20,6 +20,7 @@ from functools import partial
 from typing import TypeVar
 
 from raft.engine.core import Core
+from raft.engine.fsm.releases import relabel
 from raft.engine.fsm.restores import TrialRestore
 from raft.engine.fsm.streams import CountingReader
 from raft.engine.inbox_messages import (
@@ -56,6 +57,7 @@ class _Restore:
     meta: SnapshotMeta  # the planned metadata, replaced by the actual metadata once stored
     stopped: Event
     started_at: float
+    label: str  # the release that the snapshot is stored for
     is_stored: bool = False  # True once the snapshot is fully stored; commands are then rejected
     # Appends the entries that must directly follow the restored snapshot.
     append_followup_entries: Callable[[], None] = lambda: None
@@ -80,12 +82,14 @@ class UserRestores:
         dispatch: Callable[[Apply], int],
         abort_pending: Callable[[], RaftError | None],
         upgrades: Upgrades,
+        label: Callable[[], str | None],
     ) -> None:
         self._core = core
         self._term = term
         self._dispatch = dispatch
         self._abort_pending = abort_pending
         self._upgrades = upgrades
+        self._label = label  # returns the open release, or None during a switch
         self._current: _Restore | None = None
 
     def rejection(self) -> RestoreInProgressError | None:
@@ -118,6 +122,8 @@ class UserRestores:
     def begin(self, message: UserRestore) -> None:
         """Assign the snapshot an index and term, and copy it to the store on a new thread."""
         core, source = self._core, message.meta
+        if (label := self._label()) is None:
+            raise RestoreInProgressError("the cluster is switching releases. Try again")
         meta = SnapshotMeta(
             "",
             max(
@@ -131,7 +137,7 @@ class UserRestores:
             unsettled=True,
         )
         core.logger.info("starting user restore index=%d size=%d", meta.index, meta.size)
-        current = _Restore(message, meta, core.runtime.event(), core.runtime.monotonic())
+        current = _Restore(message, meta, core.runtime.event(), core.runtime.monotonic(), label)
         core.threads.spawn("restore", lambda: self._copy(current))
         self._current = current
 
@@ -141,7 +147,7 @@ class UserRestores:
         meta: SnapshotMeta | None = None
         error: Exception | None = None
         try:
-            meta = copy_snapshot(core.snapshots, restore.meta, reader)
+            meta = copy_snapshot(core.snapshots, *relabel(restore.meta, reader, restore.label))
         except Exception as exc:  # noqa: BLE001 - stores and the user's reader: the caller's answer
             error = self._remove_failed_snapshot(restore.meta, exc)
         core.inbox.post(RestoreStored(self._term, restore, meta, error))
@@ -185,7 +191,7 @@ class UserRestores:
                 else SnapshotError(f"the supplied snapshot could not be stored: {error!r}"),
             )
             return True
-        if refusal := self._check_still_valid(meta) or self._abort_pending():
+        if refusal := self._check_still_valid(meta, current.label) or self._abort_pending():
             core.pending_restore.discard(meta)
             self._fail_restore(current, refusal)
             return True
@@ -205,10 +211,12 @@ class UserRestores:
         core.disk.submit("restore begins", lambda: mark_restore_started(core.stable, last), begin)
         return True
 
-    def _check_still_valid(self, meta: SnapshotMeta) -> RestoreInProgressError | None:
+    def _check_still_valid(self, meta: SnapshotMeta, label: str) -> RestoreInProgressError | None:
         """Return an error if membership changes or new entries have invalidated the snapshot."""
         if self._core.membership.latest_index != meta.configuration_index:
             cause = "the members have changed"
+        elif self._label() != label:
+            cause = "the release has changed"
         elif self._core.raft_log.last_index() >= meta.index:
             cause = f"{_RESERVED_INDEXES:,} entries were written"
         else:

@@ -1,0 +1,479 @@
+"""Test `Config.release`: each command is applied by one release, whatever a deployment meets."""
+
+from __future__ import annotations
+
+import io
+import json
+import time
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from raft import (
+    Config,
+    Configuration,
+    InvalidConfigError,
+    NotAppliedError,
+    NotLeaderError,
+    TooOldError,
+    VersionedFSM,
+    recover_cluster,
+    validate_config,
+)
+from raft.backup import take_and_open_snapshot
+from raft.engine.fsm.releases import LABEL_PREFIX
+from raft.errors import RemoteError
+from raft.futures import Future
+from raft.messages import RelayRequest, RPCHeader
+from raft.sessions import ExactlyOnce
+from raft.testing import cluster as rig
+from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.helpers import (
+    ANSWER,
+    HEARTBEAT,
+    setting,
+    stays_so,
+)
+
+pytestmark = pytest.mark.slow
+
+
+class Journal:
+    """Stores each command with the code that has applied it."""
+
+    def __init__(self, code):
+        self.code, self.rows, self.snapshots, self.watches = code, [], 0, []
+
+    def apply(self, log):
+        if log.data == b"raise":
+            raise KeyError(self.code)
+        self.rows.append([log.data.decode(), self.code])
+        for watch in self.watches:
+            watch.respond(self.rows[-1])
+        return self.rows[-1]
+
+    def query(self, question):
+        if question == b"watch":
+            self.watches.append(Future())
+            return self.watches[-1]
+        return list(self.rows)
+
+    def snapshot(self):
+        self.snapshots += 1
+        return json.dumps(self.rows).encode()
+
+    def restore(self, reader):
+        self.rows = json.loads(reader.read())
+
+
+class Site:
+    """A cluster, the ways to deploy to it, and the results that it has acknowledged."""
+
+    def __init__(self, cluster, wrap):
+        self.cluster, self.wrap, self.acknowledged = cluster, wrap, []
+
+    def __iter__(self):
+        return iter(list(self.cluster.members.values()))
+
+    def deploy(self, member, name, kind=Journal, code=None):
+        member.config.release = name
+        member.make_fsm = lambda: self.wrap(kind(code or name))
+        self.cluster.restart(member)
+
+    def roll_out(self, name, members=None, **options):
+        for member in members or self:
+            self.deploy(member, name, **options)
+            wait_for(member.node.is_ready)
+            self.write(member)
+
+    def crash(self, *members):
+        for member in members:
+            member.node._core.request_shutdown()
+        for member in members:
+            self.cluster.stop(member)
+
+    def write(self, member=None):
+        node = (member or self.cluster.running()[0]).node
+        self.acknowledged.append(node.call(b"%d" % len(self.acknowledged), 3 * ANSWER))
+        return self.acknowledged[-1][1]
+
+    def await_states(self, *states):
+        wait_for(lambda: tuple(map(state_of, self.cluster.running())) == states, what=str(states))
+
+    def check(self):
+        for member in self.cluster.running():
+            assert member.node.query(b"", ANSWER) == self.acknowledged
+
+
+def state_of(member):
+    return member.node._core.release_report().state or None
+
+
+def findings(member):
+    return " ".join(member.node.explain())
+
+
+@contextmanager
+def running(count=3, name="a", wrap=ExactlyOnce, kind=Journal, **settings):
+    configure = setting(release=name, **settings)
+    with Cluster(count, make_fsm=lambda: wrap(kind("a")), configure=configure) as cluster:
+        site = Site(cluster, wrap)
+        site.await_states(*["active" if name else None] * count)
+        site.write()
+        yield site
+        site.check()
+        assert not any("result" in findings(member) for member in cluster.running())
+
+
+def unwrapped(fsm):
+    return fsm
+
+
+def in_background(work):
+    future = Future()
+    rig._runtime.spawn("caller", lambda: future.respond(work()))
+    return lambda: wait_for(future.done) and future.result()
+
+
+# ---- deployments ----
+
+
+@pytest.mark.parametrize("wrap", [ExactlyOnce, unwrapped])
+@pytest.mark.parametrize("count", [1, 2, 3, 5])
+def test_a_deployment_and_a_rollback_change_no_result(count, wrap):
+    with running(count, wrap=wrap) as site:
+        for name in "ba":
+            site.roll_out(name)
+            site.await_states(*["active"] * count)
+            assert site.write() == name
+
+
+def test_the_cluster_switches_at_the_second_of_three_hosts():
+    with running() as site:
+        n1, n2, n3 = site
+        site.roll_out("b", [n1])
+        assert site.write(n1) == "a"
+        leader = site.cluster.leader()
+        wait_for(lambda: "release b waits for 2 voters that run it, and has 1" in findings(leader))
+        assert n1.node.stats().items() >= {"release": "b", "release_state": "standby"}.items()
+        assert leader.node.stats()["releases"] == "n1 b standby; n2 a active; n3 a active"
+
+        site.roll_out("b", [n2])
+
+        site.await_states("active", "active", "standby")
+        assert site.write(n3) == "b"
+
+
+def test_the_first_host_can_be_rolled_back():
+    with running() as site:
+        for name in "ba":
+            site.roll_out(name, [site.cluster["n1"]])
+        site.await_states("active", "active", "active")
+        assert {code for _, code in site.acknowledged} == {"a"}
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize("count", [1, 3, 5])
+def test_all_hosts_stop_and_start_with_new_code(count, at_once):
+    with running(count) as site:
+        for member in site if at_once else ():
+            member.node.shutdown()
+        for member in site:
+            site.cluster.stop(member)
+        for member in site:
+            site.deploy(member, "b")
+        assert site.write() == "b"
+
+
+def test_a_clean_stop_calls_snapshot_once():
+    with running(1) as site:
+        (member,) = site
+        wait_for(lambda: member.fsm.fsm.snapshots == 1)
+        site.cluster.stop(member)
+        assert member.fsm.fsm.snapshots == 2
+
+
+def test_of_three_releases_one_applies():
+    with running() as site:
+        n1, n2, n3 = site
+        site.roll_out("b", [n1])
+        site.roll_out("c", [n2])
+        assert [site.write(member) for member in site] == ["a"] * 3
+        with pytest.raises(NotAppliedError, match="only voter that has the current state"):
+            n3.node.remove_server("n3").result(ANSWER)
+        site.roll_out("c", [n3])
+        site.await_states("standby", "active", "active")
+
+
+def test_a_host_that_was_down_and_a_new_one_get_a_snapshot():
+    with running() as site:
+        n1, n2, n3 = site
+        site.crash(n3)
+        site.roll_out("b", [n1, n2, n3])
+        n4 = site.cluster.add()
+        site.deploy(n4, "b")
+        site.cluster.leader().node.add_nonvoter(n4.id, n4.address).result(ANSWER)
+        site.await_states(*["active"] * 4)
+
+
+@pytest.mark.parametrize("wrap", [ExactlyOnce, unwrapped])
+def test_a_cluster_adopts_releases_and_drops_them(wrap):
+    with running(name="", wrap=wrap) as site:
+        n1, n2, n3 = site
+        site.roll_out("a", [n1, n2])
+        site.await_states("pending", "pending", None)
+        site.roll_out("a", [n3])
+        site.await_states("active", "active", "active")
+        site.roll_out("b")
+
+        for _ in range(2):
+            site.roll_out("", code="b")
+            site.await_states(None, None, None)
+        _, reader = n1.node.snapshot().open()
+        assert not reader.read().startswith(LABEL_PREFIX)
+
+
+@pytest.mark.parametrize("name", ["auto", "two words", "-", "ü", "x" * 129, 7])
+def test_a_bad_name_is_refused(name):
+    with pytest.raises(InvalidConfigError, match=r"git rev-parse|must be a string"):
+        validate_config(Config("n1", release=name))
+
+
+# ---- crashes ----
+
+
+def test_a_host_that_crashes_after_the_installation_stands_by():
+    with running() as site:
+        n1, *_ = site
+        site.crash(n1)
+        site.roll_out("b", [n1])
+        site.await_states("standby", "active", "active")
+
+
+@pytest.mark.parametrize("host", ["n1", "n2", "n3"])
+def test_after_all_hosts_crash_the_named_release_runs_once_on_any_host(host):
+    with running() as site:
+        site.crash(*site)
+        for member in site:
+            site.deploy(member, "b")
+        site.cluster.followers()
+        wait_for(lambda: all("Run a once more on one host" in findings(each) for each in site))
+        assert not any(member.node.is_ready() for member in site)
+
+        site.deploy(site.cluster[host], "a")
+
+        wait_for(lambda: site.write() == "b")
+
+
+def test_the_only_host_refuses_new_code_after_a_crash_and_names_the_way_out():
+    with running(1) as site:
+        (member,) = site
+        member.node.snapshot().result(ANSWER)
+        site.crash(member)
+        with pytest.raises(TooOldError, match="present code with RAFT_RELEASE=a"):
+            site.deploy(member, "b")
+        site.roll_out("a", code="b")
+        site.roll_out("b")
+
+
+def test_a_switch_resumes_after_a_power_cut():
+    with running() as site:
+        n1, n2, n3 = site
+        site.roll_out("b", [n1])
+        site.deploy(n2, "b")
+        wait_for(lambda: state_of(n3) != "active")
+        site.crash(*site)
+        for member in site:
+            site.cluster.restart(member)
+        site.await_states("active", "active", "standby")
+
+
+# ---- code that fails, or is slow ----
+
+
+class Picky(Journal):
+    limit = 0
+
+    def restore(self, reader):
+        super().restore(reader)
+        if len(self.rows) > self.limit:
+            raise ValueError("too many rows")
+
+
+def test_a_failing_restore_stops_the_first_host():
+    with running() as site:
+        n1, n2, _ = site
+        with pytest.raises(TooOldError, match=r"release b cannot take .*too many rows"):
+            site.deploy(n1, "b", Picky)
+        assert site.write(n2) == "a"
+        site.roll_out("a", [n1])
+
+
+def test_the_old_release_reopens_if_restore_fails_only_at_the_switch():
+    picky = type("Picky", (Picky,), {"limit": 2})
+    with running() as site:
+        n1, n2, n3 = site
+        site.roll_out("b", [n1], kind=picky)
+        site.cluster.stop(n2)
+        site.write()
+        site.deploy(n2, "b", picky)
+        wait_for(lambda: "too many rows" in findings(n3) and state_of(n3) == "active")
+        assert [site.write(member) for member in site] == ["a"] * 3
+        site.roll_out("fixed")
+        assert site.write() == "fixed"
+
+
+def test_the_old_release_reopens_if_its_snapshot_fails_and_tries_again():
+    with running() as site:
+        n1, n2, n3 = site
+        n3.fsm.fsm.snapshot = lambda: 1 / 0
+        site.roll_out("b", [n1, n2])
+        wait_for(lambda: "switch to release b has failed" in findings(n3))
+        assert site.write() == "a"
+        del n3.fsm.fsm.snapshot
+        wait_for(lambda: state_of(n1) == "active", 30)
+
+
+@pytest.mark.parametrize("shows_progress", [True, False])
+def test_a_slow_switch_is_given_up_only_without_progress(shows_progress, caplog):
+    restores = []
+
+    class Slow(Journal):
+        def restore(self, reader):
+            if not self.watches:  # the rehearsal
+                return self.watches.append(Future())
+            restores.append(self)
+            data = b"" if shows_progress else reader.read()
+            for _ in range(10):
+                data += reader.read(70_000)
+                time.sleep(4 * HEARTBEAT)
+            self.rows = json.loads(data + reader.read())
+
+    with running() as site:
+        n1, n2, n3 = site
+        site.acknowledged.append(n3.node.call(b"x" * 700_000))
+        site.roll_out("b", [n1, n2], kind=Slow)
+        wait_for(lambda: state_of(n1) == "active", 30)
+        assert ("made no progress" in caplog.text) is not shows_progress
+        assert len(restores) == (2 if shows_progress else 4)
+
+
+def test_a_lower_version_of_the_machine_refuses_to_start():
+    class Versioned(Journal, VersionedFSM):
+        version, used = 1, 0
+
+        def use_version(self, version):
+            self.used = version
+
+    with running() as site:
+        n1, *_ = site
+        site.roll_out("b", kind=Versioned)
+        wait_for(lambda: n1.fsm.fsm.used == 1)
+        with pytest.raises(TooOldError, match="needs version 1"):
+            site.deploy(n1, "a")
+
+
+# ---- standing by ----
+
+
+@contextmanager
+def standing_by(**options):
+    with running(**options) as site:
+        site.roll_out("b", [site.cluster["n1"]])
+        yield site, site.cluster["n1"].node
+
+
+def test_a_standby_node_serves_nothing_from_its_own_state():
+    with standing_by() as (site, node):
+        site.write(site.cluster["n2"])
+        assert node.query(b"", is_consistent=False) == site.acknowledged
+        with pytest.raises(KeyError, match="a"):
+            node.call(b"raise")
+        assert isinstance(node.apply(b"x").exception(ANSWER), NotLeaderError)
+        for future in (node.read_barrier(), node.snapshot()):
+            with pytest.raises(NotAppliedError, match=r"stands by.*on the host of n"):
+                future.result(ANSWER)
+
+
+def test_a_non_voter_relays_too():
+    with standing_by() as (site, _):
+        site.cluster.leader().node.demote_voter("n1").result(ANSWER)
+        assert site.write(site.cluster["n1"]) == "a"
+
+
+def test_an_operation_id_keeps_its_result_across_releases():
+    with standing_by() as (site, node):
+        site.acknowledged.append(node.call(b"once", operation_id="k"))
+        site.roll_out("b")
+        assert site.cluster["n2"].node.call(b"once", operation_id="k") == ["once", "a"]
+
+
+def test_deferred_queries_outlast_a_switch():
+    with standing_by() as (site, _):
+        n1, n2, n3 = site
+        waits = [in_background(partial(each.node.query, b"watch", None)) for each in (n1, n3)]
+        site.deploy(n2, "b")
+        wait_for(lambda: len(n1.fsm.fsm.watches + n2.fsm.fsm.watches) >= 2)
+        site.write()
+        assert [wait() for wait in waits] == [site.acknowledged[-1]] * 2
+
+
+def test_a_standby_node_compacts_its_log():
+    with standing_by(snapshot_threshold=10, snapshot_interval=HEARTBEAT, trailing_logs=5) as (
+        site,
+        node,
+    ):
+        for _ in range(100):
+            site.write()
+        wait_for(lambda: site.cluster["n1"].logs.first_index() > 80)
+        stays_so(site.cluster, "readiness", 3 * HEARTBEAT, node.is_ready)
+
+
+def test_the_leader_checks_the_sender_of_relayed_commands():
+    with standing_by() as (site, _):
+        leader = site.cluster.leader()
+        send = partial(site.cluster["n1"].transport.forward, leader.id, leader.address)
+        header, commands = site.cluster["n1"].node._core.header, ((b"call/n2/x", b"forged"),)
+        assert "does not name n1" in send(RelayRequest(header, commands, b"c", 1)).reason
+        with pytest.raises(RemoteError, match="has dropped"):
+            send(RelayRequest(header, commands, b"c", 1))
+        with pytest.raises(RemoteError, match="not a member"):
+            send(RelayRequest(RPCHeader("n9", "n9:1"), (), b"c", 1, ((b"1", b""),)))
+
+
+# ---- backups and recovery ----
+
+
+@pytest.mark.parametrize("has_label", [False, True])
+def test_a_later_release_restores_a_backup_or_a_snapshot(has_label):
+    with running() as site:
+        node = site.cluster["n1"].node
+        meta, reader = node.snapshot().open() if has_label else take_and_open_snapshot(node)
+        data = reader.read()
+        assert data.startswith(LABEL_PREFIX) is has_label
+        site.roll_out("b")
+        site.roll_out("c", [site.cluster["n1"]])
+
+        site.cluster.leader().node.restore(meta, io.BytesIO(data))
+
+        del site.acknowledged[1:]
+        assert site.write() == "b"
+        site.await_states("standby", "active", "active")
+
+
+@pytest.mark.real_time
+def test_a_recovery_needs_the_release_of_the_log_and_then_any_may_start():
+    with running() as site:
+        n1, *_ = site
+        site.crash(*site)
+
+        def recover(name):
+            stores, alone = (n1.logs, n1.stable, n1.snapshots), Configuration([n1.server()])
+            fsm = ExactlyOnce(Journal(name))
+            recover_cluster(Config("n1", release=name), fsm, *stores, alone)
+
+        with pytest.raises(TooOldError, match="belongs to release a"):
+            recover("b")
+        recover("a")
+        site.roll_out("b", [n1])
