@@ -41,7 +41,7 @@ class ReplayCheck:
     def at_last_stop(self) -> None:
         """Compare the state, now that the replay has reached the position of the last stop."""
         before = self._record.findings.stopped_state
-        if self.suspects and are_comparable(before, now := self._hasher.hash_and_wait()):
+        if self.suspects and are_comparable(before, now := self._hasher.hash_and_wait(before)):
             self._is_confirmed = now != before
             if now == before:
                 self._excuse([i for i in self.suspects if not self._has_begun_to_raise(i)])
@@ -109,6 +109,13 @@ class ReplayCheck:
         found, path, own = self._record.findings, self._record.path, self._server_id
         if not found.changed:
             return ""
+        if found.changed > found.copy_end:
+            return (
+                f"The earlier results of {own} are back. But it has acknowledged entry"
+                f" {found.changed} with the code in between, and that entry has another result now."
+                " No write is lost. Check the commands from there on with `raft log --all`, and run"
+                " `raft accept-results`."
+            )
         way_back = "restore a backup"
         if found.copy_name and path is not None:
             way_back = (
@@ -119,7 +126,8 @@ class ReplayCheck:
         return (
             f"Since a restart, entry {found.changed} has another result than {own} had"
             " acknowledged: `apply` has changed or is not deterministic, or snapshots lack a part"
-            " of the state. To undo a change, restart all servers with the earlier code. If this"
-            f" finding stays, {way_back}, which drops later writes. If the present state is right,"
-            " run `raft accept-results`, and keep durations and host names out of results."
+            " of the state. If only results have changed, or the present state is right, run `raft"
+            " accept-results`, and keep durations and host names out of results. To undo a change,"
+            " restart all servers with the earlier code. If this finding stays for the same entry,"
+            f" {way_back}, which drops later writes."
         )

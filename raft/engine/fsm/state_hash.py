@@ -46,8 +46,11 @@ class StateHasher:
         # A state machine may rely on one snapshot being released before it is asked for the next.
         self.is_taking_snapshot: Callable[[], bool] = lambda: False
 
-    def hash(self) -> AnyFuture[int]:
-        """Return a future for the hash of the present state. It never fails."""
+    def hash(self, like: int = UNAVAILABLE) -> AnyFuture[int]:
+        """Return a future for the hash of the present state. It never fails.
+
+        If `like` is the hash of a snapshot, so is the result, because `digest` may be newer.
+        """
         result: AnyFuture[int] = AnyFuture()
 
         def complete(compute: Callable[[], Any], kind: bytes = _OF_DIGEST) -> None:
@@ -61,7 +64,7 @@ class StateHasher:
                 value = UNAVAILABLE
             result.set_result(value)
 
-        if self._digest is not None:
+        if self._digest is not None and like >> 56 != ord(_OF_SNAPSHOT):
             complete(self._digest)
         elif self.is_taking_snapshot():
             result.set_result(BUSY)
@@ -69,11 +72,11 @@ class StateHasher:
             complete(self._snapshot_bytes, _OF_SNAPSHOT)
         return result
 
-    def hash_and_wait(self) -> int:
+    def hash_and_wait(self, like: int = UNAVAILABLE) -> int:
         """Return the hash of a state that a restart replays, which one on disk is not."""
         with suppress(TimeoutError):
             if not isinstance(self._application, PersistentFSM):
-                return self.hash().result(_DIGEST_TIMEOUT)
+                return self.hash(like).result(_DIGEST_TIMEOUT)
         return UNAVAILABLE
 
     def _snapshot_bytes(self) -> bytes:

@@ -236,6 +236,24 @@ def test_a_replay_that_changes_a_result_is_reported_until_the_rollback(running, 
         assert not servers.finding()
 
 
+def test_after_a_rollback_that_has_worked_no_restore_is_advised(running):
+    with running(Users) as servers:
+        servers.call(b"Bob")
+        servers.deploy("n1", Lowering)
+        index = servers.call(b"Eve")
+        servers.deploy("n1", Users)
+
+        assert f"are back. But it has acknowledged entry {index} " in servers.finding()
+        assert "restore" not in servers.finding()
+
+
+def test_adding_a_digest_is_no_finding_although_results_vary(running):
+    with running(Timed) as servers:
+        servers.call(b"ada")
+        servers.deploy("n1", type("Hashed", (Timed,), {"digest": Digesting.digest}))
+        assert not servers.finding()
+
+
 def test_a_changed_state_in_a_snapshot_stays_reported_until_it_is_accepted(running):
     with running(Users) as servers:
         servers.call(b"Bob")
