@@ -52,7 +52,7 @@ def _is_wanted() -> bool:
 
 
 class Recording:
-    """What one test has sent to its state machine. Does nothing without RAFT_TEST_REPLAY."""
+    """Records the commands and queries of one test. Does nothing without RAFT_TEST_REPLAY."""
 
     def __init__(self, fsm: FSM, make_fsm: Factory | None) -> None:
         """Call this before the node starts. Without `make_fsm`, the replay uses copies of `fsm`."""
