@@ -19,6 +19,7 @@ from raft.compat.shared_format import SHARED_NAME, shared_version_of
 from raft.compat.texts import is_unknown_method
 from raft.encoding.entries import unpack_entries
 from raft.encoding.values import load_value
+from raft.engine.fsm.marks import NOT_APPLIED, RAISED
 from raft.engine.fsm.releases import SEALED, parse_release_entry
 from raft.engine.fsm.versions import parse_version_entry
 from raft.errors import LogNotFoundError, NotAppliedError, ProtocolError, RaftError
@@ -27,10 +28,11 @@ from raft.types import Log, LogType, one_line
 from raftsqlite import plain
 
 _LATEST_COMMANDS = 20
+_OUTCOMES = {0: "unknown", RAISED: "raised", NOT_APPLIED: "skipped"}
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
-Entry = tuple[Log, str]
-"""A log entry and its outcome on the node, which is empty if it is unknown."""
+Entry = tuple[Log, int]
+"""A log entry and the mark of its result on the node, which is 0 if it is unknown."""
 
 
 class CommittedLog(NamedTuple):
@@ -80,13 +82,13 @@ def open_node_log(client: RaftClient) -> CommittedLog:
 
 def _read_from_node(client: RaftClient, first: int, last: int) -> list[Entry]:
     try:
-        packed, outcomes = client._request_once("read_log", first, last)
+        packed, marks = client._request_once("read_log", first, last)
     except LogNotFoundError:
         raise RaftError(
             f"the node has just dropped entry {first}, and its log now begins at entry"
             f" {open_node_log(client).first}. Run this again, here or on another server"
         ) from None
-    return list(zip(unpack_entries(packed), outcomes, strict=True))
+    return list(zip(unpack_entries(packed), marks, strict=True))
 
 
 def time_of(log: Log) -> datetime:
@@ -103,7 +105,7 @@ def show_log(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Show the latest commands or a range of the log, with their times and outcomes."""
     for log, recorded in _select(open_node_log(client), options):
         kind, at = _kind_of(log), format_time(log)
-        outcome = (recorded or "unknown") if kind == "command" else None
+        outcome = _OUTCOMES.get(recorded, "returned") if kind == "command" else None
         lines = _describe_command(log.data) if outcome else [f"({kind})"]
         if labels := parse_release_entry(log):
             opened = f"release {labels[0]} opens" if labels[0] else "releases end"

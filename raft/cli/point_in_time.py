@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import raftsqlite
-from raft.backup import PathOrFile, ProgressReader, open_backup, write_backup
+from raft.backup import PathOrFile, ProgressReader, as_backup, open_backup, write_backup
 from raft.cli import pipes
 from raft.cli.admin import check_node_reachable
 from raft.cli.log import CommittedLog, Entry, open_node_log, time_of
@@ -33,6 +33,9 @@ from raft.encoding.results import Raised
 from raft.encoding.values import dump_value, load_value
 from raft.engine.disk_loss.commit_history import CommitHistory
 from raft.engine.disk_loss.incarnations import load_incarnation
+from raft.engine.fsm.faults import safe_repr
+from raft.engine.fsm.marks import RAISED, differ
+from raft.engine.fsm.releases import OtherReleaseError, parse_release_entry
 from raft.engine.fsm.state_machine import StateMachine, release_view
 from raft.engine.fsm.streams import RestoreReader
 from raft.engine.fsm.thread import Caller
@@ -51,6 +54,7 @@ from raft.node import Raft
 from raft.persistent import OPERATION_PREFIX, PersistentFSM
 from raft.runtime import THREADS
 from raft.service.application import Application, application_name
+from raft.service.config_variable import read_release
 from raft.snapshots import FileSnapshotStore
 from raft.types import NO_ENTRY, NO_INDEX, Log, LogType, SnapshotMeta
 from raftsqlite.fsm.folder import StateFolder
@@ -69,6 +73,7 @@ class _Source(NamedTuple):
     cluster_id: str
     bases: dict[int, Callable[[], _Snapshot | None]]  # by last index; each opens its state
     is_folder: bool = False
+    release: str | None = ""  # the one that is open at the end of the log; None if it is unknown
 
 
 def save_earlier_state(
@@ -83,6 +88,7 @@ def save_earlier_state(
         temporary = tempfile.TemporaryDirectory(prefix="raft-replay-", ignore_cleanup_errors=True)
         scratch = Path(opened.enter_context(temporary))
         opened.enter_context(_folder_variable(scratch))
+        opened.enter_context(_naming_the_release())
         config, fsm = _load_machine(application_name() or _served_application(options), scratch)
         line.text = "reading the log"
         if client is None:
@@ -105,13 +111,14 @@ def save_earlier_state(
                 _restore(call, machine, base, line)
             if options.source and not source.is_folder:
                 _check_history(machine, log)
+                _check_release(machine, source)
             warnings += _replay(call, machine, log, end, line)
             line.text = "taking a snapshot"
             base = _take_snapshot(call, machine, store)
             opened.callback(base[1].close)
-        meta = replace(base[0], cluster_id=source.cluster_id)
+        meta, reader = as_backup(*base, source.cluster_id)
         progress = line.track("saving the backup", "saving the backup", "syncing the backup")
-        write_backup(meta, ProgressReader(base[1], meta.size, progress), file)
+        write_backup(meta, ProgressReader(reader, meta.size, progress), file)
     return end, warnings
 
 
@@ -174,19 +181,23 @@ def _load_machine(name: str, scratch: Path) -> tuple[Config, FSM]:
             inner._folder = StateFolder(scratch)  # its constructor has touched no file
         elif not has_folder:
             raise refusal("it would overwrite the node's state on disk")
-    return config, fsm
+    return replace(config, release=config.release or read_release(os.environ)), fsm
 
 
 # ---- the log and the base ----
 
 
 def _open_node(client: RaftClient, backup: str | None, opened: ExitStack) -> _Source:
-    ask, cluster_id = client._request_once, client.stats().get("cluster_id", "")
+    ask, stats = client._request_once, client.stats()
+    cluster_id, state = stats.get("cluster_id", ""), stats.get("release_state", "pending")
+    release = {"pending": "", "active": stats.get("release")}.get(state)
     if backup:
         base = opened.enter_context(open_backup(opened.enter_context(pipes.open_source(backup))))
         if cluster_id and base[0].cluster_id not in ("", cluster_id):
             raise RaftError(_OTHER_HISTORY)
-        return _Source(open_node_log(client), cluster_id, {base[0].index: lambda: base})
+        return _Source(
+            open_node_log(client), cluster_id, {base[0].index: lambda: base}, False, release
+        )
     log = open_node_log(client)
     bases = {i: partial(open_stored_snapshot, ask, name) for i, name in ask("list_snapshots")}
     return _Source(log, cluster_id, {NO_INDEX: lambda: None, **bases})
@@ -211,7 +222,7 @@ def _open_folder(folder: Path, opened: ExitStack) -> _Source:
 
     def read(first: int, last: int) -> list[Entry]:
         count = min(MAX_BATCH_ENTRIES, last - first + 1)
-        return [(each, "") for each in log.entries(first, count, _BATCH_BYTES)]
+        return [(each, 0) for each in log.entries(first, count, _BATCH_BYTES)]
 
     bases = {meta.index: partial(snapshots.open, meta.id) for meta in reversed(settled)}
     committed, cluster_id = CommittedLog(first, last, read), load_cluster_id(stable) or ""
@@ -268,14 +279,14 @@ def _copy_log(log: CommittedLog, first: int, last: int, scratch: Path) -> Commit
     """Copy a range to files, because the node may compact its log during a long replay."""
     starts = []
     for batch in log.batches(first, last):
-        logs, outcomes = zip(*batch, strict=True)
+        logs, marks = zip(*batch, strict=True)
         starts.append(logs[0].index)
-        (scratch / f"log-{starts[-1]}").write_bytes(dump_value((pack_entries(logs), outcomes)))
+        (scratch / f"log-{starts[-1]}").write_bytes(dump_value((pack_entries(logs), marks)))
 
     @lru_cache(maxsize=2)
     def load(start: int) -> list[Entry]:
-        packed, outcomes = load_value((scratch / f"log-{start}").read_bytes())
-        return list(zip(unpack_entries(packed), outcomes, strict=True))
+        packed, marks = load_value((scratch / f"log-{start}").read_bytes())
+        return list(zip(unpack_entries(packed), marks, strict=True))
 
     def read(first: int, last: int) -> list[Entry]:
         start = starts[bisect_right(starts, first) - 1]
@@ -292,6 +303,8 @@ def _restore(call: Caller, machine: StateMachine, base: _Snapshot, line: StatusL
     reader = ProgressReader(base[1], meta.size, line.track(text, text, text))
     try:
         call(partial(machine.restore_from, meta, RestoreReader(THREADS, reader, meta, _log)))
+    except OtherReleaseError:
+        raise
     except Exception as error:  # user code
         raise RaftError(
             f"cannot load the state at entry {meta.index}: {describe_error(error)}. Check that"
@@ -314,6 +327,30 @@ def _check_history(machine: StateMachine, log: CommittedLog) -> None:
         raise RaftError(_OTHER_HISTORY)
 
 
+def _check_release(machine: StateMachine, source: _Source) -> None:
+    """Check the release that was open at a backup, which has no label. The next seal names it."""
+    first = machine.position.index + 1
+    later = (parse_release_entry(entry) for entry, _ in source.log.entries(first, source.log.last))
+    _, label = next(filter(None, later), ("", source.release))
+    if label is None:
+        raise RaftError("this server stands by: run this on a host that has the cluster's release")
+    machine.program.release.check(label, first)
+
+
+@contextmanager
+def _naming_the_release() -> Iterator[None]:
+    try:
+        yield
+    except OtherReleaseError as error:
+        if not error.label:
+            raise
+        raise RaftError(
+            f"release {error.label} has applied the log from entry {error.index}. Run this with"
+            f" that code, and RAFT_RELEASE={error.label}. If the replay crosses a deployment, first"
+            f" save the state with --before {error.index}, and continue from that file with --from"
+        ) from None
+
+
 def _replay(
     call: Caller, machine: StateMachine, log: CommittedLog, end: int, line: StatusLine
 ) -> list[str]:
@@ -324,16 +361,21 @@ def _replay(
         return [entry for entry, _ in next(log.batches(first, log.last), [])]
 
     warnings: list[str] = []
+    marks: list[int] = []
+    machine.on_marks = marks.extend
     machine.digests.startup_index = end  # nobody would compare a digest
     for results in apply_log(call, machine, read, end):
         entries = log.entries(machine.position.index + 1 - len(results), machine.position.index)
-        for (entry, recorded), result in zip(entries, results, strict=True):
-            outcome = "raised" if isinstance(result, Raised | BaseException) else "returned"
-            if not warnings and {outcome, recorded} == {"raised", "returned"}:
+        for (entry, recorded), mark, result in zip(entries, marks, results, strict=True):
+            if not warnings and recorded and differ(mark, recorded):
+                is_error = isinstance(result, Raised)
+                outcome = f"raised {safe_repr(result.error)}" if is_error else "returned"
+                before = "raised" if recorded == RAISED else "had another result"
                 warnings.append(
-                    f"Entry {entry.index} {outcome} in this replay, but {recorded} on the node:"
-                    " before you restore the file, check that the right code is installed"
+                    f"Entry {entry.index} {outcome} in this replay, but {before} on the node:"
+                    " before you restore the file, check that the code of that time is installed"
                 )
+        marks.clear()
     return warnings
 
 

@@ -78,14 +78,14 @@ def log_range(node: Raft) -> tuple[int, int]:
     return first, min(node._core.known_committed_index(), log.last_index())
 
 
-def read_log(node: Raft, first: int, last: int) -> tuple[bytes, list[str]]:
-    """Return a packed batch of committed entries from the start of a range, and their outcomes."""
+def read_log(node: Raft, first: int, last: int) -> tuple[bytes, list[int]]:
+    """Return a packed batch of committed entries from the start of a range, and their marks."""
     count = min(last, log_range(node)[1]) - first + 1
     if count < 1:
         raise LogNotFoundError(f"entry {first} is not known to be committed")
     # A tuple would replace the batch that `pack_entries` caches for replication.
     logs = list(node._core.raft_log.entries(first, min(count, _READ_ENTRIES), _READ_BYTES))
-    return pack_entries(logs), [node._core.fsm.checks.outcome(log.index) for log in logs]
+    return pack_entries(logs), [node._core.fsm.checks.record.mark(log.index) for log in logs]
 
 
 def list_snapshots(node: Raft) -> list[tuple[int, str]]:

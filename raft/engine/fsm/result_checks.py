@@ -22,7 +22,7 @@ from operator import mul
 from typing import NamedTuple
 
 from raft.codec import loads
-from raft.engine.fsm.marks import NOT_APPLIED, RAISED, differ
+from raft.engine.fsm.marks import differ
 from raft.engine.fsm.replay_check import ReplayCheck
 from raft.engine.fsm.result_record import WINDOW, ResultRecord
 from raft.engine.fsm.state_hash import BUSY, PENDING, StateHasher
@@ -125,11 +125,6 @@ class ResultChecks:
         # `zlib` would release the GIL, and a busy node's main thread would wait to get it back.
         found = int.from_bytes(self.record.marks(start, end)) % _MODULUS
         return found if self.record.mark(start + 1) else None
-
-    def outcome(self, index: int) -> str:
-        """Return "returned", "raised" or "skipped" for a recent command, and otherwise ""."""
-        names = {0: "", RAISED: "raised", NOT_APPLIED: "skipped"}
-        return names.get(self.record.mark(index), "returned")
 
     # ---- on the FSM thread ----
 

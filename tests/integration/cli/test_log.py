@@ -47,6 +47,11 @@ class Changed(Ledger):
         raise ValueError
 
 
+class Doubling(Ledger):
+    def apply(self, log):
+        return [super().apply(log), super().apply(log)]
+
+
 class OnDisk(Ledger, PersistentFSM):
     load_position = store_position = None
 
@@ -263,10 +268,27 @@ def test_the_served_machine_is_replayed_as_in_service(hosts):
         assert (restored(hosts), flags.get("a")) == (rows, "right")
 
 
+@pytest.mark.parametrize("source", ["", "--from early.raft"])
+def test_a_replay_needs_the_release_that_has_applied_the_commands(hosts, source):
+    hosts.config = replace(QUICK, release="v1")
+    hosts.form(1)
+    run(hosts, "backup early.raft")
+    command = f"backup x.raft --before {write(hosts, 3)} {source}"
+    assert "(release v1 opens)" in run(hosts, "log --all")
+
+    hosts.variables = {"RAFT_RELEASE": "v2"}
+    assert "with that code, and RAFT_RELEASE=v1" in run(hosts, command, 1)
+    hosts.variables = {"RAFT_RELEASE": "v1"}
+    run(hosts, command)
+
+    assert restored(hosts) == hosts.acknowledged[:-1]
+
+
 @pytest.mark.parametrize(
     ("name", "status", "words"),
     [
-        ("Changed", 0, "raised in this replay, but returned on the node"),
+        ("Changed", 0, "raised ValueError() in this replay, but had another result"),
+        ("Doubling", 0, "returned in this replay, but had another result"),
         ("OnDisk", 1, "would overwrite"),
         ("bare_node", 1, "without open_node"),
     ],
