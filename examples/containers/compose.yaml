@@ -2,12 +2,13 @@
 #
 #   (umask 077; openssl rand -hex 32 > secret) && sudo chown 10001 secret
 #   echo "RAFT_WEB_TOKEN=$(openssl rand -hex 16)" > .env
-#   docker compose up --detach
+#   RAFT_RELEASE=$(git rev-parse --short=12 HEAD) docker compose up --build --detach
 #   docker compose kill n1; docker compose exec n2 raft doctor; docker compose start n1
 name: raft
 
 x-image: &image
-  build: {context: ../.., dockerfile: examples/containers/Containerfile}
+  # For a large state, a SQLiteFSM or Go servers, remove RAFT_RELEASE here and in the Containerfile.
+  build: {context: ../.., dockerfile: examples/containers/Containerfile, args: [RAFT_RELEASE]}
   restart: always
   secrets: [raft]
 

@@ -13,6 +13,7 @@ import shlex
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -54,7 +55,7 @@ def kubernetes() -> list[dict[str, str]]:
 
 def systemd() -> list[dict[str, str]]:
     unit = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/install.md").read_text(), re.DOTALL)[0]
-    assert re.search(r"^ExecStart=\S+/raft serve$", unit, re.MULTILINE)
+    assert re.search(r"^ExecStart=.* exec \S+/raft serve'$", unit, re.MULTILINE)
     assert "\nEnvironmentFile=/etc/shop/raft.env\n" in unit
     page = (ROOT / "docs/install.md").read_text()
     given = assigned(re.findall(r"^ {3}([A-Z_]+=.*)$", page, re.MULTILINE))
@@ -74,6 +75,7 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
                 "MEMBERS": ",".join(map("=".join, members.items())),
                 "RAFT_APP": node["RAFT_APP"].replace("shop:Shop", "board:Board"),
                 "PYTHONPATH": f"{ROOT}:{ROOT / 'examples'}",
+                "RAFT_RELEASE": "3f2c1ab",
                 "SECRET_FILE": str(secret),
                 "FOLDER": str(folder),
                 "RAFT_SOCKET": f"unix://{folder}/s",
@@ -98,6 +100,26 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
             address = node.get("RAFT_SOCKET") or f"tcp://{node['RAFT_CLIENTS']}"
             with RaftClient(address) as client:
                 assert client.call(b'{"count": 1}', PATIENCE) == count
+
+
+def test_the_unit_names_the_release_by_its_commit_and_fails_without_one(tmp_path):
+    line = re.search(r"^ExecStart=(.*serve')$", (ROOT / "docs/install.md").read_text(), re.M)[1]
+    command = shlex.split(re.sub(r"\S+ serve", "printenv RAFT_RELEASE", line.replace("$$", "$")))
+    run = partial(subprocess.run, cwd=tmp_path, capture_output=True, text=True)
+    run(["git", "init"], check=True)
+    assert run(command).returncode != 0
+
+    run(shlex.split("git -c user.name=t -c user.email=t commit --allow-empty -m first"), check=True)
+
+    assert run(command).stdout.strip() == run(["git", "rev-parse", "HEAD"]).stdout[:12]
+
+
+def test_the_image_cannot_be_built_without_a_release():
+    (check,) = (each for each in of_image("RUN") if "RAFT_RELEASE" in each)
+
+    assert subprocess.call(["/bin/sh", "-c", check], env={}) != 0
+    assert subprocess.call(["/bin/sh", "-c", check], env={"RAFT_RELEASE": "3f2c1ab"}) == 0
+    assert COMPOSE["services"]["n1"]["build"]["args"] == ["RAFT_RELEASE"]
 
 
 def test_systemd_signals_only_the_main_process_of_a_worker():

@@ -47,7 +47,7 @@ def test_the_test_with_a_cluster_passes():
 
 
 def test_the_state_machine_with_a_version_applies_its_new_command():
-    with Cluster(1, make_fsm=run("state-machines.md", "use_version")["Shop"]) as cluster:
+    with Cluster(1, make_fsm=run("releases.md", "use_version")["Shop"]) as cluster:
         node = cluster.leader().node
 
         assert [node.call(each) for each in (b"buy", b"buy", b"refund")] == [1, 2, 1]
