@@ -46,7 +46,7 @@ def test_help_shows_each_setting_with_its_default():
     for field in fields(Config)[1:]:
         in_mib = field.name.endswith("_bytes")
         default = f"{field.default // MIB} MiB" if in_mib else str(field.default)
-        assert shown[field.name].endswith(f"Default {default}."), field.name
+        assert shown[field.name].endswith(f"Default {default}.".replace(" .", ' "".')), field.name
 
 
 def test_the_defaults_are_the_originals():
