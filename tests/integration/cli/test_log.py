@@ -27,6 +27,8 @@ from raftsqlite import SQLiteFSM, SQLiteStore, apply_sql, execute_sql, reading, 
 from raftsqlite.fsm import budget
 from tests.integration.cli.hosts import PATIENCE, QUICK, Ledger
 
+pytestmark = pytest.mark.slow
+
 ENDLESS = "with recursive r(n) as (select 1 union all select n + 1 from r) select count(*) from r"
 
 

@@ -15,6 +15,8 @@ from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER, apply_all, hand_over, setting, stays_so
 
+pytestmark = pytest.mark.slow
+
 
 class Users:
     snapshots = 0
