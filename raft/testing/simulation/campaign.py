@@ -10,6 +10,7 @@ python -m raft.testing.simulation --count 60 --losing
 python -m raft.testing.simulation --count 60 --activation
 python -m raft.testing.simulation --count 60 --persistent
 python -m raft.testing.simulation --count 20 --reads
+python -m raft.testing.simulation --count 500 --releases
 
 Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
@@ -36,6 +37,8 @@ from raft.testing.simulation.scenario import DEFAULT_FAULT_SECONDS, Result, run_
 # Initial voter counts, indexed by the seed modulo 7. No other choice that is derived from the seed
 # number has a period of 7, so the cluster size is independent of those choices.
 _DEFAULT_CLUSTER_SIZES = (3, 5, 2, 3, 5, 1, 4)
+_RELEASES_CLUSTER_SIZES = (3, 5, 3, 1, 3, 5, 3)
+_RELEASES_SECONDS = 3.0  # a deployment that has begun by then is completed
 _TOPIC_HELP = {
     "service": "also simulate slow state machines, small disks, slow backups and rolling upgrades",
     "forgetting": "also simulate disk rollbacks, data loss with two voters, and mistaken removals",
@@ -44,6 +47,7 @@ _TOPIC_HELP = {
     "activation": "also simulate the first use of new features while voters are silent",
     "persistent": "use state machines on disk, whose files are lost or replaced by older copies",
     "reads": "also simulate followers that ask a deposed leader for a read index",
+    "releases": "simulate only deployments under RAFT_RELEASE, with faults at each of their stages",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
 _MIN_SEEDS_FOR_COVERAGE = (
@@ -54,6 +58,7 @@ _MIN_AVERAGES = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}
 # A trial of --elections or --forgetting lasts for whole elections, so a run has fewer faults and
 # more leaders.
 _MIN_AVERAGES_OF_TRIALS = _MIN_AVERAGES | {"faults": 5.0, "leader_changes": 8.0}
+_MIN_AVERAGES_OF_RELEASES = {"faults": 1.0, "leader_changes": 2.0, "acknowledged": 10.0}
 
 
 class Run(NamedTuple):
@@ -82,6 +87,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0 if verify_determinism(argv) else 1
     _log_to_stdout(options.verbose)
     seeds = range(options.seed, options.seed + options.count)
+    is_releases = options.about == "releases"
+    if options.nodes is None:
+        options.nodes = _RELEASES_CLUSTER_SIZES if is_releases else _DEFAULT_CLUSTER_SIZES
+    if options.seconds is None:
+        options.seconds = _RELEASES_SECONDS if is_releases else DEFAULT_FAULT_SECONDS
     runs = [
         Run(seed, options.nodes[seed % len(options.nodes)], options.seconds, options.about)
         for seed in seeds
@@ -114,12 +124,9 @@ def _parser() -> argparse.ArgumentParser:
         "--nodes",
         type=int,
         nargs="+",
-        default=list(_DEFAULT_CLUSTER_SIZES),
         help="initial number of voters; with several values, seeds cycle through them",
     )
-    parser.add_argument(
-        "--seconds", type=float, default=DEFAULT_FAULT_SECONDS, help="virtual seconds of faults"
-    )
+    parser.add_argument("--seconds", type=float, help="virtual seconds of faults")
     topics = parser.add_mutually_exclusive_group()
     for topic, help_text in _TOPIC_HELP.items():
         topics.add_argument(
@@ -195,6 +202,8 @@ def find_coverage_gaps(results: Iterable[Result], about: Topic = "") -> list[str
     """
     runs = list(results)
     minimums = _MIN_AVERAGES_OF_TRIALS if about in ("elections", "forgetting") else _MIN_AVERAGES
+    if about == "releases":
+        minimums = _MIN_AVERAGES_OF_RELEASES
     means = {name: sum(getattr(r, name) for r in runs) / max(len(runs), 1) for name in minimums}
     gaps = [
         f"{name} is {means[name]:.1f} on average, expected at least {minimum:g}"

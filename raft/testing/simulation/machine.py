@@ -25,6 +25,10 @@ NO_MARK = b""
 FATAL_MARK = b"fatal"
 """The mark of a backup that crashes every process that restores it."""
 
+CODE_FACTOR = 1_000_000
+"""A result is the number of commands so far, plus this multiple of `Program.code`."""
+
+_CODE_PREFIX = b"code "  # of the extensions with which a state records who applied a command
 _READ_BYTES = 4096
 _DELAY_POLL_INTERVAL = 0.1  # seconds between checks of whether the injected delay has ended
 # Matches the one in ten client commands for which the state machine raises an exception.
@@ -41,18 +45,30 @@ class Program(NamedTuple):
     version: int = 0  # FSM version; 0 means that the FSM is not a `VersionedFSM`
     has_sessions: bool = True  # whether the FSM is wrapped in `ExactlyOnce`, in runs with sessions
     shared: int = 0  # newest version of `raft.shared`; 0 means that the FSM is not a `PartsFSM`
+    code: int = 0  # stands for the behavior of `apply`; 0 in runs without releases
+    release: str = ""  # `Config.release`
+
+
+def code_of(log: Log) -> int:
+    """Return the `Program.code` that has applied a command of a state."""
+    has_code = log.extensions.startswith(_CODE_PREFIX)
+    return int(log.extensions.removeprefix(_CODE_PREFIX)) if has_code else 0
 
 
 def pack_state(mark: bytes, logs: Sequence[Log], padding_bytes: int = 0) -> bytes:
     """Serialize a state for a snapshot, adding `padding_bytes` bytes of padding."""
-    state = [mark, [[log.index, log.term, log.data] for log in logs]]
+    rows = [[i.index, i.term, i.data, *([i.extensions] if code_of(i) else [])] for i in logs]
+    state = [mark, rows]
     return dumps([*state, bytes(padding_bytes)] if padding_bytes else state)
 
 
 def unpack_state(data: bytes) -> tuple[bytes, list[Log]]:
     """Deserialize a snapshot into its restore mark and its commands."""
     mark, logs, *_ = loads(data)
-    return mark, [Log(index, term, data=content) for index, term, content in logs]
+    return mark, [
+        Log(index, term, data=content, extensions=b"".join(code))
+        for index, term, content, *code in logs
+    ]
 
 
 class MarkedFSM(RecordingFSM):
@@ -85,6 +101,7 @@ class MarkedFSM(RecordingFSM):
         self.end_process: Callable[[], None] = lambda: None
         self._is_durable = False  # if True, already applied commands may be replayed
         self.version_in_use = 0
+        self.code = 0  # see `Program.code`
         self.padding_bytes = 0  # bytes of padding added to each snapshot
         self.delay = 0.0  # seconds per apply, snapshot and restore; infinity makes them hang
         self.sleep: Callable[[float], None] = lambda _: None
@@ -120,10 +137,18 @@ class MarkedFSM(RecordingFSM):
             return sum(each.index <= log.index for each in self._logs)
         if log.index <= self.last_index():
             self._on_violation(f"applied {log.index} after {self.last_index()}")
+        if self.code:
+            log = Log(
+                log.index, log.term, data=log.data, extensions=b"%b%d" % (_CODE_PREFIX, self.code)
+            )
         count = super().apply(log)
         if _FAILING_COMMAND.fullmatch(log.data):
             raise CommandRefusedError(f"command {log.data!r} is the {count}th")
-        return count
+        return count + CODE_FACTOR * self.code
+
+    def query(self, question: bytes) -> bytes:
+        """Return the whole state."""
+        return pack_state(self.mark, self._logs)
 
     def snapshot(self) -> FSMSnapshot:
         """Return a snapshot of the current state."""

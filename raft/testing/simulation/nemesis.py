@@ -26,22 +26,33 @@ from raft.testing.simulation.lost_writes import LostWritesTrial
 from raft.testing.simulation.membership_faults import MembershipFaults
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.reads import ReadTrials
+from raft.testing.simulation.releases import ReleaseTrials
 from raft.testing.simulation.rogue_servers import RogueServerFaults
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.state_faults import StateFaults
 from raft.testing.simulation.upgrades import UpgradeTrials
 
 Topic: TypeAlias = Literal[
-    "", "service", "forgetting", "elections", "losing", "activation", "persistent", "reads"
+    "",
+    "service",
+    "forgetting",
+    "elections",
+    "losing",
+    "activation",
+    "persistent",
+    "reads",
+    "releases",
 ]
 """Selects the modules that add faults.
 
 "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`, and "elections" `elections`.
 "activation" adds `activation`, and "losing" ends the run with the trial in `lost_writes`.
-"persistent" adds `state_faults`, and "reads" `reads`.
+"persistent" adds `state_faults`, and "reads" `reads`. "releases" runs only the deployments of
+`releases`, which aim their own faults.
 """
 
 _MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
+_MAX_DEPLOYMENT_INTERVAL = 0.2  # the same between two deployments
 _REPAIR_PROBABILITY = 0.45  # probability that all faults are repaired before the next one
 _MAX_BACKUP_READ_SECONDS = 3.0  # maximum seconds to read a backup, in `--service` runs
 _REBUILD_SECONDS = 60.0  # seconds allowed for the final repair and rebuilding
@@ -61,6 +72,7 @@ class Nemesis:
         self._upgrades: UpgradeTrials | None = None
         self._activation: ActivationTrials | None = None
         self._reads: ReadTrials | None = None
+        self.releases: ReleaseTrials | None = None
         self._groups: tuple[FaultGroup, ...] = (
             servers,
             NetworkFaults(cluster),
@@ -87,6 +99,11 @@ class Nemesis:
         elif about == "reads":
             self._reads = ReadTrials(cluster, self._operations, self.repair)
             self._groups += (self._reads,)
+        elif about == "releases":
+            for group in self._groups:
+                group.weighted_faults = []
+            self.releases = ReleaseTrials(cluster, self._operations, self._repair_groups)
+            self._groups += (self.releases,)
         elif about == "persistent":
             # This group must be repaired before `ServerFaults` restarts the servers.
             self._groups = (StateFaults(cluster), *self._groups)
@@ -133,11 +150,12 @@ class Nemesis:
             for weight, fault in group.weighted_faults
             for _ in range(weight)
         ]
+        interval = _MAX_DEPLOYMENT_INTERVAL if self.releases else _MAX_FAULT_INTERVAL
         while scheduler.now < until:
-            scheduler.sleep(scheduler.rng.random() * _MAX_FAULT_INTERVAL)
+            scheduler.sleep(scheduler.rng.random() * interval)
             if scheduler.rng.random() < _REPAIR_PROBABILITY or self._are_all_lost():
                 self.repair()
-                scheduler.sleep(scheduler.rng.random() * _MAX_FAULT_INTERVAL)
+                scheduler.sleep(scheduler.rng.random() * interval)
             if not self._are_all_lost():
                 self._inject(deck[scheduler.pick(len(deck))])
 
@@ -153,6 +171,9 @@ class Nemesis:
     def repair(self) -> None:
         """Undo all faults, so that all servers except lost ones are up and connected."""
         self._scheduler.note("repair")
+        self._repair_groups()
+
+    def _repair_groups(self) -> None:
         for group in self._groups:
             group.repair()
 

@@ -196,6 +196,7 @@ class SimNetwork:
         ] = {}  # servers of another cluster, exempt from checks
         self.messages = 0
         self.lost = 0
+        self.on_request: Callable[[Request], None] = lambda _: None  # must not block
         self.installs = 0  # snapshots acknowledged
 
     # ---- links ----
@@ -321,6 +322,7 @@ class SimNetwork:
             if isinstance(request, RequestVoteRequest):
                 last = EntryID(request.last_log_term, request.last_log_index)
                 self.invariants.decided(request.header.id, request.term, last)
+        self.on_request(request)
         is_large = isinstance(request, InstallSnapshotRequest) or (
             isinstance(request, AppendEntriesRequest) and bool(request.entries)
         )

@@ -227,7 +227,7 @@ class Operations(FaultGroup):
             return None
         self._restores += 1
         mark = b"restore-%d" % self._restores
-        logs = source.fsm.logs()
+        logs = list(filter(self._cluster.oracle.has_right_code, source.fsm.logs()))
         count = self._scheduler.pick(len(logs) + 1)
         if self._cluster.oracle.is_exactly_once:
             count = 0  # the backup has no sessions, so a retried command would apply twice

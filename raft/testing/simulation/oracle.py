@@ -9,7 +9,7 @@ user restore lies between them.
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import BinaryIO, NamedTuple
 
@@ -17,7 +17,7 @@ from raft.engine.fsm.versions import read_versions
 from raft.errors import RaftError
 from raft.interfaces import FSMSnapshot
 from raft.sessions import ExactlyOnce
-from raft.testing.simulation.machine import NO_MARK, MarkedFSM, unpack_state
+from raft.testing.simulation.machine import CODE_FACTOR, NO_MARK, MarkedFSM, code_of, unpack_state
 from raft.types import NO_INDEX, Log, ServerID, SnapshotMeta
 
 
@@ -71,6 +71,8 @@ class Oracle:
         self._applied: dict[bytes, int] = {}  # log index of every command that any FSM applied
         self._counts: dict[int, int] = {}  # number of commands in the state, by log index
         self._versions: dict[int, int] = {}  # FSM version that applied each log index
+        self.leader_codes: dict[int, int] = {}  # `Program.code` of each term's leader
+        self._terms: dict[int, int] = {}  # of the applied commands, by log index
         self.highest_version = 0  # highest FSM version that has applied a command
         self._restore_indexes: dict[bytes, int] = {NO_MARK: NO_INDEX}
         self._loaded_marks: dict[bytes, None] = {}  # restore marks that any FSM has loaded
@@ -86,6 +88,7 @@ class Oracle:
         if count is not None and self._counts.setdefault(log.index, count) != count:
             there = self._counts[log.index]
             self._fail(f"oracle: {node} holds {count} commands at {log.index}, others {there}")
+        self._terms[log.index] = log.term
         index = self._applied.setdefault(log.data, log.index)
         if self.is_exactly_once and self._is_restored_between(index, log.index):
             self._applied[log.data] = max(index, log.index)  # the restore undid the first one
@@ -99,6 +102,14 @@ class Oracle:
         if (first := self._versions.setdefault(index, version)) != version:
             self._fail(f"oracle: {node} applies {index} by version {version}, others by {first}")
         self.highest_version = max(self.highest_version, version)
+
+    def has_right_code(self, log: Log) -> bool:
+        """Return True if a state's command was applied by the code of the leader that took it."""
+        return code_of(log) == self.leader_codes.get(log.term, 0)
+
+    def _check_codes(self, what: str, logs: Sequence[Log]) -> None:
+        if log := next((each for each in logs if not self.has_right_code(each)), None):
+            self._fail(f"oracle: {what} has entry {log.index} from the wrong code {code_of(log)}")
 
     def _is_restored_between(self, one: int, other: int) -> bool:
         low, high = sorted((one, other))
@@ -115,10 +126,11 @@ class Oracle:
             reader: io.BufferedReader = io.BufferedReader(io.BytesIO(data))
             read_versions(reader)
             ExactlyOnce(inside).restore(reader)  # the table of sessions may come first
-            mark, _ = unpack_state(inside.data)
+            mark, logs = unpack_state(inside.data)
         except (ValueError, RaftError):
             return  # the backup is unreadable, so no state can descend from it
         self._restore_indexes.setdefault(mark, meta.index)
+        self._check_codes(f"snapshot {meta.id}", logs)
 
     def record_mark_loaded(self, node: ServerID, mark: bytes) -> None:
         """Record that an FSM loaded a state descending from the user restore `mark`."""
@@ -134,9 +146,10 @@ class Oracle:
             index = min(index, self._applied.get(command, index))
             self.commands.unknown.pop(command, None)
         self.commands.acknowledged[command] = index
-        if result is not None and self._counts.get(index, result) != result:
-            there = self._counts[index]
-            self._fail(f"oracle: {command!r} returned {result}, expected {there}")
+        if result is not None and index in self._counts:
+            there = self._counts[index] + CODE_FACTOR * self.leader_codes.get(self._terms[index], 0)
+            if result != there:
+                self._fail(f"oracle: {command!r} returned {result}, expected {there}")
         if self._applied.get(command) != index:
             at = self._applied.get(command)
             self._fail(f"oracle: {command!r} was acknowledged at {index}, but was applied at {at}")
@@ -172,15 +185,25 @@ class Oracle:
         Once a read has observed a user restore, every later read must observe that restore or a
         newer one, however many commands its state contains.
         """
+        self._check_read(node, fsm.mark, fsm.last_index(), floor)
+
+    def end_query(self, node: ServerID, state: bytes, floor: ReadFloor) -> None:
+        """Like `end_read`, for the result of `MarkedFSM.query`."""
+        mark, logs = unpack_state(state)
+        self._check_codes(f"a read at {node}", logs)
+        self._check_read(node, mark, logs[-1].index if logs else NO_INDEX, floor)
+
+    def _check_read(self, node: ServerID, mark: bytes, last_index: int, floor: ReadFloor) -> None:
         self.reads += 1
-        version, restore = self.version(fsm), self._restore_indexes[fsm.mark]
+        restore = self._restore_indexes[mark]
+        version = max(last_index, restore)
         if version < floor.version:
             self._fail(
                 f"oracle: stale read at {node}: version {version}, {floor.version} was known before"
             )
         if restore < floor.restore:
             self._fail(
-                f"oracle: {node} shows a state of restore {fsm.mark!r} at {restore}, but the one"
+                f"oracle: {node} shows a state of restore {mark!r} at {restore}, but the one"
                 f" at {floor.restore} was shown or acknowledged before"
             )
         self._raise_floor(version, restore)
@@ -202,6 +225,8 @@ class Oracle:
         for node, fsm in machines.items():
             begin = self._restore_indexes[fsm.mark]
             held = {log.data: log.index for log in fsm.logs()}
+            if not all(map(self.has_right_code, fsm.logs())):
+                found.append(f"{node} holds a command from the wrong code")
             if len(held) < len(fsm.logs()):
                 found.append(f"{node} holds a command twice")
             found += [

@@ -24,6 +24,7 @@ from raft.testing.simulation.machine import CommandRefusedError, FSMFactory
 from raft.testing.simulation.nemesis import Nemesis, Topic
 from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.reads import TrialNotReachedError
+from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
 from raft.types import ServerSuffrage
@@ -33,6 +34,7 @@ TIMEOUT = 0.4  # heartbeat and election timeout, in seconds
 _CLIENTS = 4
 _STALE_READ_CLIENTS = 2
 _MAX_THINK_TIME = 0.12  # maximum seconds between a response and the client's next request
+_MAX_ROAMING_THINK_TIME = 0.6  # the same in `--releases` runs
 _MAX_STALE_READ_INTERVAL = 0.1  # maximum seconds between checks for a stale leader
 _CLIENT_TIMEOUTS = (0.5, 6.0)  # client timeouts in seconds; the short one causes early retries
 _READ_PROBABILITY = 0.2  # probability that a client request is a read
@@ -142,10 +144,11 @@ def run_seed(
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
     scenario.cluster.has_durable_fsms = (
         machine is None
-        and about not in ("losing", "persistent", "reads")
+        and about not in ("losing", "persistent", "reads", "releases")
         and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
     )
     has_sessions = about == "activation" or (about == "persistent" and seed % 2 == 1)
+    has_sessions |= about == "releases" and seed % 4 == 1
     if machine is not None:
         scenario.cluster.machines = (machine, machine)
     elif seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1 or has_sessions:
@@ -158,7 +161,10 @@ def run_seed(
     was_gc_enabled = gc.isenabled()
     gc.disable()  # finalizers would otherwise run at nondeterministic times
     try:
-        with scaled_byte_limits() if about == "service" else nullcontext():
+        with (
+            scaled_byte_limits() if about == "service" else nullcontext(),
+            fewer_heartbeats() if about == "releases" else nullcontext(),
+        ):
             scheduler.run(scenario.run, limit=_MAX_RUN_SECONDS)
     except Exception as error:
         notes = "\n".join(list(scheduler.trace.notes)[-_TRACE_EVENTS_SHOWN:])
@@ -195,6 +201,8 @@ class Scenario:
         self._nemesis = Nemesis(
             self.cluster, about, is_forgetful=seed // 2 % _LEASE_SEED_PERIOD == 4
         )
+        if self._nemesis.releases is not None:
+            self._nemesis.releases.write = self._probe
         self.has_operation_ids = False
         self._leader_hint: SimServer | None = None
         self._is_closing = False
@@ -209,12 +217,14 @@ class Scenario:
         for server in cluster.servers.values():
             server.start()
         world = scheduler.current_task().process
+        is_light = self._about == "releases"  # many short runs find more there than a few long ones
+        make_client = self._roaming_client if is_light else self._client
         clients = [
-            world.spawn(f"client-{number}", self._client(number)) for number in range(_CLIENTS)
+            world.spawn(f"client-{number}", make_client(number)) for number in range(_CLIENTS)
         ]
         clients += [
             world.spawn(f"doubter-{number}", self._stale_read_client(number))
-            for number in range(_STALE_READ_CLIENTS)
+            for number in range(0 if is_light else _STALE_READ_CLIENTS)
         ]
         self._nemesis.run_required_trials()
         self._nemesis.run(scheduler.now + self._seconds)
@@ -227,7 +237,8 @@ class Scenario:
             client.join()
         self._wait_for_lagging_servers()
         self._check_server_can_join()
-        self._rotate_leadership()
+        if not is_light:
+            self._rotate_leadership()
         cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
         self._check_end()
         if self._about == "losing":
@@ -251,7 +262,8 @@ class Scenario:
             self._nemesis.rebuilt,
             cluster.network.messages,
             self._recovery,
-            self._nemesis.counts,
+            self._nemesis.counts
+            | (self._nemesis.releases.counts if self._nemesis.releases else {}),
         )
 
     # ---- clients ----
@@ -268,6 +280,30 @@ class Scenario:
                 self._scheduler.sleep(self._scheduler.rng.random() * _MAX_THINK_TIME)
 
         return run
+
+    def _roaming_client(self, number: int) -> Callable[[], None]:
+        """Return a client task that calls or queries any member, including those that stand by."""
+
+        def run() -> None:
+            count, rng = 0, self._scheduler.rng
+            while not self._is_closing:
+                count += 1
+                members = [s for s in self.cluster.live_servers() if s in self._members(s)]
+                if members and number % 2:
+                    self._query_at(rng.choice(members))
+                elif members:
+                    self._send(b"c%d-%d" % (number, count), rng.choice(members))
+                self._scheduler.sleep(rng.random() * _MAX_ROAMING_THINK_TIME)
+
+        return run
+
+    def _query_at(self, server: SimServer) -> None:
+        floor = self.oracle.begin_read()
+        has_ended, outcome = server.call(lambda node: node.query(b"", 2.0), 3.0)
+        if isinstance(outcome, bytes):
+            self.oracle.end_query(server.id, outcome, floor)
+        elif has_ended and not isinstance(outcome, RaftError | TimeoutError):
+            self._scheduler.stop(UnknownAnswerError(f"unexpected result for a query: {outcome!r}"))
 
     def _pick_server(self) -> SimServer | None:
         """Choose a server for a request, usually the last known leader. None if none is up."""
@@ -320,6 +356,8 @@ class Scenario:
 
         is_sent_again = self.oracle.is_exactly_once
         send = call if self._scheduler.pick(4) == 0 or is_sent_again else apply
+        if self._about == "releases" and not server.is_leader():
+            send = call
         for _ in range(_MAX_ATTEMPTS):
             has_ended, outcome = server.call(send, self._scheduler.rng.choice(_CLIENT_TIMEOUTS))
             self._record_outcome(command, server, has_ended, outcome)
@@ -387,9 +425,10 @@ class Scenario:
         """Restart stopped servers, and return True if the leader applies a test command."""
         self.cluster.revive()
         leader = self.cluster.leader()
-        if leader is None:
-            return False
-        return self._send(b"probe-%d" % round(self._scheduler.now * 1e6), leader)
+        return leader is not None and self._probe(leader)
+
+    def _probe(self, server: SimServer) -> bool:
+        return self._send(b"probe-%d" % round(self._scheduler.now * 1e6), server)
 
     def _wait_for_lagging_servers(self) -> None:
         """Wait for equal logs, and restart the time limit once if the leader changes.

@@ -1,0 +1,267 @@
+"""Deployments under `Config.release`, each with a fault aimed at one stage, for `--releases` runs.
+
+Each release has its own *code*, a number that the state machine stores with every command and adds
+to every result. The oracle checks it in results, reads and snapshots. Releases are adopted and
+turned off with unchanged code, as the manual demands.
+
+Service must resume by itself, unless a disk was lost or a host got other code without an
+undisturbed clean stop. Then it must resume once the release that a message names has run.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from unittest.mock import patch
+
+from raft.engine.fsm.releases import SEALED, parse_release_entry
+from raft.engine.replication import heartbeat
+from raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Request, TimeoutNowRequest
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.fault_limits import (
+    can_tolerate_loss_of,
+    possible_configurations,
+    would_detect_disk_loss,
+)
+from raft.testing.simulation.faults import FaultGroup
+from raft.testing.simulation.machine import Program
+from raft.testing.simulation.operations import Operations
+from raft.testing.simulation.runtime import SimRuntime
+from raft.testing.simulation.transport import SimTransport
+from raft.types import ServerID
+
+STAGES = ("standby", "sealing", "sealed", "transfer", "handover", "opening")
+_RECOVERY_SECONDS = 20.0  # allows for a switch that is given up
+_STOP_SECONDS = 60.0
+_MAX_FAULT_SECONDS = 1.5
+_ADVICE_SECONDS = 1.0  # for which the advice must stand before the operator follows it
+_ADVICE = re.compile(r"Run r(\d+) once more")
+
+
+class ReleaseTrials(FaultGroup):
+    """Acts as the operator who deploys, and injects the faults that a deployment meets."""
+
+    def __init__(
+        self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
+    ) -> None:
+        """`repair` is a callback that undoes all faults."""
+        super().__init__(cluster)
+        self._operations, self._repair, self._rng = operations, repair, cluster.scheduler.rng
+        self._newest_code = 1
+        self._target = self._previous = _program(1, has_name=self._scheduler.pick(4) > 0)
+        self._installed: dict[ServerID, Program] = {}
+        self._stage = ""  # at which the next fault strikes
+        self._may_need_advice = False
+        self._advice = "", 0.0  # the code that a message names, and since when
+        self.write: Callable[[SimServer], bool] = bool  # returns True if it was acknowledged
+        self.counts = dict.fromkeys([*STAGES, "adoption", "turning_off", "rollback", "advice"], 0)
+        self.weighted_faults = [(5, self.roll_out), (2, self.stop_all), (1, self.install_and_crash)]
+        cluster.has_persistent_fsms = self._scheduler.pick(4) == 0
+        cluster.choose_program = lambda server: self._installed.setdefault(server.id, self._target)
+        cluster.network.on_request, self._scheduler.on_step = self._on_request, self._on_step
+
+    # ---- deployments ----
+
+    def roll_out(self) -> None:
+        """Restart host by host, with or without waiting for service. Sometimes turn back."""
+        servers, is_patient = self._begin(), self._scheduler.pick(3)
+        steps = [(server, self._target) for server in servers]
+        if self._scheduler.pick(4) == 0:
+            del steps[1 + self._scheduler.pick(len(steps)) :]
+            self._target, self._previous = self._previous, self._target
+            steps += [(server, self._target) for server, _ in steps]
+            self.counts["rollback"] += 1
+        for server, program in steps:
+            self._stop(server)
+            self._install(server, program)
+            if is_patient:
+                self._expect(partial(self._serves, server), f"service after {server} restarted")
+        self._finish()
+
+    def stop_all(self) -> None:
+        """Stop all hosts, together or in turn, and start them with the new code."""
+        servers, in_turn, stops = self._begin(), self._scheduler.pick(2), []
+        for server in servers:
+            stops.append(self._driver_process.spawn("stop", partial(self._stop, server)))
+            stops[-1].join(_STOP_SECONDS if in_turn else 0.01 * self._rng.random())
+        for stop in stops:
+            stop.join()
+        for server in servers:
+            self._install(server, self._target)
+        self._finish()
+
+    def install_and_crash(self) -> None:
+        """Cut the power after the new code was installed on all hosts."""
+        servers, self._may_need_advice = self._begin(), True
+        for server in servers:
+            server.crash()
+        for server in servers:
+            self._install(server, self._target)
+        self._finish()
+
+    def _begin(self) -> list[SimServer]:
+        """Choose the next release and the stage of its fault. Return the hosts in random order."""
+        self._expect(self._is_deployed, "the present release")
+        old, kind = self._target, self._scheduler.pick(6)
+        if not old.release or kind == 0:
+            self._target = _program(old.code, has_name=not old.release)
+            self.counts["turning_off" if old.release else "adoption"] += 1
+        elif kind < 3 and self._previous.code != old.code:
+            self._target = self._previous
+            self.counts["rollback"] += 1
+        else:
+            self._newest_code += 1
+            self._target = _program(self._newest_code)
+        self._previous, self._may_need_advice = old, False
+        self._stage = self._rng.choice(STAGES if len(self._voters()) > 1 else ("sealed", ""))
+        return self._targets.random_servers(len(self._cluster.servers))
+
+    def _stop(self, server: SimServer) -> None:
+        self._scheduler.note(f"stop {server}")
+        was_disturbed, faults = self._is_disturbed(), len(self.tasks)
+        server.call(lambda node: node.shutdown().result(), _STOP_SECONDS)
+        self._may_need_advice |= was_disturbed or len(self.tasks) > faults
+        server.crash()
+
+    def _install(self, server: SimServer, program: Program) -> None:
+        server.crash()
+        for host in self._cluster.network.hosts.values():
+            if isinstance(host, SimTransport):
+                host.reset_pipelines_to(server.address)
+        self._installed[server.id] = program
+        server.start()
+
+    def _finish(self) -> None:
+        """Replace any release that ran on advice, and expect all members to serve the new one."""
+        while True:
+            self._expect(self._serves, "service after the deployment")
+            self._stage = ""
+            servers = self._cluster.servers.values()
+            if not (behind := [s for s in servers if self._installed[s.id] != self._target]):
+                break
+            self._may_need_advice = False
+            self._stop(behind[0])
+            self._install(behind[0], self._target)
+        self._expect(self._is_deployed, f"all voters to apply with {self._target}")
+
+    # ---- service ----
+
+    def _voters(self) -> list[SimServer]:
+        ids = {s.id for each in possible_configurations(self._cluster) for s in each.voters()}
+        return [s for s in self._cluster.servers.values() if s.id in ids and not s.lost]
+
+    def _is_disturbed(self) -> bool:
+        return any(task.is_alive() for task in self.tasks) or not self._operations.is_idle()
+
+    def _serves(self, server: SimServer | None = None) -> bool:
+        voters = self._voters()
+        return self.write(server if server and server in voters else self._rng.choice(voters))
+
+    def _is_deployed(self) -> bool:
+        state = "active" if self._target.release else ""
+        return all(s.node and s.node._core.release_report().state == state for s in self._voters())
+
+    def _expect(self, predicate: Callable[[], bool], what: str) -> None:
+        def is_met() -> bool:
+            if self._is_disturbed():
+                return False
+            self._repair()
+            return not self._follow_advice() and predicate() and not self._is_disturbed()
+
+        self._cluster.wait_for(is_met, _RECOVERY_SECONDS, what)
+
+    def _follow_advice(self) -> bool:
+        """Return True if a message asks for a release that no voter runs. If it lasts, obey it."""
+        if not self._may_need_advice:
+            return False
+        voters, now = self._voters(), self._scheduler.now
+        asked = self._cluster.leader() or voters[0]
+        _, findings = asked.call(lambda node: node.explain(), _STOP_SECONDS)
+        found = _ADVICE.search(f"{findings} {asked.refusal}")
+        is_missing = found and all(s.program.release != f"r{found[1]}" for s in voters)
+        code = found[1] if found and is_missing else ""
+        if code != self._advice[0]:
+            self._advice = code, now
+        elif code and now > self._advice[1] + _ADVICE_SECONDS:
+            self.counts["advice"] += 1
+            self._may_need_advice, self._advice = False, ("", now)
+            self._scheduler.note(f"advice of {asked}: run r{code}")
+            self._install(self._rng.choice(voters), _program(int(code)))
+        return bool(code)
+
+    # ---- faults ----
+
+    def _on_step(self, process: SimRuntime) -> None:
+        self._cluster.check(process)
+        server = self._cluster.servers.get(process.name)
+        if server is not None and server.node is not None:
+            core = server.node._core
+            found = core.fsm.checks.record.findings
+            if found.changed or found.disputed or found.results_vary or core.result_finding:
+                self._cluster.invariants.fail(f"accusation: {server} reports other results")
+            if self._stage == "standby" and core.fsm.standby():
+                self._reach("standby", server.id)
+            elif core.features.release.label == SEALED:
+                self._reach("sealed", server.id)
+
+    def _on_request(self, request: Request) -> None:
+        if isinstance(request, AppendEntriesRequest):
+            for label, _ in filter(None, map(parse_release_entry, request.entries)):
+                self._reach("sealing" if label == SEALED else "opening", request.header.id)
+        elif isinstance(request, InstallSnapshotRequest):
+            self._reach("transfer", request.header.id)
+        elif isinstance(request, TimeoutNowRequest):
+            node = self._cluster.servers[request.header.id].node
+            if node is not None and node._core.features.release.label == SEALED:
+                self._reach("handover", request.header.id)
+
+    def _reach(self, stage: str, server_id: ServerID) -> None:
+        """Schedule the fault if it waits for this stage. Does not block."""
+        if stage == self._stage:
+            self._stage = ""
+            self.counts[stage] += 1
+            strike = partial(self._strike, stage, self._cluster.servers[server_id])
+            self._scheduler.call_later(
+                self._rng.choice((0.0, 0.005, 0.03)) * self._rng.random(),
+                lambda: self.tasks.append(self._driver_process.spawn("strike", strike)),
+            )
+
+    def _strike(self, stage: str, actor: SimServer) -> None:
+        cluster, crashed = self._cluster, []
+        victim = self._rng.choice((actor, self._targets.leader(), self._targets.random_server()))
+        kind = self._rng.choice(("crash", "power", "partition", "members", "restore", "disk"))
+        self._scheduler.note(f"fault {kind} stage={stage} victim={victim}")
+        if kind == "partition":
+            cluster.cut_off([victim, *self._targets.random_servers(self._scheduler.pick(2))])
+        elif kind == "members":
+            self._operations.change_membership()
+        elif kind == "restore":
+            self._operations.restore()
+        elif (
+            kind == "disk" and self._operations.is_idle() and can_tolerate_loss_of(cluster, victim)
+        ):
+            self._may_need_advice = True
+            if would_detect_disk_loss(cluster, victim):
+                victim.restart_with_data_loss()
+            else:
+                victim.mark_lost("its disk is gone")
+                victim.disk.wipe()
+        else:
+            crashed = cluster.live_servers() if kind == "power" else [victim]
+        for server in crashed:
+            server.crash()
+        self._scheduler.sleep(_MAX_FAULT_SECONDS * self._rng.random())
+        cluster.network.heal()
+        for server in crashed:
+            server.start()
+
+
+def fewer_heartbeats() -> AbstractContextManager[object]:
+    """Make runs cheaper, and the leader's reports older. Affects the whole process."""
+    return patch.multiple(heartbeat, _HEARTBEATS_PER_TIMEOUT=4, _HEARTBEATS_PER_LEASE=3)
+
+
+def _program(code: int, *, has_name: bool = True) -> Program:
+    return Program(code=code, release=f"r{code}" if has_name else "")
