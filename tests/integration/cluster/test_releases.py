@@ -266,6 +266,26 @@ def test_after_all_hosts_crash_the_named_release_runs_once_on_any_host(host):
         wait_for(lambda: site.write() == "b")
 
 
+def crash_into(site, name):
+    site.crash(*site)
+    for member in site:
+        site.deploy(member, name)
+    return site.cluster.followers()
+
+
+def test_of_servers_that_all_stand_by_the_one_with_the_newest_snapshot_leads():
+    with running() as site:
+        n1, n2, n3 = site
+        wait_for(lambda: all(member.snapshots.list() for member in site))
+        site.write(n3)
+        n3.node.snapshot().result(ANSWER)
+        n3.config.heartbeat_timeout = n3.config.election_timeout = 20 * HEARTBEAT
+        crash_into(site, "b")
+        wait_for(lambda: len({member.snapshots.list()[0].index for member in site}) == 1)
+        site.deploy(n1, "a")
+        wait_for(lambda: site.write(n2) == "b")
+
+
 def test_the_only_host_refuses_new_code_after_a_crash_and_names_the_way_out():
     with running(1) as site:
         (member,) = site

@@ -67,7 +67,6 @@ class CaretakerHandover:
         self._transfers = transfers
         has_others = core.membership.latest.has_other_voter(core.local_id)
         self.is_active = has_others and core.fsm.restores.failure is not None
-        self._began_at = core.runtime.monotonic()
         self._asked_at: dict[ServerID, float] = {}
 
     def rejection(self) -> LeadershipTransferInProgressError | None:
@@ -91,16 +90,14 @@ class CaretakerHandover:
         responsive, healthy = self._peers.responsive_voters(), self._peers.healthy_voters()
         reports = {each.id: Report.decode(each.release) for each in core.peer_headers()}
         reports = {i: reports.get(i, Report()) for i in responsive}
-        if all(each.state == "standby" for each in reports.values()):
-            own = core.release_report().needs
-            is_behind = own and any(each.needs > own for each in reports.values())
-            is_due = now > self._began_at + _HEALTH_RETRY_TIMEOUTS * core.config.election_timeout
-            return "another voter may have a newer snapshot" if is_behind and is_due else ""
+        heirs = [i for i, each in reports.items() if each.can_apply()]
+        if not heirs and (own := core.release_report().needs):
+            # All stand by. The one that has come furthest has the snapshot that the others need.
+            heirs = [i for i, each in reports.items() if each.needs > own]
         ready = [
             peer
             for peer in core.peers()
-            if peer.id in responsive
-            and reports[peer.id].can_apply()
+            if peer.id in heirs
             and peer.lag == 0
             and now - self._asked_at.get(peer.id, -math.inf) >= core.config.election_timeout
         ]
