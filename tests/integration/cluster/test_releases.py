@@ -273,6 +273,14 @@ def crash_into(site, name):
     return site.cluster.followers()
 
 
+def test_the_named_release_hands_the_state_over_even_if_it_is_stopped_at_once():
+    with running() as site:
+        host, _ = crash_into(site, "b")
+        site.deploy(host, "a")
+        site.deploy(host, "b")
+        assert site.write() == "b"
+
+
 def test_of_servers_that_all_stand_by_the_one_with_the_newest_snapshot_leads():
     with running() as site:
         n1, n2, n3 = site
