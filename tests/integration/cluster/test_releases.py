@@ -234,6 +234,18 @@ def test_a_cluster_adopts_releases_and_drops_them(wrap):
         assert not reader.read().startswith(LABEL_PREFIX)
 
 
+def test_a_server_that_never_had_a_name_stands_by_until_releases_are_turned_off():
+    with running(wrap=unwrapped, trailing_logs=0) as site:
+        old, leader, n4 = list(site), site.cluster.leader().node, site.cluster.add()
+        leader.snapshot().result(ANSWER)
+        n4.stable.set(b"HadRelease", b"")  # `add` has started it with the name
+        site.deploy(n4, "", code="a")
+        leader.add_nonvoter(n4.id, n4.address).result(ANSWER)
+        wait_for(n4.snapshots.list)
+        site.roll_out("", [n4, *old], code="a")
+        site.await_states(None, None, None, None)
+
+
 @pytest.mark.parametrize("name", ["auto", "two words", "-", "ü", "x" * 129, 7])
 def test_a_bad_name_is_refused(name):
     with pytest.raises(InvalidConfigError, match=r"git rev-parse|must be a string"):
