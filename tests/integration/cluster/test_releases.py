@@ -436,6 +436,17 @@ def test_a_standby_node_serves_nothing_from_its_own_state():
                 future.result(ANSWER)
 
 
+def test_a_relayed_query_waits_for_the_state_machine_of_the_leader():
+    with standing_by() as (site, node):
+        leader = site.cluster.leader()
+        (follower,) = [each for each in site if each.node not in (node, leader.node)]
+        apply = leader.fsm.fsm.apply
+        leader.fsm.fsm.apply = lambda log: time.sleep(HEARTBEAT) or apply(log)
+        for _ in range(3):
+            site.write(follower)
+        assert node.query(b"") == site.acknowledged
+
+
 def test_a_non_voter_relays_too():
     with standing_by() as (site, _):
         site.cluster.leader().node.demote_voter("n1").result(ANSWER)
