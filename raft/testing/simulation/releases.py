@@ -36,6 +36,8 @@ STAGES = ("standby", "sealing", "sealed", "transfer", "handover", "opening")
 _RECOVERY_SECONDS = 20.0  # allows for a switch that is given up
 _STOP_SECONDS = 60.0
 _MAX_FAULT_SECONDS = 1.5
+_MAX_FSM_DELAY = 0.1  # seconds per call of a slow state machine
+_LONG_LOG = 1000  # trailing entries, with which a new server replays all earlier releases
 _ADVICE_SECONDS = 1.0  # for which the advice must stand before the operator follows it
 _ADVICE = re.compile(r"Run r(\d+) once more")
 
@@ -59,8 +61,14 @@ class ReleaseTrials(FaultGroup):
         self.counts = dict.fromkeys([*STAGES, "adoption", "turning_off", "rollback", "advice"], 0)
         self.weighted_faults = [(5, self.roll_out), (2, self.stop_all), (1, self.install_and_crash)]
         cluster.has_persistent_fsms = self._scheduler.pick(4) == 0
-        cluster.choose_program = lambda server: self._installed.setdefault(server.id, self._target)
+        self._has_long_logs = self._scheduler.pick(2) > 0
+        cluster.choose_program = self._choose_program
         cluster.network.on_request, self._scheduler.on_step = self._on_request, self._on_step
+
+    def _choose_program(self, server: SimServer) -> Program:
+        if self._has_long_logs:
+            server.config.trailing_logs = _LONG_LOG
+        return self._installed.setdefault(server.id, self._target)
 
     # ---- deployments ----
 
@@ -132,6 +140,8 @@ class ReleaseTrials(FaultGroup):
                 host.reset_pipelines_to(server.address)
         self._installed[server.id] = program
         server.start()
+        if server.fsm is not None and self._scheduler.pick(3) == 0:
+            server.fsm.delay = _MAX_FSM_DELAY * self._rng.random()
 
     def _finish(self) -> None:
         """Replace any release that ran on advice, and expect all members to serve the new one."""
@@ -188,7 +198,13 @@ class ReleaseTrials(FaultGroup):
             self.counts["advice"] += 1
             self._may_need_advice, self._advice = False, ("", now)
             self._scheduler.note(f"advice of {asked}: run r{code}")
-            self._install(self._rng.choice(voters), _program(int(code)))
+            host = self._rng.choice(voters)
+            former = host.program
+            self._install(host, _program(int(code)))
+            if self._scheduler.pick(2):  # "it hands the state over when it is stopped"
+                self._scheduler.sleep(_ADVICE_SECONDS * self._rng.random())
+                self._stop(host)
+                self._install(host, former)
         return bool(code)
 
     # ---- faults ----
@@ -220,7 +236,7 @@ class ReleaseTrials(FaultGroup):
     def _reach(self, stage: str, server_id: ServerID) -> None:
         """Schedule the fault if it waits for this stage. Does not block."""
         if stage == self._stage:
-            self._stage = ""
+            self._stage = self._rng.choice(STAGES) if self._scheduler.pick(2) else ""
             self.counts[stage] += 1
             strike = partial(self._strike, stage, self._cluster.servers[server_id])
             self._scheduler.call_later(
