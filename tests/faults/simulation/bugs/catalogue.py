@@ -17,6 +17,7 @@ from tests.faults.simulation.bugs import (
     members,
     persistent,
     reads,
+    releases,
     reviewed,
     service,
     snapshots,
@@ -29,6 +30,7 @@ TOPICS |= dict.fromkeys(losing.BUGS, "losing")
 TOPICS |= dict.fromkeys(activation.BUGS, "activation")
 TOPICS |= dict.fromkeys(reads.BUGS, "reads")
 TOPICS |= dict.fromkeys(persistent.BUGS, "persistent")
+TOPICS |= dict.fromkeys(releases.BUGS, "releases")
 
 BUGS = (
     *elections.BUGS,
@@ -57,4 +59,5 @@ SIMULATED = {
     "consent ends with the connection": "liveness",
     "asker counts in any term": "oracle",
     "state on disk gets entries twice": "invariant",
+    "any release applies the log": "oracle",
 }

@@ -1,0 +1,34 @@
+"""Seeded bugs in deployments under `Config.release`. Runs with `--releases` find them."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+_TESTS = "tests/integration/cluster/test_releases.py::"
+
+BUGS = (
+    bug(
+        "any release applies the log",
+        "the last host of a rollout goes on applying commands with the old code",
+        "VersionTracker.next_batch",
+        "self.release.check(labels[0], log.index)",
+        "pass",
+        caught_by=f"{_TESTS}test_the_cluster_switches_at_the_second_of_three_hosts",
+    ),
+    bug(
+        "caretaker lets the open release stop",
+        "the release that a message had named was started and stopped, and sealed nothing",
+        "Deployments.may_stop",
+        "return not report.can_apply()",
+        "return True",
+        caught_by=f"{_TESTS}test_the_named_release_hands_the_state_over_even_if_it_is_stopped_at_once",
+    ),
+    bug(
+        "standby leader keeps its older snapshot",
+        "all servers stood by, and the one with the newest snapshot was never elected",
+        "CaretakerHandover.on_tick",
+        "if each.needs > own",
+        "if False",
+        caught_by=f"{_TESTS}test_of_servers_that_all_stand_by_the_one_with_the_newest_snapshot_leads",
+    ),
+)
