@@ -134,7 +134,8 @@ class MarkedFSM(RecordingFSM):
         """Record a command."""
         self._sleep_for_delay()
         if self._is_durable and log.index <= self.last_index():
-            return sum(each.index <= log.index for each in self._logs)
+            held = [each for each in self._logs if each.index <= log.index]
+            return len(held) + CODE_FACTOR * sum(map(code_of, held[-1:]))
         if log.index <= self.last_index():
             self._on_violation(f"applied {log.index} after {self.last_index()}")
         if self.code:

@@ -144,7 +144,8 @@ def run_seed(
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
     scenario.cluster.has_durable_fsms = (
         machine is None
-        and about not in ("losing", "persistent", "reads", "releases")
+        and about not in ("losing", "reads")
+        and not scenario.cluster.has_persistent_fsms
         and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
     )
     has_sessions = about == "activation" or (about == "persistent" and seed % 2 == 1)
