@@ -186,6 +186,18 @@ def test_all_hosts_stop_and_start_with_new_code(count, at_once):
         assert site.write() == "b"
 
 
+def test_a_stopping_leader_does_not_count_on_a_voter_that_has_just_gone():
+    with running() as site:
+        leader, (gone, last) = site.cluster.leader(), site.cluster.followers()
+        wait_for(lambda: leader.node.stats()["releases"].count("active") == 3)
+        site.crash(gone)
+        site.cluster.stop(leader)
+        site.cluster.stop(last)
+        for member in site:
+            site.deploy(member, "b")
+        assert site.write() == "b"
+
+
 def test_a_clean_stop_calls_snapshot_once():
     with running(1) as site:
         (member,) = site

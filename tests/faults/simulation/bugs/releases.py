@@ -18,7 +18,7 @@ BUGS = (
     bug(
         "caretaker lets the open release stop",
         "the release that a message had named was started and stopped, and sealed nothing",
-        "Deployments.may_stop",
+        "Deployments._is_dispensable",
         "return not report.can_apply()",
         "return True",
         caught_by=f"{_TESTS}test_the_named_release_hands_the_state_over_even_if_it_is_stopped_at_once",
