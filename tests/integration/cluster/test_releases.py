@@ -218,6 +218,16 @@ def test_of_three_releases_one_applies():
         site.await_states("standby", "active", "active")
 
 
+def test_a_queued_demotion_does_not_take_the_last_vote_of_the_open_release():
+    with running(1) as site:
+        node, n2 = site.cluster["n1"].node, site.cluster.add()
+        site.deploy(n2, "b")
+        node.add_nonvoter(n2.id, n2.address).result(ANSWER)
+        node.add_voter(n2.id, n2.address)
+        with pytest.raises(NotAppliedError, match="only voter that has the current state"):
+            node.demote_voter("n1").result(ANSWER)
+
+
 def test_a_host_that_was_down_and_a_new_one_get_a_snapshot():
     with running() as site:
         n1, n2, n3 = site

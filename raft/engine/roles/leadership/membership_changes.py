@@ -74,6 +74,7 @@ class MembershipChanges:
         upgrades: Upgrades,
         dispatch: Callable[[Apply], int],
         may_change: Callable[[], bool],
+        reason_to_keep_vote: Callable[[], str],
     ) -> None:
         self._core = core
         self._commitment = commitment
@@ -81,6 +82,7 @@ class MembershipChanges:
         self._upgrades = upgrades
         self._dispatch = dispatch
         self._may_change = may_change
+        self._reason_to_keep_vote = reason_to_keep_vote
         self._queue: deque[ChangeConfiguration] = deque()
         self._held = HeldChanges(core, peers)
         self._catching_up: dict[ServerID, _CatchUp] = {}
@@ -140,7 +142,7 @@ class MembershipChanges:
 
         Return "" if the change is safe. Without a majority, the change could never be undone. An
         unreachable voter can always be removed, because that does not make a quorum harder to
-        reach.
+        reach. The leader also keeps its vote while no other voter could apply commands.
         """
         core, leaver = self._core, message.server_id
         voters = {server.id for server in core.membership.latest.voters()}
@@ -149,7 +151,7 @@ class MembershipChanges:
         remaining = voters - {leaver}
         silent = remaining - self._peers.counting_servers()
         if not silent or 2 * len(silent) < len(remaining):
-            return ""
+            return self._reason_to_keep_vote() if remaining and leaver == core.local_id else ""
         return (
             f"without {leaver} no command would work, because {', '.join(sorted(silent))} of"
             f" {', '.join(sorted(remaining))} cannot count toward a quorum. Fix or remove those"
