@@ -503,6 +503,23 @@ def test_a_standby_node_compacts_its_log():
         stays_so(site.cluster, "readiness", 3 * HEARTBEAT, node.is_ready)
 
 
+def test_a_broken_transfer_does_not_hide_that_an_earlier_snapshot_was_never_restored():
+    with standing_by() as (site, node):
+        n1, leader, attempts = site.cluster["n1"], site.cluster.leader().node, []
+        meta, _ = leader.snapshot().open()
+        wait_for(lambda: node._core.state.published().last_snapshot.index == meta.index)
+        n1.snapshots.create = lambda *_, **__: attempts.append(1) or 1 / 0
+        site.write()
+        leader.snapshot().result(ANSWER)
+        wait_for(lambda: attempts)
+        stays_so(site.cluster, "readiness", HEARTBEAT, node.is_ready)
+        site.cluster.stop(n1)
+        del n1.snapshots.create
+
+        n1.config.no_snapshot_restore_on_start = True
+        site.roll_out("a", [n1])
+
+
 def test_the_leader_checks_the_sender_of_relayed_commands():
     with standing_by() as (site, _):
         leader = site.cluster.leader()
