@@ -30,6 +30,7 @@ class History:
         self.done: list[Operation] = []
         self.outcomes: Counter[str] = Counter()
         self.follower_reads: Counter[str] = Counter()  # answered reads, by the method used
+        self.stamps: dict[str, str] = {}  # the results of `StampedRegisters`, by the written value
 
     def next_client(self) -> int:
         """Return a number for a client. Who got no answer goes on under a new one."""
@@ -159,6 +160,8 @@ class Client:
         operation = self._operation(order, called, returned, answer)
         if order["do"] == "read":
             self._last_read[order["key"]] = answer
+        elif isinstance(answer, str):
+            self._history.stamps[order["value"]] = answer
         self._history.note("acknowledged", operation)
 
     def _operation(
@@ -173,7 +176,7 @@ class Client:
             returned,
             answer if kind is Kind.READ else order["value"],
             order.get("expected"),
-            swapped=kind is Kind.CAS and answer is True,
+            swapped=kind is Kind.CAS and bool(answer),
         )
 
 

@@ -50,6 +50,7 @@ ENQUEUE_SECONDS = 0.5
 ANSWER_SECONDS = 3.0
 CHANGE_SECONDS = 10.0
 WATCH_SECONDS = 0.2
+STAMP = " was applied by "
 LIBC = ctypes.PyDLL(None)  # keeps the interpreter's lock during a call, unlike CDLL
 
 
@@ -68,6 +69,7 @@ class Settings:
     has_parts: bool = False  # clients use `raft.shared`
     version: int = 0  # of the registers; those of version 0 are not a `VersionedFSM`
     has_bank: bool = False  # the state machine is the `SQLiteFSM` in `bank`
+    release: str = ""  # `Config.release`; the registers are then `StampedRegisters`
 
     @property
     def address(self) -> str:
@@ -112,6 +114,22 @@ class Registers:
         while piece := reader.read(1 << 20):
             pieces.append(piece)
         self.values = json.loads(b"".join(pieces))
+
+
+class StampedRegisters(Registers):
+    """Registers whose results and state say which release applied each write, at which index."""
+
+    def __init__(self, release: str) -> None:
+        super().__init__()
+        self._release = release
+
+    def apply(self, log: Log) -> bool | str:
+        """Return the stamp in place of True, and keep it as a key without values."""
+        if not super().apply(log):
+            return False
+        stamp = f"{self._release}@{log.index}"
+        self.values[f"{json.loads(log.data)[1]}{STAMP}{stamp}"] = ""
+        return stamp
 
 
 def registers_of(known: int) -> Registers:
@@ -176,15 +194,15 @@ class Member:
         except (RaftError, TimeoutError) as error:
             return {"unknown": repr(error)}
 
-    def _do_write(self, key: str, value: str) -> bool:
+    def _do_write(self, key: str, value: str) -> bool | str:
         return self._apply([key, value])
 
-    def _do_cas(self, key: str, expected: str | None, value: str) -> bool:
+    def _do_cas(self, key: str, expected: str | None, value: str) -> bool | str:
         return self._apply([key, value, expected])
 
-    def _apply(self, command: list[str | None]) -> bool:
+    def _apply(self, command: list[str | None]) -> bool | str:
         data = json.dumps(command).encode()
-        return bool(self._node.apply(data, ENQUEUE_SECONDS).result(ANSWER_SECONDS))
+        return self._node.apply(data, ENQUEUE_SECONDS).result(ANSWER_SECONDS) or False
 
     def _do_read(self, key: str) -> str | None:
         if not self._settings.reads_are_stale:
@@ -203,14 +221,15 @@ class Member:
         return self._machine.fsm.audit(name)
 
     def _do_status(self) -> dict[str, Any]:
-        node = self._node
+        node, stats = self._node, self._node.stats()
         return {
             "state": str(node.state()),
             "term": node.current_term(),
             "applied": node.applied_index(),
             "last": node.last_index(),
             "servers": {s.id: s.suffrage.name for s in self._configuration().servers},
-            "installs": int(node.stats()["last_snapshot_index"]),
+            "installs": int(stats["last_snapshot_index"]),
+            "release": stats.get("release_state"),
         }
 
     def _do_state(self) -> list[Any]:
@@ -326,6 +345,8 @@ def configuration_of(settings: Settings) -> Config:
     if settings.timeout:
         config.heartbeat_timeout = config.election_timeout = settings.timeout
         config.leader_lease_timeout = 0.75 * settings.timeout
+    if settings.release:
+        config.release = settings.release
     return config
 
 
@@ -369,7 +390,8 @@ def main(settings: Settings) -> None:
         logs: LogStore = store
         if settings.has_segments:
             logs = opened.enter_context(SegmentLog(folder / "log", store))
-        registers = registers_of(settings.version)
+        release = settings.release
+        registers = StampedRegisters(release) if release else registers_of(settings.version)
         snapshots = FileSnapshotStore(folder, retain=2)
         machine = machine_around(registers, settings)
         with (

@@ -14,6 +14,8 @@ if one did take effect, it shows up as a read of a value that was never written.
 - `--sqlite` makes the servers run a bank on `SQLiteFSM`. They are also killed during snapshots and
   restores, their state folders are lost or replaced by older ones, and migrations fail. `tellers`
   has the checks.
+- `--releases` deploys and rolls back releases whose `apply` differs, among kills and partitions.
+  Each write must keep the result with which it was acknowledged.
 - `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
   control protocol, commands, snapshots and state.
 - `--released [NAME]` runs every second server, and half of the workers, from the sources of that
@@ -38,7 +40,7 @@ from typing import Any
 
 from benchmarks.systems import MissingError
 from raft.testing.linearizability import Kind, UndecidedError, violations
-from tests.faults.torture import bank, parts, porcupine, runs
+from tests.faults.torture import bank, parts, porcupine, releases, runs
 from tests.faults.torture.bank_nemesis import BankNemesis
 from tests.faults.torture.clients import Client, Clients, History, read_everything
 from tests.faults.torture.nemesis import Nemesis
@@ -50,6 +52,7 @@ from tests.released.nodes import unpack
 
 CLIENTS = 10
 THOUGHT = 0.03  # seconds between an answer and the next operation, on average
+RELEASES_THOUGHT = 0.2  # the many restarts need the CPU
 FAST_TIMEOUT = 0.3  # seconds of heartbeat and election timeout
 SETTLE_SECONDS = 60.0
 READ_METHODS = ("read_barrier", "query")
@@ -68,6 +71,7 @@ class Round:
     has_parts: bool = False  # clients use `raft.shared`
     released: Path | None = None  # sources of a released state, for servers of kind `r`
     has_runs: bool = False  # the processes that use the parts run durable functions
+    has_releases: bool = False
 
     def run(self, folder: Path, history: History) -> dict[str, Any]:
         """Torture a cluster; return its figures, and fill the history."""
@@ -79,17 +83,20 @@ class Round:
             reads_are_stale=self.reads_are_stale,
             has_parts=self.has_parts,
             released=self.released,
+            release=releases.FIRST_RELEASE if self.has_releases else "",
         ) as world:
             world.begin()
             world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
             begun = time.monotonic()  # on a busy machine, compiling takes longer than a round
-            clients = Clients(world, history, CLIENTS, THOUGHT, self.seed)
+            thought = RELEASES_THOUGHT if self.has_releases else THOUGHT
+            clients = Clients(world, history, CLIENTS, thought, self.seed)
             work = runs if self.has_runs else parts
             workers = work.Workers(world, folder, self.seed) if self.has_parts else None
+            kind = releases.ReleaseNemesis if self.has_releases else Nemesis
             nemesis = (
                 Operator(world, self.seed, Client(world, history, 0, 0.0, asks_leaders=True))
                 if self.has_operator
-                else Nemesis(world, self.seed, 2.5 * pace, 1.5 * pace)
+                else kind(world, self.seed, 2.5 * pace, 1.5 * pace)
             )
             try:
                 nemesis.run(begun + self.seconds)
@@ -102,7 +109,7 @@ class Round:
             text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
             state = json.loads(text)
             if workers is None:
-                wrong = compare(history, state)
+                wrong = compare(history, state) + releases.changed_results(history.stamps, state)
             else:
                 notes = workers.notes()
                 print(f"  {work.figures(notes)}")
@@ -118,6 +125,7 @@ class Round:
                 "installs": [server.installs() for server in world.servers.values()],
                 "wrong": nemesis.wrong + wrong + _false_alarms(world),
                 "waits": nemesis.waits,
+                "switches": releases.count_switches(state),
             }
 
     def run_bank(self, folder: Path) -> list[str]:
@@ -237,6 +245,8 @@ def report(figures: dict[str, Any], history: History) -> None:
     print("  " + " ".join(f"{name}={count}" for name, count in sorted(faults.items())))
     reads = history.follower_reads
     print(f"  follower-reads={reads.total()}", *(f"{each}={reads[each]}" for each in READ_METHODS))
+    if history.stamps:
+        print(f"  switches={figures['switches']} results-compared={len(history.stamps)}")
     if figures["waits"]:
         waits = figures["waits"]
         print(f"  moments-of-peace={len(waits)} longest-wait-for-a-write={max(waits):.1f}s")
@@ -255,6 +265,8 @@ def torture(rounds: list[Round], folder: Path, *, needs_porcupine: bool) -> int:
         found += figures["wrong"] + check(history, place, needs_porcupine=needs_porcupine)
         if not found:
             check_follower_reads(one, history)
+            if one.has_releases and not figures["switches"]:
+                raise TortureError("the release never changed, so this round shows nothing")
         operations += len(history.done)
         faults += sum(figures["faults"].values())
     for text in found:
@@ -294,6 +306,7 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         help="have every other server run a state of tests/released (default: %(const)s)",
     )
     others.add_argument("--sqlite", action="store_true", help="run a bank on SQLiteFSM")
+    others.add_argument("--releases", action="store_true", help="deploy and roll back changed code")
     parser.add_argument(
         "--default-timeouts", action="store_true", help="not the short ones of a test"
     )
@@ -311,6 +324,8 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if options.sqlite and (options.members or options.shared or options.runs):
         parser.error("--sqlite cannot be used with --members, --shared or --runs")
+    if options.releases and (options.members or options.shared or options.runs):
+        parser.error("--releases cannot be used with --members, --shared or --runs")
     if options.runs and options.mixed:
         parser.error("--runs cannot be used with --mixed: Go servers have no durable functions")
     if options.runs and options.released and options.members:
@@ -353,6 +368,7 @@ def main() -> int:
             options.shared or options.runs,
             released,
             options.runs,
+            options.releases,
         )
         for seed, count in enumerate(options.servers, options.seed)
     ]

@@ -30,6 +30,7 @@ from tests.faults.torture.sources import ROOT, options_for
 PYTHON = (sys.executable, "-m", "tests.faults.torture.member")
 SOURCE = Path(__file__).with_name("faulty_disk.c")
 START_SECONDS = 60.0  # on a busy machine; no disk hangs then
+STOP_SECONDS = 90.0
 ASK_SECONDS = 4.0  # for any answer; a member takes no longer over a command
 WATCH_SECONDS = 0.05  # between two looks at a server
 FRESH_SECONDS = 0.5  # for which a look counts
@@ -177,6 +178,7 @@ class ServerProcess:
         self.status: dict[str, Any] = {}
         self.seen_at = 0.0
         self.version = settings.version  # of the program at the next start
+        self.release = settings.release  # likewise
         self._command, self._settings = command, settings
         self._log = self.folder.with_suffix(".log")
         self._switch = self.folder.with_suffix(".disk")
@@ -195,7 +197,7 @@ class ServerProcess:
                 return True
             self.kill()
         self.starts += 1
-        settings = replace(self._settings, version=self.version)
+        settings = replace(self._settings, version=self.version, release=self.release)
         with self._log.open("ab") as log:
             process = subprocess.Popen(
                 [*self._command, json.dumps(asdict(settings))],
@@ -214,6 +216,19 @@ class ServerProcess:
         timer.cancel()
         self.client_port = int(line) if line else None
         return bool(line)
+
+    def stop(self) -> None:
+        """Shut the server down cleanly, and wait until its process has exited."""
+        if self._process is not None:
+            self.resume()
+            self.note("asked to stop")
+            assert self._process.stdin is not None
+            self._process.stdin.close()
+            try:
+                self._process.wait(STOP_SECONDS)
+            except subprocess.TimeoutExpired:
+                raise TortureError(f"{self} did not stop:\n{self.tail()}") from None
+        self.kill()
 
     def kill(self) -> None:
         """End the process at once, as a crash would."""
@@ -326,6 +341,7 @@ class World:
         has_bank: bool = False,
         record: Path | None = None,
         released: Path | None = None,
+        release: str = "",
     ) -> None:
         """Prepare one server for each letter of `kinds`.
 
@@ -352,6 +368,7 @@ class World:
                 self.has_go,
                 has_parts,
                 has_bank=has_bank,
+                release=release,
             )
             sources = released if kind == "r" and released else ROOT
             self.servers[name] = ServerProcess(settings, commands[kind], library, sources)

@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from raft import Log
 from raft.testing.linearizability import Kind, Operation
 from tests.faults.torture.clients import History
+from tests.faults.torture.member import StampedRegisters
+from tests.faults.torture.releases import changed_results, count_switches
 from tests.faults.torture.run import check, compare, kinds, parse_arguments
 from tests.faults.torture.servers import TortureError
 from tests.faults.torture.sources import RELEASED, options_for
@@ -48,6 +51,20 @@ def test_a_state_that_fits_has_nothing_wrong(history: History) -> None:
 )
 def test_a_state_that_does_not_fit_is_told(history: History, values: str, wrong: str) -> None:
     assert compare(history, STATE | {"a": values}) == [wrong]
+
+
+def test_a_write_that_another_release_has_applied_again_is_found() -> None:
+    old, new = StampedRegisters("r0"), StampedRegisters("r1")
+    first, second = Log(9, 1, data=b'["a", "1.1"]'), Log(10, 1, data=b'["a", "1.2"]')
+    results = {"1.1": old.apply(first), "1.2": new.apply(second)}
+    assert changed_results(results, old.values | new.values) == []
+    assert count_switches(old.values | new.values) == 1
+
+    new.apply(first)
+
+    assert changed_results(results, new.values) == [
+        "write 1.1 was acknowledged as r0@9, and is now r1@9"
+    ]
 
 
 def test_a_round_in_which_nothing_was_acknowledged_does_not_pass(tmp_path: Path) -> None:
