@@ -297,7 +297,7 @@ def test_a_recovery_refuses_another_release_and_names_the_right_one(site):
 
     n1.environment |= site.install("n1", "b")
     refusal = n1.command("recover", "--yes")
-    assert "belongs to release a" in refusal
+    assert "belongs to release a. Recover with that code and RAFT_RELEASE=a" in refusal
     n1.environment |= site.install("n1", "a")
     assert "n1 is a cluster of its own" in n1.command("recover", "--yes")
 
