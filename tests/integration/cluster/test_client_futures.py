@@ -162,7 +162,8 @@ def test_a_future_keeps_its_client_connected(client, leader, address):
 
 
 @pytest.mark.slow
-def test_the_outcome_is_unknown_if_the_connection_ends(leader, address):
+def test_the_outcome_is_unknown_if_the_connection_ends(leader, address, monkeypatch):
+    monkeypatch.setattr("raft.endpoint.APPLY_DRAIN_TIMEOUT", 0)
     with RaftClient(address) as client:
         with Endpoint(leader.node, address):
             sent, queued = client.apply(b"wait"), client.apply(b"no room")

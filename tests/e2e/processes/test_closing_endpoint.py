@@ -1,0 +1,74 @@
+"""`RaftClient.apply` on a Unix socket learns its outcome if the endpoint closes cleanly."""
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+
+import pytest
+
+from raft import NotAppliedError, RaftClient
+from raft.endpoint import Endpoint
+from raft.testing import Cluster
+from raft.testing.cluster import wait_for
+from raft.testing.fsm import RecordingFSM
+from tests.e2e.processes.hosts import PATIENCE
+
+
+@pytest.fixture(autouse=True)
+def long_drain_timeouts(monkeypatch):
+    monkeypatch.setattr("raft.endpoint.APPLY_DRAIN_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("raft.ipc.connection.APPLY_DRAIN_TIMEOUT", PATIENCE)
+
+
+@pytest.mark.parametrize("is_first", [False, True], ids=["later applies", "first applies"])
+def test_an_apply_that_races_with_the_close_has_a_known_outcome(tmp_path, monkeypatch, is_first):
+    monkeypatch.setattr("raft.endpoint._DRAIN_TIMEOUT", PATIENCE)
+    address, numbers, ended = f"unix://{tmp_path}/s", itertools.count(), threading.Event()
+    acknowledged = []
+
+    def keep_applying():
+        with RaftClient(address) as lasting:
+            while not ended.is_set():
+                command = b"%d" % next(numbers)
+                chosen = RaftClient(address) if is_first else nullcontext(lasting)
+                with chosen as client, suppress(NotAppliedError):
+                    client.apply(command, 0.01).result(PATIENCE)
+                    acknowledged.append(command)
+
+    with Cluster(1) as cluster, ThreadPoolExecutor() as pool:
+        leader = cluster.leader()
+        writers = [pool.submit(keep_applying) for _ in range(3)]
+        try:
+            for _ in range(20):
+                with Endpoint(leader.node, address):
+                    wanted = len(acknowledged) + 3
+                    wait_for(lambda n=wanted: len(acknowledged) > n or writers[0].done(), PATIENCE)
+        finally:
+            ended.set()
+        for writer in writers:
+            writer.result()
+        assert sorted(leader.fsm.commands()) == sorted(acknowledged)
+
+
+def test_a_closing_endpoint_waits_for_a_slow_apply(tmp_path):
+    address, entered, resume = f"unix://{tmp_path}/s", threading.Event(), threading.Event()
+
+    class Slow(RecordingFSM):
+        def apply(self, log):
+            entered.set()
+            return resume.wait(PATIENCE)
+
+    with (
+        Cluster(1, make_fsm=Slow) as cluster,
+        Endpoint(cluster.leader().node, address) as endpoint,
+        RaftClient(address) as client,
+        ThreadPoolExecutor() as pool,
+    ):
+        future = client.apply(b"slow")
+        assert entered.wait(PATIENCE)
+        with suppress(TimeoutError):  # longer than either side waits for other requests
+            pool.submit(endpoint.close).result(2)
+        resume.set()
+
+        assert future.result(PATIENCE)
