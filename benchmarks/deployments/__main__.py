@@ -1,0 +1,228 @@
+"""Count failed requests and lost locks in rolling deployments, and measure the longest pause.
+
+Each of three hosts has a `raft serve` with default settings, gunicorn with two workers, a client
+that writes, a client that reads acknowledged writes back, and the holder of a lock. A deployment
+restarts the nodes with a new release, each as soon as the one before is ready. Gunicorn keeps
+running. A pause is the duration of one request. It counts for the restarting host if it overlaps
+the time from the SIGTERM of its own node until that node is ready again. A read there fails
+if the restart takes longer than its timeout of three seconds, so use an idle machine.
+
+Exit status: 1 if a request failed or a lock was lost. The logs are then kept.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import itertools
+import math
+import os
+import random
+import shutil
+import statistics
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from typing import NamedTuple
+
+from benchmarks.deployments.seats import ADD_MEGABYTE
+from benchmarks.harness.command import exit_on_signals
+from benchmarks.harness.processes import (
+    THIS_CHECKOUT,
+    TIMEOUT,
+    BenchmarkError,
+    Processes,
+    wait_for,
+    wait_until_ready,
+)
+from examples.kv.tour import free_address
+from raft import RaftClient, RaftError
+from raft.shared import LockLostError, Shared
+
+NAMES = ("n1", "n2", "n3")
+THINK_TIME = 0.05  # seconds between a client's requests
+PLACES = {False: "other hosts", True: "restarting host"}
+
+
+class Request(NamedTuple):
+    """One finished request. `error` is empty if its response was right."""
+
+    release: str  # the one that was being deployed when the request began
+    seconds: float
+    is_restarting: bool
+    error: str
+
+
+class Host:
+    """A node and its web server."""
+
+    def __init__(self, processes: Processes, name: str, members: str, timeout: float) -> None:
+        self.name, self._processes, self._web = name, processes, free_address()
+        socket = str(processes.folder / f"{name}.sock")
+        self._variables = {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": socket}
+        self.client = RaftClient(socket)
+        self.ready_at = 0.0  # infinite during a restart
+        self._start_node("r0")
+        options = ["--bind", self._web, "--workers=2", "--preload"]
+        gunicorn = [sys.executable, "-m", "gunicorn", *options, "benchmarks.deployments.views:app"]
+        processes.spawn(
+            f"{name}-web", gunicorn, self._variables | {"VIEW_TIMEOUT": str(timeout or "")}
+        )
+
+    def _start_node(self, release: str) -> None:
+        serve = [sys.executable, "-m", "raft", "serve", "benchmarks.deployments.seats:machine"]
+        variables = self._variables | {"RAFT_RELEASE": release}
+        self._node = self._processes.spawn(self.name, serve, variables)
+
+    def restart(self, release: str) -> float:
+        """Restart the node cleanly with `release`, and return the seconds until it was ready."""
+        self.ready_at, begun = math.inf, time.monotonic()
+        self._node.terminate()
+        if status := self._node.wait(TIMEOUT):
+            raise BenchmarkError(f"{self.name} exited with status {status}")
+        self._start_node(release)
+        wait_until_ready(self._node, self._is_ready, self.name)
+        self.ready_at = time.monotonic()
+        return self.ready_at - begun
+
+    def _is_ready(self) -> bool:
+        with suppress(RaftError, TimeoutError):
+            return self.client.is_ready(0.05)
+        return False
+
+    def is_active(self) -> bool:
+        """Return True if the node is ready, and applies commands itself."""
+        return self._is_ready() and self.client.stats()["release_state"] == "active"
+
+    def request(self, method: str, seat: str) -> tuple[int, str]:
+        """Return the status and the body of a response. The status is 0 if there is none."""
+        form = {"Content-Type": "application/x-www-form-urlencoded"}
+        with closing(http.client.HTTPConnection(self._web, timeout=TIMEOUT)) as link:
+            try:
+                link.request(method, f"/seats/{seat}", "user=ada" * (method == "POST"), form)
+                response = link.getresponse()
+                return response.status, response.read().decode()
+            except (OSError, http.client.HTTPException) as error:
+                return 0, repr(error)
+
+
+class Clients:
+    """What the clients of all hosts do and have seen. Each runs on a thread of its own."""
+
+    def __init__(self) -> None:
+        self.release = "r1"
+        self.requests: list[Request] = []
+        self.ended = threading.Event()
+        self.answered: set[tuple[str, str]] = set()  # the clients, by host and method
+        self.holders: list[str] = []
+        self._acknowledged = [("free", "")]
+
+    def visit(self, host: Host, method: str) -> None:
+        """Reserve new seats with POST, or check the holders of earlier ones with GET."""
+        chance = random.Random(host.name)
+        while not self.ended.wait(THINK_TIME):
+            seat, holder = chance.choice(
+                [self._acknowledged[-1], chance.choice(self._acknowledged)]
+            )
+            seat = chance.randbytes(8).hex() if method == "POST" else seat
+            release, begun, error = self.release, time.monotonic(), ""
+            status, text = host.request(method, seat)
+            if status != http.HTTPStatus.OK:
+                error = f"{method} on {host.name}: {status} {text.strip()}"
+            elif method == "POST":
+                self._acknowledged.append((seat, text))
+            elif text != holder:
+                error = f"{host.name} has {text!r} for a seat that went to {holder!r}"
+            seconds = time.monotonic() - begun
+            self.requests.append(Request(release, seconds, begun < host.ready_at, error))
+            self.answered.add((host.name, method))
+
+    def hold_lock(self, host: Host) -> bool:
+        """Hold a lock with the default TTL until the end. Return False if it was lost."""
+        with suppress(LockLostError):
+            with Shared(host.client).lock(host.name):
+                self.holders.append(host.name)
+                self.ended.wait()
+            return True
+        return False
+
+
+def measure(
+    processes: Processes, releases: list[str], megabytes: int, timeout: float
+) -> tuple[list[Request], int]:
+    """Deploy each release in turn. Return all requests, and the number of lost locks."""
+    members = ",".join(f"{name}={free_address()}" for name in NAMES)
+    hosts, clients = [Host(processes, name, members, timeout) for name in NAMES], Clients()
+    with ExitStack() as opened:
+        for host in hosts:
+            opened.enter_context(host.client)
+            wait_for(host.is_active, f"the node of {host.name}")
+        for _ in range(megabytes):
+            hosts[0].client.call(ADD_MEGABYTE, TIMEOUT)
+        wait_for(lambda: all(i.request("GET", "free") == (200, "") for i in hosts), "gunicorn")
+        pool = opened.enter_context(ThreadPoolExecutor(3 * len(hosts)))
+        opened.callback(clients.ended.set)
+        locks = [pool.submit(clients.hold_lock, host) for host in hosts]
+        wait_for(lambda: len(clients.holders) == len(hosts), "the locks")
+        visits = [pool.submit(clients.visit, i, each) for i in hosts for each in ("POST", "GET")]
+        orders = itertools.cycle(itertools.permutations(hosts))  # the leader restarts at any step
+        for release in releases:
+            clients.release = release
+            times = [f"{i.name} {i.restart(release):.1f} s" for i in next(orders)]
+            wait_for(lambda: all(host.is_active() for host in hosts), f"release {release}")
+            clients.answered.clear()  # so that no request waits through two deployments
+            wait_for(lambda: len(clients.answered) == len(visits), "a response to each client")
+            print(f"deployed {release}; restarts: {', '.join(times)}", flush=True)
+    for visit in visits:
+        visit.result()
+    return clients.requests, sum(not lock.result() for lock in locks)
+
+
+def report(requests: list[Request], releases: list[str]) -> None:
+    """Print the failed requests, and the figures for both kinds of host."""
+    for is_restarting, place in PLACES.items():
+        own = [each for each in requests if each.is_restarting == is_restarting]
+        failed = [each for each in own if each.error]
+        for each in failed:
+            print(f"FAILED in {each.release} after {each.seconds:.1f} s ({place}): {each.error}")
+        pauses = [max((i.seconds for i in own if i.release == r), default=0) for r in releases]
+        print(
+            f"{place}: {len(own)} requests, {len(failed)} failed, longest pause {max(pauses):.2f} s"
+            f" ({statistics.median(pauses):.2f} s in the median deployment)"
+        )
+
+
+def main() -> int:
+    """Run the benchmark, and return the exit status."""
+    parser = argparse.ArgumentParser(prog="make bench-deployments", description=__doc__)
+    parser.add_argument("--deployments", type=int, default=20, help="default: %(default)s")
+    parser.add_argument("--megabytes", type=int, default=1, help="of state; default: %(default)s")
+    parser.add_argument(
+        "--timeout", type=float, default=0, help="of apply and query, in place of 5 and 3 seconds"
+    )
+    options = parser.parse_args()
+    if options.deployments < 1 or min(options.megabytes, options.timeout) < 0:
+        parser.error("--deployments must be at least 1, and the other options at least 0")
+    exit_on_signals()
+    releases = [f"r{number + 1}" for number in range(options.deployments)]
+    processes = Processes("deployments-", str(THIS_CHECKOUT))
+    print(f"logs and stores: {processes.folder}", flush=True)
+    try:
+        requests, lost_locks = measure(processes, releases, options.megabytes, options.timeout)
+    except BenchmarkError as error:
+        sys.exit(str(error))
+    finally:
+        processes.stop()
+    print(f"state: {options.megabytes} MB, load average: {os.getloadavg()[0]:.1f}")
+    report(requests, releases)
+    print(f"lost locks: {lost_locks} of {len(NAMES)}")
+    if lost_locks or any(each.error for each in requests):
+        return 1
+    shutil.rmtree(processes.folder)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
