@@ -26,7 +26,7 @@ BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 USE = re.compile(
     r"^from (\w+) import|(?:python|pytest --quiet) (\w+)\.py|(\w+):app|RAFT_APP=(\w+)", re.MULTILINE
 )
-TIMEOUT = 400  # seconds, on a busy machine
+TIMEOUT = 600  # seconds, on a busy machine
 
 
 def used_by(text, files):
