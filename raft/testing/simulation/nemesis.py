@@ -83,6 +83,14 @@ class Nemesis:
             RogueServerFaults(cluster),
             trials,
         )
+        self._add_topic(about, trials)
+        # Number of times each fault was injected, by name.
+        self.counts = {
+            fault.__name__: 0 for group in self._groups for _, fault in group.weighted_faults
+        }
+
+    def _add_topic(self, about: Topic, trials: LivenessTrials) -> None:
+        cluster = self._cluster
         if about == "forgetting":
             cluster.known_addresses = lambda: {
                 each.id: each.address for each in cluster.servers.values()
@@ -117,10 +125,6 @@ class Nemesis:
                 *self._groups,
                 ServiceTrials(cluster, self._operations, self._repair_all),
             )
-        # Number of times each fault was injected, by name.
-        self.counts = {
-            fault.__name__: 0 for group in self._groups for _, fault in group.weighted_faults
-        }
 
     def _random_backup_seconds(self) -> float:
         return self._scheduler.pick(2) * _MAX_BACKUP_READ_SECONDS * self._scheduler.rng.random()
