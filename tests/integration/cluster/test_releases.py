@@ -304,12 +304,16 @@ def crash_into(site, name):
     site.crash(*site)
     for member in site:
         site.deploy(member, name)
-    return site.cluster.followers()
+    site.cluster.followers()
 
 
 def test_the_named_release_hands_the_state_over_even_if_it_is_stopped_at_once():
     with running() as site:
-        host, _ = crash_into(site, "b")
+        crash_into(site, "b")
+        wait_for(lambda: len({member.node._core.release_report().needs for member in site}) == 1)
+        (host, _), transport = site.cluster.followers(), site.cluster.leader().transport
+        send = transport.timeout_now  # delayed, so that the host asks a leader that stands by
+        transport.timeout_now = lambda *args: time.sleep(0.8 * HEARTBEAT) or send(*args)
         site.deploy(host, "a")
         site.deploy(host, "b")
         assert site.write() == "b"
