@@ -20,9 +20,11 @@ def ask_to_stop(core: Core) -> None:
     release, runtime = core.features.release, core.runtime
     release.is_stopping = True
     core.inbox.post(ReportChanged())
-    deadline, patience = Deadline(runtime, core.config.shutdown_timeout), _LEADER_TIMEOUTS
+    deadline = Deadline(runtime, core.config.shutdown_timeout)
     answered_at = runtime.monotonic()
-    while core.state.published().configuration.has_vote(core.local_id) and not deadline.is_over():
+    while not deadline.is_over():
+        if not core.state.published().configuration.has_vote(core.local_id):
+            return
         try:
             if core.leader_client.read_index(core.release_report().encode()).index:
                 return
@@ -31,10 +33,16 @@ def ask_to_stop(core: Core) -> None:
             is_at_end = core.state.applied_index >= core.state.published().last_log.index
             if release.label == SEALED and is_at_end:
                 return
-            if runtime.monotonic() > answered_at + patience * core.config.election_timeout:
-                return
+            if runtime.monotonic() > answered_at + _LEADER_TIMEOUTS * core.config.election_timeout:
+                break
         if core.main_exited.wait(_POLL_INTERVAL):
             return
+    if core.release_report().state == "active":
+        core.logger.warning(
+            "stopping without a leader's consent, so this release may have to run once more"
+            " release=%s",
+            release.own,
+        )
 
 
 def save_state(core: Core, future: SnapshotFuture) -> None:

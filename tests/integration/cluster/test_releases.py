@@ -343,6 +343,14 @@ def test_the_only_host_refuses_new_code_after_a_crash_and_names_the_way_out():
         site.roll_out("b")
 
 
+def test_a_stop_without_a_majority_warns_that_it_cannot_seal(caplog):
+    with running() as site:
+        n1, n2, n3 = site
+        site.crash(n1, n2)
+        site.cluster.stop(n3)
+    assert "may have to run once more release=a" in caplog.text
+
+
 def test_a_switch_resumes_after_a_power_cut():
     with running() as site:
         n1, n2, n3 = site
