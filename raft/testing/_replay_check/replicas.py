@@ -75,6 +75,7 @@ class _Replicas:
         self._plain, self._late = make_fsm(), make_fsm()
         self._restarted = None if isinstance(self._plain, PersistentFSM) else make_fsm()
         self._lost_fields = None if self._restarted is None else LostFields(self._plain)
+        self._lagging: FSM | None = None  # restores each snapshot over the one before
         self._changed: list[str] = []  # the attributes in which the restarted machine differs
 
     def run(self, step: Step) -> Iterator[_Finding]:
@@ -108,12 +109,21 @@ class _Replicas:
     def _restart(self) -> Iterator[_Finding]:
         if self._restarted is None or self._lost_fields is None:
             return
-        before, self._restarted = self._restarted, self._load(snapshot_bytes(self._restarted))
+        before, snapshot = self._restarted, snapshot_bytes(self._restarted)
+        self._restarted = self._load(snapshot)
         self._changed = differing_fields(self._plain, self._restarted, self._late)
         for text in self._lost_fields.describe(before, self._restarted):
             yield _Finding(text, text)
         if found := self._difference(self._restarted):
             yield _Finding(self._blame_snapshot(f"differs in {found}"), found)
+            return
+        self._lagging = load(self._make_fsm() if self._lagging is None else self._lagging, snapshot)
+        if found := self._difference(self._lagging):
+            yield _Finding(
+                f"a running server that gets a snapshot differs in {found}. Likely cause: `restore`"
+                " adds to the state, but must replace it",
+                ("lagging", found),
+            )
 
     def _load(self, snapshot: bytes) -> FSM:
         return load(self._make_fsm(), snapshot)

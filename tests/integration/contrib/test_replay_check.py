@@ -142,6 +142,18 @@ def test_a_lossy_snapshot_is_explained(make, message):
         use(make)
 
 
+def test_a_restore_that_merges_is_explained():
+    class Merging(Blog):
+        def apply(self, log):
+            self.posts = {self.key(log): 1}
+
+        def restore(self, reader):
+            self.posts.update(json.load(reader))
+
+    with pytest.raises(NotDeterministicError, match=r"`posts`.*must replace it"):
+        use(Merging)
+
+
 class Post:
     def __init__(self, text, siblings):
         self.text, self.siblings = text, siblings
