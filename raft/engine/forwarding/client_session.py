@@ -73,11 +73,10 @@ class ClientSession:
     def rejection_reason(self, call: ForwardedCall) -> str:
         """Return why no leader has accepted a command yet. Thread-safe.
 
-        If the command is waiting for a session, return why the command that opens the session has
-        not been accepted.
+        The command that opens this server's session goes first, so its reason counts for all.
         """
         opening = self._open_command
-        return call.refusal if call.is_numbered or opening is None else opening.refusal
+        return call.refusal if opening is None else opening.refusal
 
     def assign_sequence_number(self, call: ForwardedCall) -> bool:
         """Assign a sequence number to `call` if it has none. Return False if no session is open."""
