@@ -269,6 +269,7 @@ def _open_base(source: _Source, end: int) -> _Snapshot | None:
     advice = "Try another server, or restore an earlier backup as it is"
     if end >= log.first and not source.is_folder:
         advice = f"Use --from with a backup that ends between entries {log.first - 1} and {end}"
+        advice += ", or try another server"
     raise RaftError(
         f"cannot go back that far: {reach}. Snapshots, restores and recoveries drop entries, and"
         f" {log.describe()}. {advice} (`raft help reverting a mistake`)"
@@ -368,8 +369,8 @@ def _replay(
         entries = log.entries(machine.position.index + 1 - len(results), machine.position.index)
         for (entry, recorded), mark, result in zip(entries, marks, results, strict=True):
             if not warnings and recorded and differ(mark, recorded):
-                is_error = isinstance(result, Raised)
-                outcome = f"raised {safe_repr(result.error)}" if is_error else "returned"
+                error = result.error if isinstance(result, Raised) else None
+                outcome = "returned" if error is None else f"raised {safe_repr(error)}"
                 before = "raised" if recorded == RAISED else "had another result"
                 warnings.append(
                     f"Entry {entry.index} {outcome} in this replay, but {before} on the node:"
