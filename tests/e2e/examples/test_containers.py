@@ -112,6 +112,7 @@ def test_the_unit_names_the_release_by_its_commit_and_fails_without_one(tmp_path
     run(shlex.split("git -c user.name=t -c user.email=t commit --allow-empty -m first"), check=True)
 
     assert run(command).stdout.strip() == run(["git", "rev-parse", "HEAD"]).stdout[:12]
+    assert run(command, env=os.environ | {"RAFT_RELEASE": ""}).stdout == "\n"
 
 
 def test_the_image_cannot_be_built_without_a_release():

@@ -1,0 +1,43 @@
+"""Test that `raft ping` and the log keep a deployment from going wrong."""
+
+import pytest
+
+from raft import Config
+from raft.service.dev_node import open_dev_node
+from raftsqlite import sql_machine
+from tests.integration.cli.hosts import Ledger
+
+
+def deploy(hosts, release, *names):
+    for name in names:
+        hosts.stop(name)
+        hosts.start(name, release=release)
+
+
+@pytest.mark.slow
+def test_ping_fails_until_a_broken_snapshot_is_fixed_under_the_old_name(hosts):
+    hosts.form()
+    deploy(hosts, "a", "n1", "n2", "n3")
+    hosts.read("n3", "n1 a active; n2 a active; n3 a active", "raft status")
+    hosts.nodes["n3"]._core.fsm_layers[-1].snapshot = lambda: 1 / 0
+    deploy(hosts, "b", "n1")
+    hosts.succeed("n1", "raft ping")
+    deploy(hosts, "b", "n2")
+    hosts.read("n2", "deploy the fix there with RAFT_RELEASE=a")
+    hosts.read("n2", "is not complete", "raft ping")
+
+    deploy(hosts, "a", "n3")
+
+    hosts.succeed("n2", "raft ping")
+    hosts.read("n2", "n2 b active", "raft status")
+
+
+def test_a_node_warns_if_it_ignores_the_variable(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("RAFT_RELEASE", "a")
+    with open_dev_node(tmp_path, Ledger()):
+        assert "RAFT_RELEASE has no effect" in caplog.text
+
+
+def test_a_node_warns_of_releases_with_a_state_on_disk(tmp_path, caplog):
+    with open_dev_node(tmp_path, sql_machine(tmp_path), Config(release="a")):
+        assert "does not suit a state on disk" in caplog.text
