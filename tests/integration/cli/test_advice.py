@@ -910,6 +910,18 @@ def test_a_changed_history_is_undone_from_the_copy_that_the_node_has_kept(hosts)
     hosts.assert_healthy()
 
 
+@follows(describe="log accept")
+def test_the_writes_between_a_change_and_its_rollback_are_kept(hosts):
+    hosts.make_fsm = lambda: ExactlyOnce(Counting())
+    hosts.form(1)
+    deploy(hosts, Doubling, "n1")
+    deploy(hosts, Counting, "n1")
+
+    message(hosts, "n1", "are back").run("log", "accept")
+
+    hosts.assert_healthy()
+
+
 @follows(_describe_postponement="transfer")
 def test_a_transfer_retries_a_migration_after_the_data_was_corrected(hosts, monkeypatch):
     def deploy(*migrations):
