@@ -378,7 +378,9 @@ class Picky(Journal):
 def test_a_failing_restore_stops_the_first_host():
     with running() as site:
         n1, n2, _ = site
-        with pytest.raises(TooOldError, match=r"release b cannot take .*too many rows"):
+        with pytest.raises(
+            TooOldError, match=r"release b cannot take .*too many rows.*or release a"
+        ):
             site.deploy(n1, "b", Picky)
         assert site.write(n2) == "a"
         site.roll_out("a", [n1])
