@@ -5,7 +5,7 @@ that writes, a client that reads acknowledged writes back, and the holder of a l
 restarts the nodes with a new release, each as soon as the one before is ready. Gunicorn keeps
 running. A pause is the duration of one request. It counts for the restarting host if it overlaps
 the time from the SIGTERM of its own node until that node is ready again. A read there fails
-if the restart takes longer than its timeout of three seconds, so use an idle machine.
+if the restart takes longer than its timeout of five seconds, so use an idle machine.
 
 Exit status: 1 if a request failed or a lock was lost. The logs are then kept.
 """
@@ -200,7 +200,7 @@ def main() -> int:
     parser.add_argument("--deployments", type=int, default=20, help="default: %(default)s")
     parser.add_argument("--megabytes", type=int, default=1, help="of state; default: %(default)s")
     parser.add_argument(
-        "--timeout", type=float, default=0, help="of apply and query, in place of 5 and 3 seconds"
+        "--timeout", type=float, default=0, help="of apply and query, in place of 5 seconds"
     )
     options = parser.parse_args()
     if options.deployments < 1 or min(options.megabytes, options.timeout) < 0:

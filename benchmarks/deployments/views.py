@@ -13,8 +13,7 @@ from raft.contrib.flask import handle_errors
 app = Flask(__name__)
 handle_errors(app)
 cluster = RaftClient()
-_WRITE_TIMEOUT = float(os.environ.get("VIEW_TIMEOUT") or 5)
-_READ_TIMEOUT = float(os.environ.get("VIEW_TIMEOUT") or 3)
+_TIMEOUT = float(os.environ.get("VIEW_TIMEOUT") or 5)
 _PLAIN_TEXT = {"Content-Type": "text/plain"}
 
 
@@ -23,7 +22,7 @@ def reserve_seat(seat: str) -> tuple[str, dict[str, str]]:
     """Reserve a seat, and return its holder."""
     command = json.dumps([seat, request.form["user"]]).encode()
     try:
-        holder = cluster.apply(command, timeout=_WRITE_TIMEOUT).result(_WRITE_TIMEOUT)
+        holder = cluster.apply(command, timeout=_TIMEOUT).result(_TIMEOUT)
     except NotLeaderError:
         holder = cluster.call(command)
     return holder, _PLAIN_TEXT
@@ -32,4 +31,4 @@ def reserve_seat(seat: str) -> tuple[str, dict[str, str]]:
 @app.get("/seats/<seat>")
 def show_seat(seat: str) -> tuple[str, dict[str, str]]:
     """Return the holder of a seat."""
-    return cluster.query(seat.encode(), timeout=_READ_TIMEOUT), _PLAIN_TEXT
+    return cluster.query(seat.encode(), timeout=_TIMEOUT), _PLAIN_TEXT
