@@ -109,7 +109,7 @@ class Host:
 
 
 class Clients:
-    """What the clients of all hosts do and have seen. Each runs on a thread of its own."""
+    """Runs the clients of all hosts, each on its own thread, and records their requests."""
 
     def __init__(self) -> None:
         self.release = "r1"
