@@ -39,6 +39,7 @@ from raft.errors import (
 from raft.futures import ApplyFuture
 from raft.messages import ForwardRequest, ForwardResponse, RelayResponse, Response
 from raft.sessions import join_extensions, name_in_log
+from raft.types import NO_TERM
 from raft.util.lockfree import drain
 
 MAX_COMMANDS_PER_REQUEST = 512  # maximum commands per forwarding request
@@ -93,10 +94,11 @@ class Forwarder:
         self._wakeup = runtime.gate()
         # Whether a command was queued again after a leader had already accepted it.
         self._has_requeued = False
+        self._requeued_in_term = NO_TERM
         # The forwarder thread sleeps on this signal between retries. Only `stop` sets it.
         self._stop_signal = runtime.gate()
         self._stopped = False
-        self.calls = ForwardedCalls(self._send_again)
+        self.calls = ForwardedCalls(self._send_again, self.wake)
         self.relay = RelayClient(context, leader_client, self.calls, self._wakeup.open)
         self.is_standing_by: Callable[[], object] = bool
         self._session = (
@@ -204,6 +206,10 @@ class Forwarder:
         self._wakeup.open()
         return True
 
+    def wake(self) -> None:
+        """Look at the waiting commands now, because there is a new leader or term."""
+        self._wakeup.open()
+
     def stop(self) -> None:
         """Signal the forwarder thread to exit. `calls.abandon` then fails the pending calls."""
         self._stopped = True
@@ -217,10 +223,12 @@ class Forwarder:
         while not self._stopped:
             left = self._expire_in_doubt()
             if self._has_requeued:
-                # Pause before resending, to avoid a busy loop. The same server may still be
-                # considered the leader, and would accept the command again and again.
-                self._has_requeued = False
-                self._stop_signal.wait(_RETRY_DELAY)
+                # Pause before resending twice in a term, to avoid a busy loop. The same server may
+                # still be considered the leader, and would accept the command again and again.
+                self._has_requeued, term = False, self.calls.last_applied.term
+                if term == self._requeued_in_term:
+                    self._stop_signal.wait(_RETRY_DELAY)
+                self._requeued_in_term = term
             batch = self._next_batch()
             if not batch:
                 if (delay := self._poll_relay()) is not None:
@@ -301,9 +309,11 @@ class Forwarder:
             return self._handle_response(batch, error)
 
     def _build_request(self, batch: list[ForwardedCall]) -> ForwardRequest:
-        return ForwardRequest(
-            self._leader_client.header, tuple((call.id, call.command) for call in batch)
-        )
+        term, restores = self._leader_client.enforced_term(), self.calls.restores
+        for call in batch:
+            call.sent_in = term, restores
+        commands = tuple((call.id, call.command) for call in batch)
+        return ForwardRequest(self._leader_client.header, commands, term)
 
     def _handle_response(
         self, batch: list[ForwardedCall], response: ForwardResponse | Exception
@@ -356,10 +366,13 @@ class Forwarder:
             self._in_doubt.append((until, call))
 
     def _expire_in_doubt(self) -> float | None:
-        """Fail the commands whose delivery is uncertain, if they did not reach the log in time.
+        """Resend the commands that have certainly missed the log, and fail those that are overdue.
 
         Return the seconds until the next such command expires, or None if there are no more.
         """
+        for each in reversed(drain(self._in_doubt)):
+            if not self.calls.resend_if_lost(each[1]):
+                self._in_doubt.appendleft(each)
         while self._in_doubt:
             until, call = self._in_doubt[0]
             if not call.future.done() and (left := until - self._runtime.monotonic()) > 0.0:

@@ -51,6 +51,10 @@ class FollowerReads:
         if self._stopped:
             self._fail_pending_reads()
 
+    def wake(self) -> None:
+        """Retry the waiting reads now, because a leader has been found."""
+        self._wakeup.open()
+
     def stop(self) -> None:
         """Signal the read thread to exit, without waiting for it."""
         self._stopped = True

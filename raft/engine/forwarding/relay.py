@@ -41,7 +41,7 @@ from raft.messages import (
     Response,
 )
 from raft.sessions import Refused
-from raft.types import Server, ServerID
+from raft.types import NO_TERM, Server, ServerID
 from raft.util.lockfree import drain
 
 # The first byte of an answer: a result follows, a session's `Refused`, or a reason to ask again.
@@ -153,7 +153,7 @@ class RelayClient:
         header = replace(self._leader_client.header, release=report)
         commands = tuple((call.id, call.command) for call in batch)
         place = self._channel, self._sequence
-        return RelayRequest(header, commands, *place, tuple(queries), tuple(cancelled))
+        return RelayRequest(header, commands, NO_TERM, *place, tuple(queries), tuple(cancelled))
 
     def _reset(self, reason: str) -> None:
         now, commands, queries = self._runtime.monotonic(), self._commands, self._queries

@@ -539,11 +539,11 @@ def test_the_leader_checks_the_sender_of_relayed_commands():
         leader = site.cluster.leader()
         send = partial(site.cluster["n1"].transport.forward, leader.id, leader.address)
         header, commands = site.cluster["n1"].node._core.header, ((b"call/n2/x", b"forged"),)
-        assert "does not name n1" in send(RelayRequest(header, commands, b"c", 1)).reason
+        assert "does not name n1" in send(RelayRequest(header, commands, 0, b"c", 1)).reason
         with pytest.raises(RemoteError, match="has dropped"):
-            send(RelayRequest(header, commands, b"c", 1))
+            send(RelayRequest(header, commands, 0, b"c", 1))
         with pytest.raises(RemoteError, match="not a member"):
-            send(RelayRequest(RPCHeader("n9", "n9:1"), (), b"c", 1, ((b"1", b""),)))
+            send(RelayRequest(RPCHeader("n9", "n9:1"), (), 0, b"c", 1, ((b"1", b""),)))
 
 
 # ---- backups and recovery ----
