@@ -94,6 +94,11 @@ def forget_incarnations(stable: StableStore) -> None:
     stable.set(INCARNATION_RECORDS_KEY, dumps([]))
 
 
+def readmission_mark(server_id: ServerID) -> bytes:
+    """Return the extensions of an entry that demotes a wiped voter. Older releases ignore them."""
+    return dumps(f"readmit {server_id}")
+
+
 def _cap_record_index(index: int, record: Note) -> Note:
     return record._replace(since=min(record.since, index))
 
@@ -126,7 +131,7 @@ class Incarnations:
 
     A server durably records a voter's incarnation before it counts that voter. A different
     incarnation under the same ID does not count toward elections, commits, leadership confirmation
-    or the lease until the ID is removed from the configuration and added again. Such a voter still
+    or the lease until the ID loses its vote in the configuration and regains it. Such a voter still
     receives the log.
 
     Leaders send their records to their peers, so that a server also knows about voters that it has
@@ -156,6 +161,7 @@ class Incarnations:
         self._report_throttles: dict[tuple[ServerID, str], Throttle] = {}
         self.records: tuple[Note, ...] = ()  # the durable records; replaced atomically
         self.admission = Admission()  # this server's own record, which is not among `records`
+        self.last_change = NO_INDEX, b""  # index and extensions of the latest configuration entry
 
     def load(self) -> None:
         """Load the incarnation records from the stable store. Call before the node starts."""
@@ -390,6 +396,7 @@ class Incarnations:
         The records take effect immediately, because the entry is durable. They are also written to
         the stable store, so that they survive compaction of the entry.
         """
+        self.last_change = log.index, log.extensions
         try:
             pins = (
                 unpack_incarnation_records(loads(log.extensions, DEFAULT_MAX_ITEMS), "pins")
@@ -403,6 +410,14 @@ class Incarnations:
         if learn := self.prepare_merge(records):
             self.records = tuple(self._latest_records.values())
             self._disk.submit("incarnations", learn)
+
+    def pending_readmission(self) -> ServerID:
+        """Return the wiped voter that the latest configuration has demoted, or "". Thread-safe."""
+        members = self._membership
+        for each in members.latest.servers:
+            if self.last_change == (members.latest_index, readmission_mark(each.id)):
+                return each.id
+        return ""
 
     def _prepare_write(self, planned: Iterable[Note]) -> Callable[[], None]:
         records = tuple(planned)
@@ -432,9 +447,7 @@ class Incarnations:
         record = self._valid_record(server_id)
         expected = record.incarnation if record is not None else ""
         reason = "voter's data directory was replaced, so it has lost acknowledged entries"
-        advice = (
-            "Remove the server and add it again (remove_server, then add_voter with catch_up=True)"
-        )
+        advice = "If they do not count again once it has caught up, run `raft doctor`"
         if self.is_distrusted(server_id):
             reason = "leader contradicts what is committed here"
             advice = "Keep this server's data directory, and run `raft doctor`"

@@ -13,6 +13,7 @@ from functools import partial
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.data_loss import TrialSetup
+from raft.testing.simulation.disk import DiskContent
 from raft.testing.simulation.isolation import ClientTrials, delay
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.operations import (
@@ -64,6 +65,7 @@ class ElectionTrials(ClientTrials):
             (15, self.transfer_beside_replica),
             (15, self.elect_with_slow_disks),
             (25, self.add_wiped_server),
+            (30, self.swap_disks),
             (15, self.add_voter_at_wrong_address),
         ]
 
@@ -116,11 +118,14 @@ class ElectionTrials(ClientTrials):
         if not (voters := self._rebuild_unnoticed(has_witness=True)):
             return False
         leader, helper, rebuilt, _, absent = voters
+        admitted_at = leader.disk.last_entry().index
         rebuilt.restart_with_data_loss()
         self._setup.wait_until(lambda: rebuilt.disk.last_entry() >= leader.disk.last_entry())
         self._write_only_to([leader, helper, rebuilt], crashing=[leader, helper])
         absent.start()
         self._scheduler.sleep(_ELECTION_SECONDS)
+        if rebuilt.node is not None and rebuilt.node._core.membership.latest_index > admitted_at:
+            return False  # the leader had already begun to readmit it
         lost = None if rebuilt.node is None else rebuilt.node._core.elections.last_lost_round
         if rebuilt.is_leader() or (lost is not None and lost.votes > 1):
             self._cluster.invariants.fail(f"election: {rebuilt} got a vote although it was wiped")
@@ -195,6 +200,37 @@ class ElectionTrials(ClientTrials):
         for server in self._scheduler.rng.sample([leader, *others], len(voters) // 2):
             server.crash()
         self._expect_write(wiped, f"{wiped} was reported to have a vote")
+        return True
+
+    def swap_disks(self) -> bool:
+        """Let two disks serve one voter in turn, as if it were unmounted, or were two machines.
+
+        Each gets writes that only a bare majority has. In the end, the vote must return by itself.
+        """
+        rng = self._scheduler.rng
+        if not (voters := self._shuffled_voters(rng.choice([3, 5]))):
+            return False
+        victim, *others = rng.sample(voters, len(voters))
+        spare = DiskContent()
+        for _ in range(rng.randint(1, 4)):
+            victim.crash()
+            spare, mounted = victim.disk.content, spare
+            victim.reset_disk()
+            victim.disk.content, mounted.was_replaced = mounted, True
+            victim.start()
+            self._scheduler.sleep(rng.uniform(0.0, _ELECTION_SECONDS))
+            side = rng.sample(others, len(voters) // 2)
+            self._write_only_to([*side, victim], crashing=side[: rng.randrange(2)])
+            side[0].start()
+        if leader := self._cluster.leader():  # which readmits each disk only once
+            leader.crash()
+            leader.start()
+        self._expect_write(victim, "its disks were swapped")
+        self._cluster.wait_for(partial(_is_ready, victim), _RECOVERY_TIMEOUT, f"a ready {victim}")
+        victim.disk.content.was_replaced = False
+        for server in rng.sample(others, len(voters) // 2):
+            server.crash()
+        self._expect_write(victim, f"{victim} was ready")
         return True
 
     def _demote_and_hear_from(self, leader: SimServer, server: SimServer) -> bool:
@@ -304,6 +340,10 @@ class ElectionTrials(ClientTrials):
 def _succeeds(server: SimServer, action: Action) -> bool:
     has_ended, outcome = server.call(action, _CALL_TIMEOUT)
     return has_ended and not isinstance(outcome, Exception)
+
+
+def _is_ready(server: SimServer) -> bool:
+    return server.node is not None and server.node.is_ready()
 
 
 def _is_too_old(server: SimServer) -> bool:

@@ -516,8 +516,9 @@ def test_a_leader_that_commits_nothing_points_to_the_disks_of_the_others(hosts, 
 # ---- lost disks ----
 
 
-@follows(_peer_problems="remove add")
-def test_a_wiped_voter_is_rebuilt(hosts):
+@follows(_peer_problems="remove add", _ignored_vote="doctor")
+def test_a_wiped_voter_that_does_not_ask_for_its_vote_is_rebuilt(hosts, monkeypatch):
+    monkeypatch.setattr("raft.engine.receivers.append_entries.wants_vote", lambda _: False)
     hosts.form()
     wait_until_known(hosts, "n3")
     hosts.stop("n3")
@@ -525,7 +526,8 @@ def test_a_wiped_voter_is_rebuilt(hosts):
     hosts.write()
     hosts.start("n3")
 
-    message(hosts, "n3", "has lost some or all of its data").run("remove", "add")
+    advice = message(hosts, "n3", "Stop no other server", "raft ping")
+    advice.ask("doctor", "has lost some or all of its data", host="n1").run("remove", "add")
 
     hosts.assert_healthy()
 

@@ -7,6 +7,8 @@ import queue
 import pytest
 
 from raft import InmemSink, Observation, Observer, RaftState, VoterReplacedObservation
+from raft.engine.disk_loss.commit_history import CommitHistory
+from raft.engine.receivers import append_entries
 from raft.logs import flush
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.cluster import SCALE, Cluster, Member, WatchedStore
@@ -52,8 +54,9 @@ def test_an_acknowledged_write_is_not_lost_by_a_voter_that_forgot_it() -> None:
 @pytest.mark.slow
 @pytest.mark.real_time
 def test_a_leader_does_not_commit_or_read_by_a_voter_that_forgot(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(append_entries, "wants_vote", lambda _: False)  # as up to 0.3.0
     sink = InmemSink()
 
     with Cluster(3, configure=setting(metrics=sink)) as cluster:
@@ -144,3 +147,103 @@ def test_a_leader_that_forgot_is_known_to_a_server_that_was_added_while_it_led()
         cluster.restart(other)
         assert cluster.leader() is other
         assert b"acknowledged" in cluster.assert_same_state()
+
+
+def restart_on(cluster, member, disk=None):
+    """Restart a member on an empty or a former disk, and return the one that it had."""
+    former = member.logs, member.stable, member.snapshots
+    cluster.stop(member)
+    wipe(cluster, member)
+    if disk:
+        member.logs, member.stable, member.snapshots = disk
+    cluster.restart(member)
+    return former
+
+
+def settled(cluster):
+    apply_count(cluster.leader(), 3)
+    cluster.assert_same_state()
+    others = len(cluster.members) - 1
+    cluster.wait_for(
+        lambda: all(
+            len(m.node._core.incarnations.records) == others for m in cluster.members.values()
+        )
+    )
+    return cluster.leader(), *cluster.followers()
+
+
+def has_vote(at, member):
+    return at.node.get_configuration().result(ANSWER).has_vote(member.id)
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_all_disks_can_be_replaced_in_turn_by_waiting_for_readiness(size):
+    with Cluster(size) as cluster:
+        for member in reversed(settled(cluster)):
+            restart_on(cluster, member)
+            cluster.wait_for(member.node.is_ready)
+            apply_count(cluster.leader(), 1, member.id.encode())
+
+        assert len(cluster.assert_same_state()) == 3 + size
+        assert all(has_vote(cluster.leader(), each) for each in cluster.members.values())
+
+
+def test_another_leader_finishes_a_readmission():
+    with Cluster(5) as cluster:
+        leader, wiped, *others = settled(cluster)
+        readmissions = leader.node._core.leadership.changes._readmissions
+        choose = readmissions.next_change
+        readmissions.next_change = lambda: None if wiped.id in readmissions.demoted else choose()
+        restart_on(cluster, wiped)
+        cluster.wait_for(
+            lambda: not any(has_vote(each, wiped) for each in cluster.members.values())
+        )
+        assert not wiped.node.is_ready()
+
+        cluster.stop(leader)
+        for each in others:
+            cluster.stop(each)
+            cluster.restart(each)
+
+        cluster.wait_for(wiped.node.is_ready)
+        assert has_vote(cluster.leader(), wiped)
+
+
+def test_two_disks_with_one_id_are_each_readmitted_once():
+    with Cluster(3, configure=setting(heartbeat_timeout=0.5, election_timeout=0.5)) as cluster:
+        leader, member, _ = settled(cluster)
+        disk = None
+        for text in (b"unmounted", b"mounted"):
+            disk = restart_on(cluster, member, disk)
+            cluster.wait_for(member.node.is_ready)
+            apply_count(leader, 1, text)
+
+        restart_on(cluster, member, disk)
+
+        stays_so(cluster, "it is not ready", 2.0, lambda: not member.node.is_ready())
+        assert len(cluster.assert_same_state()) == 5
+
+
+def test_a_server_with_lost_writes_waits_for_a_person(monkeypatch):
+    files = ["lost/4-9"]
+    monkeypatch.setattr(CommitHistory, "saved_files", lambda _: files)
+    with Cluster(3) as cluster:
+        _, member, _ = settled(cluster)
+        restart_on(cluster, member)
+        cluster.assert_same_state()
+
+        stays_so(cluster, "it is not ready", 10 * HEARTBEAT, lambda: not member.node.is_ready())
+        assert "its vote does not count" in " ".join(member.node.explain())
+        files.clear()
+        cluster.wait_for(member.node.is_ready)
+
+
+def test_a_demoted_server_that_is_wiped_is_ready_and_gets_no_vote():
+    with Cluster(4) as cluster:
+        leader, member, *_ = settled(cluster)
+        leader.node.demote_voter(member.id).result(ANSWER)
+
+        restart_on(cluster, member)
+
+        cluster.wait_for(member.node.is_ready)
+        stays_so(cluster, "it has no vote", 10 * HEARTBEAT, lambda: not has_vote(leader, member))

@@ -238,7 +238,7 @@ def test_a_voter_that_has_forgotten_is_reported_with_what_to_do(caplog):
 
     assert node.events.count(VoterReplacedObservation("n2", B, OTHER)) == 1
     assert node.core.incarnations.replaced_voters() == ["n2"]
-    assert caplog.text.count("Remove the server and add it again") == 1
+    assert caplog.text.count("once it has caught up, run `raft doctor`") == 1
 
 
 # ---- pins: what the entry that gives a vote says ----

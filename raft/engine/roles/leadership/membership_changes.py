@@ -13,11 +13,13 @@ from dataclasses import dataclass, replace
 
 from raft.codec import encode_configuration
 from raft.engine.core import Core
+from raft.engine.disk_loss.incarnations import readmission_mark
 from raft.engine.inbox_messages import Apply, ChangeConfiguration
 from raft.engine.membership.configurations import next_configuration
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.leadership.held_changes import CATCH_UP_SILENCE_TIMEOUTS, HeldChanges
 from raft.engine.roles.leadership.peers import Peers
+from raft.engine.roles.leadership.readmissions import Readmissions
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.errors import (
     CatchUpError,
@@ -85,6 +87,7 @@ class MembershipChanges:
         self._reason_to_keep_vote = reason_to_keep_vote
         self._queue: deque[ChangeConfiguration] = deque()
         self._held = HeldChanges(core, peers)
+        self._readmissions = Readmissions(core, peers)
         self._catching_up: dict[ServerID, _CatchUp] = {}
         # Promotions of servers that have caught up. They take precedence over queued changes.
         self._promotions: deque[ChangeConfiguration] = deque()
@@ -169,6 +172,12 @@ class MembershipChanges:
         server = self._core.membership.latest.server(message.server_id)
         return message if server is None else replace(message, address=server.address)
 
+    def readmit_wiped_voter(self) -> None:
+        """Take the next step of an automatic readmission. The users' changes come first."""
+        is_busy = self._queue or self._promotions or self._held.is_asking()
+        if not is_busy and self._may_change() and (change := self._readmissions.next_change()):
+            self._append_configuration(change)
+
     def expire(self) -> None:
         """Fail the queued changes and catch-ups that have timed out."""
         if self._awaiting_quorum is not None:
@@ -228,6 +237,8 @@ class MembershipChanges:
         if self._next_configuration(message) is None:
             return
         self._held.supersede(message)
+        if message.kind in _VOTE_REMOVING_KINDS:
+            self._readmissions.demoted.discard(message.server_id)
         if message.catch_up and not self._core.membership.latest.has_vote(message.server_id):
             self._begin_catch_up(message, ChangeKind.ADD_NONVOTER)
         elif self._held.must_hold(message):
@@ -277,7 +288,12 @@ class MembershipChanges:
         # own majority. So switch the quorum before the disk thread can report the entry as stored.
         self._commitment.set_configuration(configuration)
         pin = self._peers.voters.pin_incarnations(message.server_id, configuration)
+        if configuration.has_vote(message.server_id):
+            self._readmissions.demoted.discard(message.server_id)
+        elif message.server_id in self._readmissions.demoted:
+            pin = readmission_mark(message.server_id)
         index = self._dispatch(Apply(LogType.CONFIGURATION, data, pin, message.future))
+        core.incarnations.last_change = index, pin
         members.append_as_leader(index, configuration)
         core.publish_log()
         if is_third:

@@ -1,0 +1,30 @@
+"""Whether this server's vote counts, and whether it may get it back unattended. Lock-free."""
+
+from __future__ import annotations
+
+from raft.engine.core import Core
+from raft.engine.disk_loss.lost_writes import describe_lost_writes
+from raft.types import RaftState
+
+
+def is_vote_ignored(core: Core) -> bool:
+    """Return True if this server is meant to vote, but the leader does not count its disk."""
+    admission, members, own = core.incarnations.admission, core.membership, core.local_id
+    if not members.latest.has_vote(own):
+        return core.incarnations.pending_readmission() == own
+    is_uncommitted = admission.was_refused and not members.committed.has_vote(own)
+    is_ignored = admission.is_refused or is_uncommitted or core.epochs.is_rolled_back
+    return is_ignored and core.state.role is not RaftState.LEADER
+
+
+def wants_vote(core: Core) -> bool:
+    """Return True if the leader knows another disk of this server, and this one can replace it.
+
+    After a rollback or lost writes, other disks may be wrong too, so a person must decide.
+    """
+    return (
+        core.incarnations.admission.is_refused
+        and not core.replication_lag.is_far_behind()
+        and (core.fsm.restores.failure is None or bool(core.fsm.standby()))
+        and not (core.epochs.is_rolled_back or any(describe_lost_writes(core)))
+    )
