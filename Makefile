@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -131,6 +131,9 @@ bench-quick: $(VENV)/.installed-demo  ## see in two minutes whether anything has
 
 bench-web: $(VENV)/.installed-demo  ## compare a web worker's reads and writes with etcd, Postgres and Redis
 	$(RUN) -m benchmarks.web $(ARGS)
+
+bench-web-distant: $(VENV)/.installed-demo  ## the same loads with one follower 10 ms away; compare with ARGS="--checkout DIR"
+	$(RUN) -m benchmarks.web --distant-follower 10 $(ARGS)
 
 bench-tasks: $(VENV)/.installed-demo  ## compare durable functions with Celery, DBOS, Procrastinate and Temporal
 	$(RUN) -m benchmarks.tasks $(ARGS)

@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.harness.procfs import family_usage
 from benchmarks.systems import NAMES, select
-from benchmarks.web.settings import Load
+from benchmarks.web.settings import Load, Settings
 from benchmarks.web.summary import Report, summarize
 
 ROOT = Path(__file__).parents[1]
@@ -108,6 +108,14 @@ def test_the_web_summary_gives_the_median_of_the_ratios_within_each_round():
 
     assert re.search(r"raft / etcd +rate 2.00 \(1.00 to 4.00\).*servers only 0.50", summary)
     assert re.search(r"raft / raft old +rate 2.00 \(1.00 to 3.00\).*p99 0.25", summary)
+
+
+def test_only_the_links_of_the_distant_follower_lead_through_the_relay():
+    settings = Settings("raft", has_distant_follower=True, addresses=[*"abc"], relays=[*"ABC"])
+
+    routes = [[settings.route(a, b) for b in range(3) if b != a] for a in range(3)]
+
+    assert routes == [["B", "c"], ["A", "C"], ["a", "B"]]
 
 
 @pytest.mark.parametrize("text", ["write", "write:0", "write:13", "read:3x", "delete:1"])

@@ -42,6 +42,9 @@ class Caller:
     def is_at_leader(self) -> bool:
         return self._client().is_at_leader()
 
+    def transfer_leadership(self, host: int) -> None:
+        self._client().transfer_leadership(host)
+
     def write(self, key: bytes, number: int) -> None:
         self._client().write(key, value_of(number))
         self._single_writes += 1

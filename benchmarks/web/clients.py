@@ -37,6 +37,10 @@ class Client(ABC):
         """Return True if this host's server is the leader or primary."""
         return self._host == 0
 
+    def transfer_leadership(self, host: int) -> None:
+        """Make another host's server the leader. This host's server must be leading."""
+        raise NotImplementedError
+
 
 class _Raft(Client):
     module = "raft.client"
@@ -54,6 +58,9 @@ class _Raft(Client):
 
     def is_at_leader(self) -> bool:
         return bool(self._connection.leader_with_id()[1] == f"n{self._host}")
+
+    def transfer_leadership(self, host: int) -> None:
+        self._connection.leadership_transfer(f"n{host}")
 
 
 class _Etcd(Client):

@@ -19,7 +19,7 @@ _SYNC_DELAYER = "slow_disk"  # a child of each server, whose CPU time is not the
 
 def measure(turn: Turn, load: Load, seconds: float) -> Figures:
     """Return the figures of a load. CPU times and wake-ups are per operation."""
-    leader = turn.leader()
+    leader = turn.place_leader()
     callers = range(load.processes) if load.processes > 1 else [(leader + 1) % HOSTS]
 
     def run(begin: float, duration: float) -> list[dict[str, Any]]:

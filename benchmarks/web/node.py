@@ -7,7 +7,7 @@ import pickle
 import threading
 
 import raft
-from benchmarks.web.settings import STATUS_KEY, Settings
+from benchmarks.web.settings import HOSTS, STATUS_KEY, Settings
 from raft import Log, Raft, SnapshotReader
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
@@ -43,11 +43,23 @@ class Store:
         self._values, self._writes = pickle.loads(reader.read())
 
 
+class _Routes:
+    """An address provider that leads a node's delayed links through the relay."""
+
+    def __init__(self, settings: Settings, host: int) -> None:
+        self._addresses = {f"n{target}": settings.route(host, target) for target in range(HOSTS)}
+
+    def server_addr(self, server_id: str) -> str:
+        return self._addresses[server_id]
+
+
 def make_node() -> Raft:
     """Start the node of the host that `HOST` numbers. `raft serve` calls this."""
     settings, host = Settings.from_environment(), int(os.environ["HOST"])
     settings.check_origin(raft.__file__)
-    members = {f"n{n}": each for n, each in enumerate(settings.relays or settings.addresses)}
+    members = {f"n{n}": each for n, each in enumerate(settings.addresses)}
     name = f"n{host}"
-    transport = TCPTransport(settings.addresses[host], members[name]) if settings.relays else None
+    transport = None
+    if settings.relays:
+        transport = TCPTransport(members[name], server_address_provider=_Routes(settings, host))
     return open_node(name, ExactlyOnce(Store()), name, members, transport=transport)

@@ -27,6 +27,7 @@ def parse_options() -> argparse.Namespace:
         ("--pause", 0.0, "SECONDS", "the mean of a random pause before each call"),
         ("--sync-delay", 0.0, "MS", "added to each disk sync of every server"),
         ("--net-delay", 0.0, "MS", "added to a round trip between nodes; runs this library alone"),
+        ("--distant-follower", 0.0, "MS", "like --net-delay, but only for one follower's links"),
     ):
         meaning += " (default: %(default)s)"
         add(option, type=type(default), default=default, metavar=unit, help=meaning)
@@ -39,12 +40,15 @@ def parse_options() -> argparse.Namespace:
             parser.error(f"--{name} must be a positive number")
     if not 0 <= options.pause < math.inf:
         parser.error("--pause must be zero or a positive number")
-    for name in ("sync_delay", "net_delay"):
+    for name in ("sync_delay", "net_delay", "distant_follower"):
         if not 0 <= getattr(options, name) < _MAX_DELAY_MS:
             parser.error(f"--{name.replace('_', '-')} must be from 0 to under {_MAX_DELAY_MS} ms")
-    options.systems = options.systems or ([OURS] if options.net_delay else list(SYSTEMS))
-    if options.net_delay and options.systems != [OURS]:
-        parser.error("--net-delay delays only this library, so leave the peers out of --systems")
+    if options.net_delay and options.distant_follower:
+        parser.error("use either --net-delay or --distant-follower")
+    is_delayed = options.net_delay or options.distant_follower
+    options.systems = options.systems or ([OURS] if is_delayed else list(SYSTEMS))
+    if is_delayed and options.systems != [OURS]:
+        parser.error("only this library's links can be delayed: leave the peers out of --systems")
     if options.checkout and OURS not in options.systems:
         parser.error(f"--checkout needs {OURS} in --systems")
     return options

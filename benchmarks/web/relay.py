@@ -1,6 +1,7 @@
-"""A process that delays the TCP traffic between this library's nodes, for `--net-delay`.
+"""A process that delays the TCP traffic between this library's nodes.
 
-Each node advertises a port of the relay. Unlike netem, this needs neither root nor a kernel module.
+With `--net-delay` or `--distant-follower`, nodes dial each other at ports of the relay. Unlike
+netem, this needs neither root nor a kernel module.
 """
 
 from __future__ import annotations

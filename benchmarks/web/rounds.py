@@ -115,11 +115,14 @@ class _Rounds:
 def _plan_turns(systems: Sequence[str], options: Namespace) -> dict[str, Settings]:
     """Return the settings of each turn, by the name under which its figures are reported."""
     plan = {}
+    delay = (options.net_delay or options.distant_follower) / 1e3
     for system in systems:
         checkouts = {system: str(THIS_CHECKOUT) if system == OURS else ""}
         for path in options.checkout if system == OURS else ():
             name = f"{system} {path.resolve().name}"
             checkouts[f"{system} {path}" if name in checkouts else name] = str(path.resolve())
         for name, checkout in checkouts.items():
-            plan[name] = Settings(system, checkout, options.pause, options.net_delay / 1e3)
+            plan[name] = Settings(
+                system, checkout, options.pause, delay, bool(options.distant_follower)
+            )
     return plan

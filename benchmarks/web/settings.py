@@ -12,6 +12,7 @@ from typing import NamedTuple
 from benchmarks.harness.processes import BenchmarkError
 
 HOSTS = 3
+DISTANT_HOST = 1  # with `--distant-follower`. Host 0 then leads, so a lone caller is on this host
 CALLERS = 12  # processes; caller n is on host n % HOSTS
 LOADS = ("write:1", "write:12x1", "write:3x8", "read:1", "read:12x1", "read:3x8")
 OURS = "raft"
@@ -64,6 +65,7 @@ class Settings:
     checkout: str = ""  # empty for a peer
     pause: float = 0.0  # mean seconds between two calls of a thread
     net_delay: float = 0.0  # seconds for a round trip between nodes
+    has_distant_follower: bool = False  # if so, only the links of DISTANT_HOST are delayed
     folder: str = ""
     addresses: list[str] = field(default_factory=list)  # where the servers listen
     relays: list[str] = field(default_factory=list)  # where the nodes reach each other, if delayed
@@ -78,6 +80,11 @@ class Settings:
     def socket(self, host: int) -> Path:
         """Return the socket file of a node of this library."""
         return Path(self.folder, f"n{host}.sock")
+
+    def route(self, source: int, target: int) -> str:
+        """Return the address at which the node of one host dials that of another."""
+        is_near = self.has_distant_follower and DISTANT_HOST not in (source, target)
+        return self.relays[target] if self.relays and not is_near else self.addresses[target]
 
     def check_origin(self, module_file: str) -> None:
         """Raise `BenchmarkError` unless a module of the library is from the measured checkout."""

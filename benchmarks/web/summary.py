@@ -64,7 +64,8 @@ def summarize(report: Report, has_threads: bool = False) -> Iterator[str]:
         yield f"{system}: {', '.join(versions)}"
     yield (
         f"A sync takes {report.fsync_ms:.2f} ms; --sync-delay {options['sync_delay']:g},"
-        f" --net-delay {options['net_delay']:g}, --pause {options['pause']:g}"
+        f" --net-delay {options['net_delay']:g}, --pause {options['pause']:g},"
+        f" --distant-follower {options.get('distant_follower', 0):g}"
     )
     yield f"Medians of {len(rounds)} round(s). CPU time (us) and wake-ups are per operation."
     for load in options["loads"]:

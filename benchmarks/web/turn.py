@@ -78,6 +78,13 @@ class Turn:
 
         return wait_for(find, "a leader")[0]
 
+    def place_leader(self) -> int:
+        """Return the host of the leader, after moving it to host 0 if a follower is distant."""
+        if self._settings.has_distant_follower and (leader := self.leader()) != 0:
+            self._ask(leader, "transfer_leadership", 0)
+            wait_for(lambda: self.leader() == 0, "the leadership transfer")
+        return self.leader()
+
     def statuses(self) -> list[dict[str, Any]]:
         """Return the counters and threads of this library's nodes by host. A peer has none."""
         if self._settings.system != OURS:
