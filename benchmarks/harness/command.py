@@ -9,8 +9,12 @@ import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from benchmarks.harness.processes import THIS_CHECKOUT
 
-def parse_with_common_options(parser: argparse.ArgumentParser) -> argparse.Namespace:
+
+def parse_with_common_options(
+    parser: argparse.ArgumentParser, *, can_plot: bool = True
+) -> argparse.Namespace:
     """Add the common options and parse the arguments. Exit with a message if one is invalid."""
     add = parser.add_argument
     add("--peers", type=Path, metavar="DIR", help="from setup.sh (default: PATH and this Python)")
@@ -18,7 +22,9 @@ def parse_with_common_options(parser: argparse.ArgumentParser) -> argparse.Names
     add("--checkout", type=Path, action="append", default=[], metavar="DIR", help=also)
     add("--json", type=Path, metavar="FILE", help="write all figures to FILE after each round")
     add("--load", type=Path, metavar="FILE", help="read a file of --json instead of measuring")
-    add("--plot", type=Path, metavar="FILE.svg", help="plot the figures; needs matplotlib")
+    parser.set_defaults(plot=None)
+    if can_plot:
+        add("--plot", type=Path, metavar="FILE.svg", help="plot the figures with matplotlib")
     options = parser.parse_args()
 
     for checkout in options.checkout:
@@ -36,6 +42,15 @@ def parse_with_common_options(parser: argparse.ArgumentParser) -> argparse.Names
     if not options.load and not sys.platform.startswith("linux"):
         parser.error("this benchmark needs Linux, because it reads /proc")
     return options
+
+
+def name_checkouts(system: str, others: Collection[Path]) -> dict[str, str]:
+    """Return the paths of this checkout and the others, by their names in the report."""
+    checkouts = {system: str(THIS_CHECKOUT)}
+    for path in others:
+        name = f"{system} {path.resolve().name}"
+        checkouts[f"{system} {path}" if name in checkouts else name] = str(path.resolve())
+    return checkouts
 
 
 def subset_of(known: Collection[str]) -> Callable[[str], list[str]]:

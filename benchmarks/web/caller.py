@@ -1,7 +1,6 @@
 """The caller processes, which stand for web workers. The arguments are their pipes' descriptors.
 
-A request on a pipe is the name of a method of `Caller` and its arguments. The response is an error
-message or None, and the result.
+Each pipe carries calls to the methods of one `Caller`.
 """
 
 from __future__ import annotations
@@ -12,13 +11,12 @@ import random
 import resource
 import sys
 import time
-import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
 
+from benchmarks.harness.pipes import serve
 from benchmarks.harness.processes import BenchmarkError
 from benchmarks.web.clients import CLIENTS, Client
 from benchmarks.web.settings import CONSTANT_KEY, HOSTS, Settings, value_of
@@ -106,17 +104,6 @@ class Caller:
         return latencies
 
 
-def _serve(caller: Caller, pipe: Connection) -> None:
-    with suppress(EOFError):
-        while True:
-            method, *arguments = pipe.recv()
-            try:
-                pipe.send((None, getattr(caller, method)(*arguments)))
-            except Exception as error:  # noqa: BLE001 - each client has its own errors
-                traceback.print_exc()
-                pipe.send((f"{type(error).__name__}: {error}", None))
-
-
 def main(descriptors: list[int]) -> None:
     """Import the client once and fork a caller for each pipe, as `gunicorn --preload` does."""
     settings = Settings.from_environment()
@@ -127,7 +114,7 @@ def main(descriptors: list[int]) -> None:
                 # A pipe must close when its caller dies, so no other process keeps it open.
                 for later in descriptors[number + 1 :]:
                     os.close(later)
-                _serve(Caller(settings, number), Connection(descriptor))
+                serve(Caller(settings, number), Connection(descriptor))
             finally:
                 os._exit(0)
         os.close(descriptor)

@@ -12,9 +12,10 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from benchmarks.bench_apply import measure_fsync
+from benchmarks.harness.command import name_checkouts
 from benchmarks.harness.figures import Figures, Round
 from benchmarks.harness.installation import Installation
-from benchmarks.harness.processes import THIS_CHECKOUT, BenchmarkError
+from benchmarks.harness.processes import BenchmarkError
 from benchmarks.systems import slow_disk
 from benchmarks.web.measure import measure
 from benchmarks.web.settings import OURS, SYSTEMS, Load, Settings
@@ -117,10 +118,7 @@ def _plan_turns(systems: Sequence[str], options: Namespace) -> dict[str, Setting
     plan = {}
     delay = (options.net_delay or options.distant_follower) / 1e3
     for system in systems:
-        checkouts = {system: str(THIS_CHECKOUT) if system == OURS else ""}
-        for path in options.checkout if system == OURS else ():
-            name = f"{system} {path.resolve().name}"
-            checkouts[f"{system} {path}" if name in checkouts else name] = str(path.resolve())
+        checkouts = name_checkouts(OURS, options.checkout) if system == OURS else {system: ""}
         for name, checkout in checkouts.items():
             plan[name] = Settings(
                 system, checkout, options.pause, delay, bool(options.distant_follower)

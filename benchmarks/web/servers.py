@@ -20,6 +20,20 @@ from benchmarks.web.settings import HOSTS, OURS, Settings
 from examples.kv.tour import free_address
 
 
+def etcd_commands(program: str, addresses: Sequence[str]) -> list[list[str]]:
+    """Return the command of each member of a cluster that serves clients at `addresses`."""
+    peers = {f"n{host}": f"http://{free_address()}" for host in range(len(addresses))}
+    members = ",".join(f"{name}={peer}" for name, peer in peers.items())
+    commands = []
+    for address, (name, peer) in zip(addresses, peers.items(), strict=True):
+        url = f"http://{address}"
+        command = [program, f"--name={name}", f"--initial-cluster={members}", "--log-level=warn"]
+        command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+        command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
+        commands.append(command)
+    return commands
+
+
 class Servers:
     """The servers of one turn. `prefix` precedes each server's command, to delay its syncs."""
 
@@ -63,13 +77,8 @@ class Servers:
 
     def _start_etcd(self) -> None:
         urls = [f"http://{address}" for address in self._settings.addresses]
-        peers = {f"n{host}": f"http://{free_address()}" for host in range(HOSTS)}
-        members = ",".join(f"{name}={peer}" for name, peer in peers.items())
-        for url, (name, peer) in zip(urls, peers.items(), strict=True):
-            command = [self._program("etcd"), f"--name={name}", f"--initial-cluster={members}"]
-            command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
-            command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
-            self._spawn([*command, "--log-level=warn"])
+        for command in etcd_commands(self._program("etcd"), self._settings.addresses):
+            self._spawn(command)
         for url, server in zip(urls, self.by_host, strict=True):
             probe = [self._program("etcdctl"), f"--endpoints={url}", "--write-out=json"]
             is_ready = partial(self._prints, [*probe, "endpoint", "health"], '"health":true')

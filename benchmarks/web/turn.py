@@ -9,7 +9,8 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
 from benchmarks.harness.installation import Installation
-from benchmarks.harness.processes import TIMEOUT, BenchmarkError, Processes, wait_for
+from benchmarks.harness.pipes import receive_result
+from benchmarks.harness.processes import BenchmarkError, Processes, wait_for
 from benchmarks.web.servers import Servers
 from benchmarks.web.settings import (
     CALLERS,
@@ -57,18 +58,7 @@ class Turn:
         """Call a method of `Caller` in several processes at once. It may take `seconds`."""
         for caller in callers:
             self._pipes[caller].send(request)
-        results = []
-        for caller in callers:
-            if not self._pipes[caller].poll(2 * TIMEOUT + seconds):
-                raise BenchmarkError("a caller does not respond")
-            try:
-                error, result = self._pipes[caller].recv()
-            except EOFError:
-                raise BenchmarkError("a caller has exited") from None
-            if error:
-                raise BenchmarkError(error)
-            results.append(result)
-        return results
+        return [receive_result(self._pipes[caller], seconds) for caller in callers]
 
     def leader(self) -> int:
         """Return the host of the leader."""
