@@ -2,8 +2,7 @@
 
     python -m benchmarks.bench_recovery
 
-The systems run alternately. Each round kills the leader, and then restarts a follower from several
-different states.
+The systems run alternately. Each round restarts a follower from several different states.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from examples.kv.tour import free_address
 from raft.testing.cluster import wait_for
 
 SYSTEMS = ("ours", "hashicorp/raft, boltdb")
-LEADER_KILLS = 4  # how many times the leader is killed per round
 TIMEOUT = 120.0  # seconds to wait for the cluster to recover
 _FOLLOWER_DOWNTIME = 15.0  # seconds for which a follower stays down while writes continue
 _FILL_STEP_SECONDS = 1.0  # seconds of writing between checks of the log length
@@ -115,14 +113,7 @@ def timed(action: Callable[[], object]) -> float:
 
 def measure(cluster: Cluster, entries: int) -> dict[str, list[float]]:
     """Run each failure scenario, and return the recovery times in seconds, by scenario."""
-    waits = []
-    for _ in range(LEADER_KILLS):
-        leader = cluster.leader()
-        cluster.kill(leader)
-        waits.append(timed(cluster.leader))
-        cluster.start(leader)
-        cluster.catch_up(leader)
-    timings = {"kill -9 of the leader, until the next write": waits}
+    timings = {}
 
     def restart(name: str) -> float:
         cluster.start(name)

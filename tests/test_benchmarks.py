@@ -1,4 +1,4 @@
-"""Test how `make bench` selects systems, and test `make bench-web` with this library alone."""
+"""Test how `make bench` selects systems, and test other benchmarks without their peers."""
 
 import json
 import os
@@ -12,7 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.processes import BenchmarkError
 from benchmarks.harness.procfs import family_usage
+from benchmarks.pauses import summary as pauses
+from benchmarks.pauses.caller import check_writes
 from benchmarks.systems import NAMES, select
 from benchmarks.web.settings import Load, Settings
 from benchmarks.web.summary import Report, summarize
@@ -25,6 +28,7 @@ def _lossy_call(self, command, timeout, call=RaftClient.call):
 
 RaftClient.call = _lossy_call
 """
+DROP_ALL_WRITES = "RaftClient.call = lambda *_: None"
 
 
 def test_a_whole_name_selects_only_that_system():
@@ -43,8 +47,8 @@ def test_an_empty_list_selects_all_systems():
     assert select("") == list(NAMES)
 
 
-def bench_web(*arguments):
-    command = [sys.executable, "-m", "benchmarks.web", *map(str, arguments)]
+def bench(name, *arguments):
+    command = [sys.executable, "-m", f"benchmarks.{name}", *map(str, arguments)]
     # After the timeout, SIGTERM lets the benchmark stop its servers.
     return subprocess.run(["timeout", "100", *command], cwd=ROOT, capture_output=True, text=True)
 
@@ -62,7 +66,7 @@ def test_the_web_benchmark_measures_this_library_and_fails_a_checkout_that_loses
     (tmp_path / "venv").mkdir()
     sizes = ["--rounds=1", "--seconds=0.05", "--loads=write:1,read:3x2"]
 
-    done = bench_web("--peers", tmp_path, "--checkout", lossy, "--json", report, *sizes)
+    done = bench("web", "--peers", tmp_path, "--checkout", lossy, "--json", report, *sizes)
 
     failure = re.search(r"raft lossy FAILED: the last write .* lost; .* in (.*)", done.stdout)
     assert failure, done.stdout + done.stderr
@@ -73,7 +77,7 @@ def test_the_web_benchmark_measures_this_library_and_fails_a_checkout_that_loses
     assert {name: list(loads) for name, loads in results.items()} == {
         "raft": ["write:1", "read:3x2"]
     }
-    assert done.stdout.endswith(bench_web("--load", report).stdout)
+    assert done.stdout.endswith(bench("web", "--load", report).stdout)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
@@ -122,3 +126,46 @@ def test_only_the_links_of_the_distant_follower_lead_through_the_relay():
 def test_an_invalid_load_of_the_web_benchmark_is_rejected(text):
     with pytest.raises(ValueError, match="expected a load such as"):
         Load.parse(text)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
+def test_the_pause_benchmark_measures_this_library_and_fails_a_checkout_that_loses_writes(tmp_path):
+    lossy, report = tmp_path / "lossy", tmp_path / "pauses.json"
+    shutil.copytree(ROOT / "raft", lossy / "raft")
+    with open(lossy / "raft" / "client.py", "a") as file:
+        file.write(DROP_ALL_WRITES)
+    sizes = ["--systems=raft", "--rounds=1", "--events=freeze"]
+
+    done = bench("pauses", "--checkout", lossy, "--json", report, *sizes)
+
+    failure = re.search(r"raft lossy .* FAILED: .* were lost.* are in (.*)", done.stdout)
+    assert failure, done.stdout + done.stderr
+    shutil.rmtree(failure[1])
+    assert done.returncode == 1
+    (results,) = json.loads(report.read_text())["rounds"]
+    assert list(results) == ["raft"]
+    assert results["raft"]["freeze"]["pause_ms"] > 300
+
+
+def test_the_pause_benchmark_lets_a_failed_write_be_applied_once_but_not_twice():
+    check_writes({"acknowledged"}, {"acknowledged": 1, "failed": 1})
+    with pytest.raises(BenchmarkError, match="applied twice"):
+        check_writes({"acknowledged"}, {"acknowledged": 1, "failed": 2})
+
+
+def test_the_pause_summary_compares_each_round_with_the_median_of_etcd():
+    def figures(pause):
+        return {"kill": {"pause_ms": pause, "failed": 1, "writes": 10}}
+
+    rounds = [
+        {"raft": figures(ours), "raft old": figures(2000), "etcd": figures(etcd)}
+        for ours, etcd in [(20, 1000), (50, 400), (150, 1200)]
+    ]
+
+    summary = "\n".join(pauses.summarize(pauses.Report({"events": ["kill"]}, {}, rounds, [])))
+
+    assert re.search(r"raft +50.0 \(20.0 to 150\) +3 failed calls in 30 writes", summary)
+    assert re.search(r"raft / etcd +0.050; 2 of 3 rounds under a tenth", summary)
+    assert re.search(r"raft / raft old +0.025", summary)
