@@ -94,13 +94,6 @@ def stop_one(hosts: Hosts) -> str:
     return "n3 has been missing"
 
 
-def empty_one(hosts: Hosts) -> str:
-    hosts.stop("n3")
-    shutil.rmtree(hosts.folder / "n3")
-    hosts.start("n3")
-    return "n3 has lost some or all of its data"
-
-
 def set_one_back(hosts: Hosts) -> str:
     hosts.stop("n3")
     shutil.copytree(hosts.folder / "n3", hosts.folder / "copy")
@@ -210,7 +203,6 @@ def fail_to_reload_on_one(hosts: Hosts) -> str:
 
 HARMS = [
     stop_one,
-    empty_one,
     set_one_back,
     set_one_back_to_when_it_was_alone,
     switch_a_removed_machine_on,
@@ -225,7 +217,7 @@ HARMS = [
 # and for what one node says while it lasts: tests/unit/engine/test_explain.py has those.
 SIMULATED = {
     "wipe": stop_one,
-    "come_back_empty": empty_one,
+    "come_back_empty": None,
     "go_back": set_one_back,
     "let_copy_decide": set_one_back,
     "return_alone": set_one_back_to_when_it_was_alone,

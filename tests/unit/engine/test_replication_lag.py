@@ -23,7 +23,7 @@ def test_a_heartbeat_does_not_show_that_the_log_is_current():
 def test_a_follower_is_not_ready_until_a_round_of_catching_up_is_short():
     node = ScriptedNode()
     send(node, 1, 10)
-    assert "n1 is not ready: it is catching up" in explain(node.core)[0]
+    assert "n1 is not ready, because it is catching up" in explain(node.core)[0]
     node.runtime.advance(30)
     send(node, 8, 20)
     send(node, 1, 20)
