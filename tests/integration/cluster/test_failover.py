@@ -14,6 +14,7 @@ from examples.kv.tour import free_address
 from raft import EnqueueTimeoutError, InvalidConfigError, OutcomeUnknownError, RaftClient
 from raft.cli.main import main
 from raft.endpoint import Endpoint
+from raft.errors import ConnectionLostError, PeerUnreachableError
 from raft.ipc import failover, isolation
 from raft.ipc.connection import ClientConnection
 from raft.ipc.protocol import normalize_address
@@ -31,6 +32,7 @@ SECRET = b"s" * 32
 class Machine(SharedMachine):
     def __init__(self) -> None:
         self.application = RecordingFSM()
+        self.application.query = len
         super().__init__(self.application)
 
 
@@ -276,9 +278,11 @@ def test_a_client_leaves_a_node_that_has_shut_down_behind_an_open_port(cluster, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("recall", ["recall_unsent", "unknown to 0.3.0"])
 def test_a_busy_node_keeps_its_calls_while_new_ones_go_elsewhere(
-    ports, client, allow_move, monkeypatch
+    ports, client, allow_move, monkeypatch, recall
 ):
+    monkeypatch.setattr("raft.endpoint.RECALL_UNSENT", recall)
     monkeypatch.setattr(failover.NodeMonitor, "_silent_seconds", lambda _: 0.0)
     monkeypatch.setattr(ClientConnection, "_has_leader", lambda _: True)
     connection, machine = client._connection, ports[0].member.fsm.application
@@ -293,6 +297,39 @@ def test_a_busy_node_keeps_its_calls_while_new_ones_go_elsewhere(
 
         assert call.result(ANSWER) == 2
     wait_for(lambda: not connection.is_open, ANSWER)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "operation_id"), [(PeerUnreachableError, None), (ConnectionLostError, "order")]
+)
+def test_a_client_takes_along_what_its_node_cannot_send_to_the_leader(
+    ports, client, allow_move, monkeypatch, error, operation_id
+):
+    def fail(_):
+        raise error("no route")
+
+    core, connection, reads = ports[0].member.node._core, client._connection, []
+    monkeypatch.setattr(failover.NodeMonitor, "_silent_seconds", lambda _: 0.0)
+    monkeypatch.setattr(ClientConnection, "_has_leader", lambda _: True)
+    monkeypatch.setattr(core.leader_client, "is_local_leader", lambda: False)
+    monkeypatch.setattr(core.leader_client, "forward", fail)
+    monkeypatch.setattr(core.follower_reads, "add", lambda *read: reads.append(read))
+    with ThreadPoolExecutor(3) as pool:
+        with blocked(core.leader_client, "forward", monkeypatch) as is_dialing:
+            dialing = pool.submit(client.call, b"dialing", ANSWER, operation_id=operation_id)
+            assert is_dialing.wait(ANSWER)
+            queued = pool.submit(client.call, b"queued", ANSWER)
+            query, barrier = pool.submit(client.query, b"four", ANSWER), client.read_barrier()
+            wait_for(lambda: len(reads) == len(core.forwarder.calls._by_id) == 2, ANSWER)
+            monkeypatch.setattr(ports[0].member.node, "is_ready", lambda: False)
+            allow_move()
+
+            assert (queued.result(ANSWER), query.result(ANSWER)) == (2, 4)
+            assert barrier.result(ANSWER)
+
+        assert dialing.result(ANSWER) == 3
+    wait_for(lambda: not connection.is_open and not core.forwarder.calls._by_id, ANSWER)
 
 
 @pytest.mark.slow
