@@ -2,6 +2,9 @@
 
 Leaving may cost the outcome of the calls in flight. So a client leaves only after a new connection
 has reached a ready node, and never just because the cluster is electing a leader.
+
+An address may pass to a node of another cluster. The client uses such a node only if none of its own
+cluster responds. It cannot refuse altogether, because a recovery changes the cluster id.
 """
 
 from __future__ import annotations
@@ -18,13 +21,17 @@ from raft.encoding.results import decode_result
 from raft.encoding.values import dump_value
 from raft.errors import ProtocolError, RaftError, ResultTimeoutError, describe_error
 from raft.futures import Future
-from raft.ipc.protocol import LARGE_PAYLOAD_BYTES, Address, frame, read_frames
+from raft.ipc.protocol import CLOSING_NOTICE, LARGE_PAYLOAD_BYTES, Address, frame, read_frames
+from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline
 from raft.transport.certificates import MutualTLS
 from raft.transport.dialing import AddressInfo, Resolver
 from raft.transport.stream import SocketStream
 
+_log = get_logger(__name__)
+
 IS_READY_REQUEST = dump_value(["is_ready"])
+_FIRST_REQUESTS = frame(1, IS_READY_REQUEST) + frame(2, dump_value(["stats"]))
 
 _ATTEMPT_DELAY = 0.25  # seconds for which one attempt to connect runs alone, as in RFC 8305
 _READY_NODE_GRACE = 1.0  # seconds to look for a ready node, once another one has answered
@@ -47,6 +54,7 @@ class _Responder(NamedTuple):
     target: AddressInfo
     stream: SocketStream
     is_ready: bool
+    cluster_id: str  # empty if the node has none
 
 
 # One step of a search. It either connects, or resolves a name and returns the attempts for it.
@@ -62,6 +70,7 @@ class Nodes:
         self.resolver = Resolver(THREADS)
         # The address and IP address that were chosen last.
         self.preferred: tuple[Address | None, AddressInfo] = None, ()
+        self.cluster_id = ""  # of the last ready node that the client has used
 
     def __str__(self) -> str:
         return ",".join(map(str, self.addresses))
@@ -77,7 +86,15 @@ class Nodes:
             return self.addresses[0].dial(timeout)
         responder = _Search(self, timeout, is_leaving=False).run()
         self.preferred = responder.address, responder.target
+        if responder.is_ready:
+            self.note_cluster(responder.cluster_id)
         return responder.stream
+
+    def note_cluster(self, cluster_id: str) -> None:
+        """Prefer this cluster from now on."""
+        former, self.cluster_id = self.cluster_id, cluster_id or self.cluster_id
+        if former not in ("", self.cluster_id):
+            _log.warning("using another cluster id=%s former=%s nodes=%s", cluster_id, former, self)
 
     def find_ready(self, timeout: float) -> bool:
         """Return True if a new connection reaches a ready node. `dial` then tries that first.
@@ -117,14 +134,14 @@ class _Search:
         self._errors: dict[Address, BaseException] = {}
 
     def run(self) -> _Responder:
-        """Return the first ready node, or else the first that answered. Raise if none did."""
+        """Return the first node of the highest rank. Raise if none has answered."""
         for address in sorted(
             self._nodes.addresses, key=lambda each: (each is self._last_address) == self._is_leaving
         ):
             self._waiting.append((address, partial(self._resolve, address)))
         self._nodes.refresh_names()
         try:
-            while (self._waiting or self._running) and not (self._best and self._best.is_ready):
+            while (self._waiting or self._running) and not all(self._rank(self._best)):
                 if not self._step():
                     break
         finally:
@@ -133,6 +150,12 @@ class _Search:
         if self._best is None:
             raise self._failure()
         return self._best
+
+    def _rank(self, node: _Responder | None) -> tuple[bool, bool]:
+        """Return whether a node is of the client's cluster, and whether it is ready."""
+        if node is None:
+            return False, False
+        return self._nodes.cluster_id in ("", node.cluster_id), node.is_ready
 
     def _step(self) -> bool:
         """Start the next attempt, and wait for an outcome. Return False if the time is up."""
@@ -145,7 +168,8 @@ class _Search:
         elif self._best is None:
             timeout += _ATTEMPT_DELAY  # let the attempts report their own timeouts
         elif not self._is_leaving:
-            timeout = min(timeout, _READY_NODE_GRACE)
+            is_own, _ = self._rank(self._best)
+            timeout = min(timeout, _READY_NODE_GRACE if is_own else _FAILOVER_TIMEOUT)
         done, _ = futures.wait(self._running, timeout, futures.FIRST_COMPLETED)
         for future in [each for each in self._running if each in done]:
             self._note_outcome(self._running.pop(future), future)
@@ -159,7 +183,7 @@ class _Search:
         elif isinstance(outcome := future.result(), list):
             self._waiting.extendleft((address, attempt) for attempt in reversed(outcome))
         else:
-            if self._best is None or outcome.is_ready > self._best.is_ready:
+            if self._best is None or self._rank(outcome) > self._rank(self._best):
                 self._best, outcome = outcome, self._best
             if outcome is not None:
                 outcome.stream.close()
@@ -182,13 +206,23 @@ class _Search:
     def _connect(self, address: Address, target: AddressInfo) -> _Responder:
         stream = address.dial(self._deadline.remaining() or 0.0, target)
         try:
-            stream.send(frame(1, IS_READY_REQUEST), self._deadline.remaining())
-            for _, data in read_frames(stream, LARGE_PAYLOAD_BYTES, self._deadline):
-                return _Responder(address, target, stream, decode_result(data or b"") is True)
+            stream.send(_FIRST_REQUESTS, self._deadline.remaining())
+            results: dict[int, Any] = {}
+            for number, data in read_frames(stream, LARGE_PAYLOAD_BYTES, self._deadline):
+                if number == CLOSING_NOTICE:
+                    break
+                results[number] = data and decode_result(data)
+                if results.keys() == {1, 2}:
+                    cluster_id = _cluster_id(results[2])
+                    return _Responder(address, target, stream, results[1] is True, cluster_id)
             raise ProtocolError(f"{address} closed the connection during the handshake")
         except BaseException:
             stream.close()
             raise
+
+
+def _cluster_id(stats: object) -> str:
+    return str(stats.get("cluster_id", "")) if isinstance(stats, dict) else ""
 
 
 def _start_attempt(attempt: _Attempt) -> futures.Future[Any]:
@@ -219,6 +253,9 @@ class MonitoredConnection(Protocol):
     def wait_until_closed(self, timeout: float) -> bool:
         """Return True once the connection has closed, or False after `timeout` seconds."""
 
+    def request(self, deadline: Deadline, method: str) -> Any:
+        """Send a request, and block for its result."""
+
     def ask_if_ready(self) -> Future[Any]:
         """Send `is_ready` without blocking. The future fails if the connection closes."""
 
@@ -238,6 +275,7 @@ class NodeMonitor:
         self._probe: Future[Any] | None = None  # the unanswered request, if the node is silent
         self._alive_at = self._ready_at = THREADS.monotonic()
         self._acknowledged = 0
+        self._is_ready = self._knows_cluster = False
 
     def run(self) -> None:
         """Leave the node once it fails while another is ready. Return when the connection ends."""
@@ -246,6 +284,7 @@ class NodeMonitor:
             self._nodes.refresh_names()
             if not self._is_failing():
                 pause, timeout = _PROBE_INTERVAL, _SEARCH_TIMEOUT
+                self._learn_cluster()
                 continue
             next_search = Deadline(THREADS, timeout * (1.0 + THREADS.random() / 4))
             # Ask again afterwards, because all nodes become ready together when an election ends.
@@ -253,6 +292,14 @@ class NodeMonitor:
                 self._connection.leave(is_silent=self._probe is not None)
             pause = next_search.remaining() or 0.0
             timeout = min(timeout * _SEARCH_BACKOFF_FACTOR, _MAX_SEARCH_TIMEOUT)
+
+    def _learn_cluster(self) -> None:
+        """Ask a ready node once for its cluster, which may have formed after the client came."""
+        if self._is_ready and not self._knows_cluster:
+            with suppress(RaftError):
+                stats = self._connection.request(Deadline(THREADS, _PROBE_INTERVAL), "stats")
+                self._nodes.note_cluster(_cluster_id(stats))
+                self._knows_cluster = True
 
     def _is_failing(self) -> bool:
         """Ask the node, and return True if it has been silent or not ready for too long."""
@@ -267,7 +314,8 @@ class NodeMonitor:
             with suppress(ResultTimeoutError):
                 self._probe.exception(min(left, _PROBE_INTERVAL))
         probe, self._probe = self._probe, None
-        if probe.exception(0) is not None or probe.result(0):  # a busy node may refuse to answer
+        self._is_ready = probe.exception(0) is None and probe.result(0)
+        if self._is_ready or probe.exception(0) is not None:  # a busy node may refuse to answer
             self._ready_at = THREADS.monotonic()
         return THREADS.monotonic() - self._ready_at > _FAILOVER_TIMEOUT
 

@@ -410,3 +410,51 @@ def test_a_command_for_one_node_refuses_a_list(command, message, capsys):
         main([*command, "--socket", "tcp://127.0.0.1:1,tcp://127.0.0.1:2"])
 
     assert message in capsys.readouterr().err
+
+
+@pytest.fixture
+def foreign(ports, client, monkeypatch):
+    """Make the second port that of a ready node of another cluster."""
+    node = ports[1].member.node
+    stats = node.stats() | {"cluster_id": "staging"}
+    monkeypatch.setattr(node, "stats", lambda: stats)
+    monkeypatch.setattr(node, "is_ready", lambda: True)
+    ports[0].endpoint.close()
+    _shut_down(ports[0]._listener)
+    return ports[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_ready", [True, False])
+def test_a_client_prefers_its_cluster_even_in_an_election(
+    ports, client, foreign, monkeypatch, is_ready
+):
+    monkeypatch.setattr(ports[2].member.node, "is_ready", lambda: is_ready)
+
+    assert node_of(client) == ports[2].member.id
+
+
+@pytest.mark.slow
+def test_a_client_follows_a_recovery_past_an_empty_node(
+    ports, client, foreign, monkeypatch, caplog
+):
+    empty = ports[2].member.node
+    stats = empty.stats() | {"cluster_id": ""}
+    monkeypatch.setattr(empty, "stats", lambda: stats)
+    monkeypatch.setattr(empty, "is_ready", lambda: False)
+
+    assert node_of(client) == foreign.member.id
+    wait_for(lambda: "another cluster" in caplog.text, ANSWER)
+
+
+@pytest.mark.slow
+def test_a_client_learns_the_cluster_once_its_node_is_ready(ports, monkeypatch):
+    node = ports[0].member.node
+    with RaftClient(ports[0].address, secret=SECRET) as client:
+        nodes = client._route.own_address()
+        with monkeypatch.context() as patch:
+            patch.setattr(node, "is_ready", lambda: False)
+            assert not client.is_ready(ANSWER)
+            assert not nodes.cluster_id
+
+        assert wait_for(lambda: nodes.cluster_id, ANSWER) == node.stats()["cluster_id"]
