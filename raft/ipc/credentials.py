@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TypedDict
 
@@ -70,6 +71,34 @@ def read_secret_or_tls(
         _read_secrets(secret_file) if secret_file else None,
         _read_certificates(Path(tls)) if tls else None,
     )
+
+
+class CertificateFolder:
+    """Notices that a client's files in RAFT_TLS were renewed. Create it before reading them."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._path = Path(_read_path(environment, "RAFT_TLS")).absolute()
+        self._loaded = self._rejected = self._contents()
+
+    def _contents(self) -> dict[str, bytes]:
+        contents = {}
+        for name in ("server.crt", "authority.crt", "revoked.crl"):
+            with suppress(OSError):
+                if (file := self._path / name).is_file():
+                    contents[name] = file.read_bytes()
+        return contents
+
+    def read_if_changed(self) -> MutualTLS | None:
+        """Return the new certificates, or None if the files are unchanged or invalid."""
+        if (contents := self._contents()) != self._loaded:
+            try:
+                tls, self._loaded = _read_certificates(self._path), contents
+                return tls
+            except InvalidConfigError as error:
+                if contents != self._rejected:
+                    _log.warning("keeping the old certificates error=%s", error)
+                self._rejected = contents
+        return None
 
 
 def _read_path(environment: Mapping[str, str], name: str) -> str:

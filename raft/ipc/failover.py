@@ -21,6 +21,7 @@ from raft.encoding.results import decode_result
 from raft.encoding.values import dump_value
 from raft.errors import ProtocolError, RaftError, ResultTimeoutError, describe_error
 from raft.futures import Future
+from raft.ipc.credentials import CertificateFolder
 from raft.ipc.protocol import CLOSING_NOTICE, LARGE_PAYLOAD_BYTES, Address, frame, read_frames
 from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline
@@ -71,6 +72,7 @@ class Nodes:
         # The address and IP address that were chosen last.
         self.preferred: tuple[Address | None, AddressInfo] = None, ()
         self.cluster_id = ""  # of the last ready node that the client has used
+        self.certificates: CertificateFolder | None = None
 
     def __str__(self) -> str:
         return ",".join(map(str, self.addresses))
@@ -140,6 +142,8 @@ class _Search:
         ):
             self._waiting.append((address, partial(self._resolve, address)))
         self._nodes.refresh_names()
+        if (folder := self._nodes.certificates) and (renewed := folder.read_if_changed()):
+            self._nodes.reload(renewed)
         try:
             while (self._waiting or self._running) and not all(self._rank(self._best)):
                 if not self._step():

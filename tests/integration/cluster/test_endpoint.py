@@ -1036,3 +1036,31 @@ def test_a_port_without_a_proof_is_refused(
     for make in (partial(Endpoint, follower.node), RaftClient):
         with pytest.raises(InvalidConfigError, match=r"secret|set of server ids"):
             make(port, **options)
+
+
+@pytest.mark.slow
+def test_a_new_connection_uses_renewed_files_unless_they_are_invalid(
+    follower: Member, port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def install(name: str) -> None:
+        for file in authority.issue(name):
+            file.rename(tmp_path / f"server{file.suffix}")
+
+    def call_node_that_admits(name: str) -> int:
+        with Endpoint(follower.node, port, tls=authority.contexts("n1"), authorize=[name]):
+            return client.call(b"a", ANSWER)
+
+    authority = Authority(tmp_path, "authority")
+    monkeypatch.setenv("RAFT_TLS", str(tmp_path))
+    monkeypatch.setenv("RAFT_AUTHORIZE", "n1")
+    install("old")
+    with RaftClient(port) as client:
+        (tmp_path / "server.crt").write_text("half copied")
+        assert call_node_that_admits("old") == 1
+
+        install("renewed")
+        assert call_node_that_admits("renewed") == 2
+
+        install("ignored")
+        client.reload(authority.contexts("explicit"))
+        assert call_node_that_admits("explicit") == 3
