@@ -114,6 +114,7 @@ def _is_voter(peer: Peer) -> bool:
 def _collect_report(address: str) -> NodeReport:
     try:
         with RaftClient(address) as client:
+            client._allow_reserve()
             check_node_reachable(client)
             before = client.stats()
             # Stop sampling early if the term advances twice, which shows repeated elections.

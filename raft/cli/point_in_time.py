@@ -128,6 +128,7 @@ def save_earlier_state(
 def _served_application(options: argparse.Namespace) -> str:
     if address := options.sockets[-1] if options.sockets else find_address():
         with suppress(RaftError), RaftClient(address) as client:
+            client._allow_reserve()
             check_node_reachable(client)
             name = client.stats().get("fsm_application", "unknown") or _SHARED_ALONE
             if ":" in name:  # a node that its application builds reports only a class

@@ -3,8 +3,8 @@
 Leaving may cost the outcome of the calls in flight. So a client leaves only after a new connection
 has reached a ready node, and never just because the cluster is electing a leader.
 
-An address may pass to a node of another cluster. The client uses such a node only if none of its own
-cluster responds. It cannot refuse altogether, because a recovery changes the cluster id.
+An address may pass to a node of another cluster. The client uses such a node only if none of its
+own cluster responds. It cannot refuse altogether, because a recovery changes the cluster id.
 """
 
 from __future__ import annotations

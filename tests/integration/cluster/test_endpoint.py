@@ -43,6 +43,7 @@ from raft import (
     ServerSuffrage,
     TransportShutdownError,
 )
+from raft.cli.main import main
 from raft.client import RaftClient
 from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import dump_value
@@ -1064,3 +1065,37 @@ def test_a_new_connection_uses_renewed_files_unless_they_are_invalid(
         install("ignored")
         client.reload(authority.contexts("explicit"))
         assert call_node_that_admits("explicit") == 3
+
+
+@pytest.mark.slow
+def test_doctor_and_backups_reach_a_full_node(
+    client: RaftClient,
+    address: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", ANSWER)
+    client.call(b"a", ANSWER)
+
+    main(["doctor", "--socket", address])
+
+    assert "refuses new clients" in capsys.readouterr().out
+    assert main(["backup", str(tmp_path / "copy"), "--socket", address]) == 0
+
+
+@pytest.mark.slow
+def test_the_reserved_connections_are_limited_and_given_back(
+    client: RaftClient, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
+    monkeypatch.setattr("raft.endpoint._RESERVED_CLIENTS", 1)
+    client.call(b"a", ANSWER)
+
+    with RaftClient(address) as first, RaftClient(address) as second:
+        assert first.save_backup(tmp_path / "first")
+        with pytest.raises(raft.RaftError, match="too many clients"):
+            first._route.own_address().dial(ANSWER)
+        first.close()
+        assert second.save_backup(tmp_path / "second")
