@@ -22,10 +22,12 @@ from raft import (
     StoreLockedError,
     TransportError,
 )
+from raft.engine.state import HardState
 from raft.folder import open_node
 from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
+from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import ANSWER
 from tests.names import NameServer
 
@@ -286,3 +288,24 @@ def test_a_server_advertises_its_name_in_members(
     members["n2"] = members["n2"].replace("127.0.0.1", "n2.test")
 
     assert start("n2")._core.header.address == members["n2"]
+
+
+@pytest.mark.slow
+def test_a_cluster_forms_although_empty_servers_voted_for_a_founder_that_was_wiped(
+    start: Start, tmp_path: Path
+) -> None:
+    for name in ("n2", "n3"):
+        (tmp_path / name).mkdir()
+        with SQLiteStore(tmp_path / name / "raft.db") as store:
+            HardState(2, "n1").save(store)
+        start(name)
+
+    assert start("n1").call(b"x", ANSWER) == 1
+
+
+@pytest.mark.slow
+def test_empty_servers_that_have_a_cluster_id_get_advice_that_needs_no_leader(start: Start) -> None:
+    start("n2")._core.publish_cluster_id("of a founder that sent only a heartbeat")
+    founder = start("n1")
+
+    wait_for(lambda: "rename their folders" in founder.explain()[0], ANSWER)
