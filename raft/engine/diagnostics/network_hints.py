@@ -26,7 +26,7 @@ _ADVICE = (
     ),
     (
         NOT_A_VOTER,
-        "If this server was removed, stop it. To let it rejoin, move its data directory aside.",
+        "If this server was removed, stop it. To let it rejoin, add it on the leader's host.",
     ),
     ("not yet valid", "Compare the clocks of both machines."),
     (
