@@ -160,7 +160,7 @@ def _check_not_behind(store_path: str, position: StorePosition, marked: StorePos
             f"{store_path} has lost acknowledged entries or votes: it ends at entry"
             f" {position.last_index} (sequence {position.sequence}), but had reached entry"
             f" {marked.last_index} (sequence {marked.sequence}). If this directory was copied from"
-            " another server, delete the copy and do not remove any server. If no peer is left and"
+            " another server, rename the copy and do not remove any server. If no peer is left and"
             f" you restored an older copy on purpose, remove only {store_path}.mark; otherwise"
             f" {REBUILD_ADVICE}"
         )

@@ -18,7 +18,7 @@ from raftsqlite.locking import LockFile
 
 MOVE_ADVICE = (
     "Move the folder {folder} away and start the node again. It then rebuilds the state from its"
-    " snapshot and its log"
+    " snapshot and its log. Keep the old folder until you have checked the data"
 )
 
 _GENERATION = re.compile(r"state-(\d+)\.db")
