@@ -128,9 +128,9 @@ class Snapshotter:
                 ShutdownNotAppliedError("the node was shut down before the snapshot was taken")
             )
 
-    def was_persisting(self, since: float) -> bool:
-        """Return True if a snapshot was being written at or after the monotonic time `since`."""
-        return self.persisting is not None or self._persisted_at >= since
+    def was_taking(self, since: float) -> bool:
+        """Return True if a snapshot was being taken at or after the monotonic time `since`."""
+        return self._is_taking or self._persisted_at >= since
 
     def run(self) -> None:
         """Run the loop of the snapshot thread."""

@@ -12,7 +12,7 @@ import pytest
 
 from raft import Configuration, DeadlockError, SnapshotError, recover_cluster
 from raft.interfaces import SnapshotSink
-from raft.testing.cluster import Cluster
+from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import ConfigurationRecordingFSM, RecordedSnapshot, RecordingFSM
 from tests.integration.cluster.helpers import ANSWER, apply_count, compact, setting
 
@@ -118,28 +118,40 @@ class GreedyView(RecordedSnapshot):
     """Holds the interpreter: no other thread of the process runs meanwhile."""
 
     seconds = 0.0
+    method = ""
 
     def persist(self, sink: SnapshotSink) -> None:
+        if self.method == "persist":
+            self.hold_interpreter()
+        super().persist(sink)
+
+    def hold_interpreter(self) -> None:
         numbers = list(range(1000))
         until = time.monotonic() + self.seconds
         while time.monotonic() < until:
             sum(numbers)  # the switch interval of the test keeps the others out
-        super().persist(sink)
 
 
 class GreedyFSM(RecordingFSM):
     def snapshot(self) -> RecordedSnapshot:
-        return GreedyView(self.logs())
+        view = GreedyView(self.logs())
+        if view.method == "snapshot":
+            view.hold_interpreter()
+            wait_for(self.is_stall_reported, ANSWER)
+        return view
 
 
 @pytest.mark.slow
 @pytest.mark.real_time
+@pytest.mark.parametrize("method", ["snapshot", "persist"])
 def test_a_stall_while_a_snapshot_is_written_names_the_likely_cause(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
+    monkeypatch.setattr(GreedyView, "method", method)
     with Cluster(1, make_fsm=GreedyFSM) as cluster, caplog.at_level(logging.WARNING):
         node = cluster.leader().node
         node.apply(b"x").result(ANSWER)
+        cluster.leader().fsm.is_stall_reported = lambda: "stalled" in caplog.text
         interval = sys.getswitchinterval()
         monkeypatch.setattr(GreedyView, "seconds", 2 * node.reloadable_config().heartbeat_timeout)
         sys.setswitchinterval(30.0)
@@ -147,4 +159,4 @@ def test_a_stall_while_a_snapshot_is_written_names_the_likely_cause(
             node.snapshot().result(ANSWER)
         finally:
             sys.setswitchinterval(interval)
-        cluster.wait_for(lambda: "likely_cause=FSMSnapshot.persist" in caplog.text)
+        cluster.wait_for(lambda: "likely_cause=FSMSnapshot.persist or FSM.snapshot" in caplog.text)
