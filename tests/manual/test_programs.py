@@ -33,7 +33,7 @@ PROGRAMS = {
         "porting.md": ["wait_until_leading"],
         "security.md": ["TLSTransport"],
         "releases.md": ["use_version"],
-        "state-machines.md": ["operation_id", "def digest"],
+        "state-machines.md": ["operation_id", "def digest", "def persist"],
         "stores.md": ["SegmentLog(", "LogStoreContract"],
         "testing.md": ["Cluster(3)"],
     },

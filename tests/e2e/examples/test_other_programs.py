@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import shutil
@@ -81,6 +82,23 @@ def test_a_call_with_an_operation_id_counts_once():
             run("state-machines.md", "operation_id", node=node)
 
         assert node.call(b"1") == 4
+
+
+@pytest.mark.parametrize("wrap", [ExactlyOnce, lambda machine: machine])
+@pytest.mark.parametrize("count", [0, 2500])
+def test_a_snapshot_in_pieces_is_restored(tmp_path, wrap, count):
+    class Shop(run("state-machines.md", "def persist", json=json, itertools=itertools)["Shop"]):
+        def apply(self, log):
+            pass
+
+    before, after, members = Shop(), Shop(), {"n1": free_address()}
+    before.stock = {f"item\n{number}": number for number in range(count)}
+    with open_node(tmp_path, wrap(before), "n1", members) as node:
+        node.call(b"", 30)
+        node.snapshot().result(30)
+
+    with open_node(tmp_path, wrap(after), "n1", members):
+        assert after.stock == before.stock
 
 
 def test_the_digest_does_not_depend_on_the_order_of_keys():
