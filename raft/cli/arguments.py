@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import NoReturn
 
 from raft.cli.output import print_error
-from raft.shared.client.validation import check_key
 from raft.types import check_name
 
 _EXIT_USAGE = 2
@@ -60,6 +59,8 @@ def new_name(text: str) -> str:
 
 def key(text: str) -> str:
     """Accept a key of a shared dict, or any other text that the node can store."""
+    from raft.shared.client.validation import check_key  # not for `raft serve`
+
     try:
         check_key(text)
     except ValueError as error:

@@ -12,8 +12,6 @@ from contextlib import contextmanager
 from datetime import date
 from typing import Any
 
-from raft.contrib.logs import run_fields
-from raft.shared import current_run
 from raft.types import escape_unprintable, one_line
 
 # Matches where a spreadsheet would see the start of a formula. In many locales, spreadsheets split
@@ -92,8 +90,15 @@ class PrintableFormatter(logging.Formatter):
 class JSONFormatter(logging.Formatter):
     """A log formatter that writes each record as one line of JSON, for log collectors."""
 
+    def __init__(self) -> None:
+        from raft.contrib.logs import run_fields  # slow imports, which only --json needs
+        from raft.shared import current_run
+
+        super().__init__()
+        self._current_run, self._run_fields = current_run, run_fields
+
     def format(self, record: logging.LogRecord) -> str:
         """Format the record as a JSON object. Any traceback is appended to its message."""
         found = {"at": record.created, "level": record.levelname, "logger": record.name}
-        fields = run_fields(run) if (run := current_run()) is not None else {}
+        fields = self._run_fields(run) if (run := self._current_run()) is not None else {}
         return dump_json({**found, **fields, "message": super().format(record)})

@@ -1,0 +1,54 @@
+"""Test that a process imports only what it needs, and a node nothing once it runs."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raft import RaftClient
+
+pytestmark = pytest.mark.slow
+
+ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(Path(__file__).parents[3])}
+APPLICATION = """
+import sys
+import raft
+
+class Machine:
+    file = open("unflushed", "w")
+
+    def apply(self, log):
+        self.file.write("applied")
+        assert raft.Raft and raft.has_existing_state
+
+    def query(self, question):
+        return [name for name in sys.modules.copy() if name.startswith("raft")]
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, reader):
+        pass
+"""
+
+
+def test_a_node_loads_no_other_command_and_nothing_while_it_runs(tmp_path):
+    (tmp_path / "app.py").write_text(APPLICATION)
+    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
+    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
+        try:
+            with RaftClient(tmp_path / "s") as client:
+                at_start = client.query(b"", 60)
+                client.call(b"", 60)
+                client.save_backup(tmp_path / "backup")
+                client.explain()
+
+                assert not {"raft.shared", "raft.cli.doctor"} & set(at_start)
+                assert client.query(b"", 60) == at_start
+        finally:
+            node.terminate()
+
+    assert node.returncode == 0
+    assert (tmp_path / "unflushed").read_text() == "applied"
