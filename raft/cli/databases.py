@@ -22,7 +22,7 @@ from raft.cli.progress import StatusLine, show_progress
 from raft.client import RaftClient
 from raft.engine.fsm.versions import Versions, read_versions, version_header
 from raft.errors import RaftError, SnapshotError
-from raft.ipc.backup_transfer import open_remote_state
+from raft.ipc.backup_client import open_remote_state
 from raft.messages import SnapshotReader
 from raft.sessions import SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC, PrefixedStream, read_rows
 from raft.snapshots.crc64 import crc64

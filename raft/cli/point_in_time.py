@@ -46,7 +46,7 @@ from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.engine.state import load_cluster_id
 from raft.errors import RaftError, SnapshotError, StoreLockedError, describe_error
 from raft.interfaces import FSM, fsm_layers
-from raft.ipc.backup_transfer import open_stored_snapshot
+from raft.ipc.backup_client import open_stored_snapshot
 from raft.ipc.discovery import find_address
 from raft.logs import get_logger
 from raft.messages import SnapshotReader

@@ -8,39 +8,28 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
 from raft.backup import (
-    PathOrFile,
-    Progress,
-    ProgressReader,
     as_backup,
     catch_up,
-    open_backup,
     record_backup,
     take_and_open_snapshot,
-    write_backup,
 )
-from raft.compat.texts import is_unknown_method
 from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotError
 from raft.interfaces import WithRoom
+from raft.ipc.backup_client import pack_metadata, unpack_metadata
 from raft.ipc.node_internals import internals_of, restore_after_backup
 from raft.ipc.restore_upload import RestoreUpload
-from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.node import Raft
 from raft.runtime import THREADS
-from raft.snapshots.crc64 import CheckedReader
-from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
 from raft.types import LogType, RaftState, SnapshotMeta, check_type
 
-_log = get_logger(__name__)
-
-_CHUNK_BYTES = 56 * 1024  # bytes per chunk, small enough for a message between servers
 _MAX_NEW_CLUSTER_ENTRIES = (
     1000  # log entries to scan for a command when deciding whether a cluster is new
 )
@@ -54,20 +43,6 @@ _ROLLBACK_SNAPSHOT_MAX_AGE = 60.0
 _UNKNOWN_TRANSFER_MESSAGE = (
     "the node no longer has this backup or restore in progress: start it again"
 )
-
-SendRequest = Callable[..., Any]
-
-
-def _pack_metadata(meta: SnapshotMeta) -> bytes:
-    return encode_metadata(meta, int(meta.checksum, 16) if meta.checksum else None)
-
-
-def _unpack_metadata(data: bytes) -> SnapshotMeta:
-    meta, crc = decode_metadata(data)
-    return meta if crc is None else with_checksum(meta, crc)
-
-
-# ---- node side ----
 
 
 @dataclass(slots=True)
@@ -160,7 +135,7 @@ class BackupTransfers:
         """
         current_at = catch_up(self._node)
         number, meta = self._add(lambda: take_and_open_snapshot(self._node))
-        return [number, _pack_metadata(meta), current_at]
+        return [number, pack_metadata(meta), current_at]
 
     def open_state(self) -> list[bytes]:
         """Like `open_current_state`, for clients up to 0.2.0, which report no complete backup."""
@@ -183,12 +158,12 @@ class BackupTransfers:
             return take_and_open_snapshot(self._node)
 
         number, meta = self._add(begin)
-        return [number, _pack_metadata(meta)]
+        return [number, pack_metadata(meta)]
 
     def open_snapshot(self, snapshot_id: str) -> list[bytes]:
         """Like `open_state`, but for a stored snapshot. Never take a new one."""
         number, meta = self._add(lambda: internals_of(self._node).snapshots.open(snapshot_id))
-        return [number, _pack_metadata(meta)]
+        return [number, pack_metadata(meta)]
 
     def describe_state(self) -> bytes:
         """Return encoded snapshot metadata for the current state, or b"" if the cluster is new.
@@ -208,7 +183,7 @@ class BackupTransfers:
         catch_up(self._node)
         meta, reader = take_and_open_snapshot(self._node)
         reader.close()
-        return _pack_metadata(meta)
+        return pack_metadata(meta)
 
     def read_state(self, number: bytes, size: int) -> bytes:
         """Return the next chunk of a backup, or b"" at the end, which closes the transfer.
@@ -228,7 +203,7 @@ class BackupTransfers:
     def begin_restore(self, packed: bytes) -> bytes:
         """Check that there is room for an uploaded backup, and return the transfer id."""
         self._require_leader()
-        meta, store = _unpack_metadata(packed), internals_of(self._node).snapshots
+        meta, store = unpack_metadata(packed), internals_of(self._node).snapshots
         if isinstance(store, WithRoom):
             store.check_room(meta.size)
         upload = RestoreUpload(meta.size, partial(self._run_restore, meta))
@@ -300,121 +275,3 @@ class ConnectionTransfers:
         for number in list(self.transfer_ids):
             with suppress(RaftError, TimeoutError):  # `_IDLE_TIMEOUT` is the fallback
                 self.run("drop_copy", [number])
-
-
-# ---- client side ----
-
-
-class _RemoteSnapshotReader:
-    """A file-like reader for a snapshot that a node has opened for backup."""
-
-    def __init__(self, ask: SendRequest, number: bytes) -> None:
-        self._send_request = ask
-        self._transfer_id = number
-        self._is_at_end = False  # the node then has dropped the transfer
-
-    def read(self, size: int = -1, /) -> bytes:
-        """Return the next chunk of the snapshot, or b"" at the end."""
-        if self._is_at_end:
-            return b""
-        size = size if size > 0 else _CHUNK_BYTES
-        data: bytes = self._send_request("read_state", self._transfer_id, size)
-        self._is_at_end = not data
-        return data
-
-    def close(self) -> None:
-        """Ask the node to close the snapshot, in case it was not read to the end."""
-        with suppress(RaftError):
-            self._send_request("read_state", self._transfer_id, 0)
-
-
-def _warn_of_stale_backup() -> None:
-    _log.warning("backup may be stale, because no majority has confirmed its state")
-
-
-def download_backup(
-    ask: SendRequest,
-    path: PathOrFile,
-    *,
-    described: SnapshotMeta | None = None,
-    progress: Progress | None = None,
-    on_stale: Callable[[], None] = _warn_of_stale_backup,
-) -> int:
-    """Write the state of a node to a backup file; return the index of its last entry.
-
-    Calls `on_stale` if the node reports that the backup may lack acknowledged writes.
-    """
-    number, packed, *current_at = _open_state(ask, described)
-    meta = _unpack_metadata(packed)
-    reader = ProgressReader(_RemoteSnapshotReader(ask, number), meta.size, progress)
-    try:
-        index = write_backup(meta, reader, path).index
-    finally:
-        reader.close()
-    if current_at == [0]:
-        on_stale()
-    elif current_at:
-        with suppress(RaftError, TimeoutError):  # the backup is complete nonetheless
-            ask("record_backup", *current_at)
-    return index
-
-
-@contextmanager
-def open_remote_state(ask: SendRequest) -> Iterator[tuple[SnapshotMeta, SnapshotReader, bool]]:
-    """Open a snapshot of a node, without counting it as a backup. Its reader verifies it.
-
-    The last value is False if the node reports that the snapshot may lack acknowledged writes.
-    """
-    number, packed, *current_at = _open_state(ask, None)
-    meta = _unpack_metadata(packed)
-    with closing(_RemoteSnapshotReader(ask, number)) as reader:
-        yield meta, CheckedReader(reader, meta) if meta.checksum else reader, current_at != [0]
-
-
-def open_stored_snapshot(ask: SendRequest, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
-    """Open a snapshot that a node already has. The caller must close the reader."""
-    number, packed = ask("open_snapshot", snapshot_id)
-    return _unpack_metadata(packed), _RemoteSnapshotReader(ask, number)
-
-
-def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[Any]:
-    request = (
-        ["open_current_state"] if described is None else ["open_described_state", described.id]
-    )
-    try:
-        return cast(list[Any], ask(*request))
-    except NotAppliedError as error:
-        if not is_unknown_method(error):  # earlier releases lack these requests
-            raise
-    return cast(list[Any], ask("open_state"))
-
-
-def upload_backup(
-    ask: SendRequest, path: PathOrFile, *, verify: bool = True, progress: Progress | None = None
-) -> int:
-    """Replace the state of all servers by a backup file; return the index of its last entry."""
-    with open_backup(path, verify=verify) as (meta, content):
-        return upload_snapshot(ask, meta, content, progress)
-
-
-def upload_snapshot(
-    ask: SendRequest, meta: SnapshotMeta, content: SnapshotReader, progress: Progress | None
-) -> int:
-    """Like `upload_backup`, for the content of a snapshot."""
-    reader = ProgressReader(content, meta.size, progress)
-    number, offset = ask("begin_restore", _pack_metadata(meta)), 0
-    try:
-        while data := reader.read(_CHUNK_BYTES):
-            ask("write_restore", number, offset, data)
-            offset += len(data)
-    except Exception:
-        with suppress(RaftError, TimeoutError):  # older releases lack this request
-            ask("drop_copy", number)
-        raise
-    return cast(int, ask("restore", number))
-
-
-def describe_state(ask: SendRequest) -> SnapshotMeta | None:
-    """Return snapshot metadata for the node's current state, or None if the cluster is new."""
-    packed = ask("describe_state")
-    return _unpack_metadata(packed) if packed else None

@@ -45,7 +45,7 @@ def hang():
 SLOW_BACKUP = f"""
 import sys
 from raft.cli.main import main
-from raft.ipc.backup_transfer import _RemoteSnapshotReader
+from raft.ipc.backup_client import _RemoteSnapshotReader
 
 _RemoteSnapshotReader.read = lambda *_: exec({HANG!r})
 sys.exit(main(["backup", "backups/monday.raft"]))

@@ -12,7 +12,7 @@ import pytest
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import NotAppliedError, SnapshotError
-from raft.ipc import backup_transfer
+from raft.ipc import backup_client, backup_transfer
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER, apply_count
 
@@ -95,7 +95,7 @@ def test_a_restore_that_fails_at_the_client_leaves_no_copy(
         return client._request_once(method, *arguments)
 
     with pytest.raises(InterruptedError):
-        backup_transfer.upload_backup(ask, f"{tmp_path}/backup")
+        backup_client.upload_backup(ask, f"{tmp_path}/backup")
 
     assert [succeeds(client, "open_state") for _ in range(3)] == [True, True, False]
 
@@ -105,7 +105,7 @@ def test_a_copy_cannot_exceed_the_size_that_was_named(
     client: RaftClient, offset: int, beyond: int
 ) -> None:
     _, packed = client._request_once("open_state")
-    size = backup_transfer._unpack_metadata(packed).size
+    size = backup_client.unpack_metadata(packed).size
     number = client._request_once("begin_restore", packed)
 
     with pytest.raises(SnapshotError, match=f"the backup has {size:,} bytes"):

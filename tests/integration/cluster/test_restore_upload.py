@@ -15,7 +15,7 @@ from raft.cli.main import main
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import RestoreFailedError, SnapshotCorruptError, SnapshotError
-from raft.ipc import backup_transfer, restore_upload
+from raft.ipc import backup_client, restore_upload
 from raft.ipc.node_internals import internals_of
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER, apply_count
@@ -61,7 +61,7 @@ def created(cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatc
 def upload(client: RaftClient, missing: int = 0) -> bytes:
     """Send the backup except for its last `missing` bytes, and return the transfer id."""
     with open_backup("backup") as (meta, reader):
-        number = client._request_once("begin_restore", backup_transfer._pack_metadata(meta))
+        number = client._request_once("begin_restore", backup_client.pack_metadata(meta))
         client._request_once("write_restore", number, 0, reader.read(meta.size - missing))
     return bytes(number)
 
@@ -141,7 +141,7 @@ def test_a_stalled_upload_is_aborted(
 ) -> None:
     monkeypatch.setattr(restore_upload, "_STALL_TIMEOUT", 0.01)
     with open_backup("backup") as (meta, _):
-        number = client._request_once("begin_restore", backup_transfer._pack_metadata(meta))
+        number = client._request_once("begin_restore", backup_client.pack_metadata(meta))
     client._request_once("write_restore", number, 0, b"")
     wait_for(lambda: all(each.name != "raft-upload" for each in threading.enumerate()), ANSWER)
 
