@@ -34,14 +34,6 @@ from raft.util import process_one as _process_one  # noqa: F401 - must run befor
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raft.bootstrap import (
-    bootstrap_cluster,
-    get_configuration,
-    has_existing_state,
-    read_config_json,
-    read_peers_json,
-    recover_cluster,
-)
 from raft.codec import decode_configuration, encode_configuration
 from raft.config import Config, ReloadableConfig, default_config, validate_config
 from raft.encoding.results import Raised
@@ -144,7 +136,6 @@ from raft.interfaces import (
 )
 from raft.messages import SnapshotReader
 from raft.metrics import InmemSink, MetricsSink
-from raft.node import Raft
 from raft.observer import (
     FailedCommandObservation,
     FailedHeartbeatObservation,
@@ -179,27 +170,50 @@ from raft.types import (
 __version__ = "0.4.0.dev0"
 
 if TYPE_CHECKING:
+    from raft.bootstrap import (
+        bootstrap_cluster,
+        get_configuration,
+        has_existing_state,
+        read_config_json,
+        read_peers_json,
+        recover_cluster,
+    )
     from raft.client import RaftClient
     from raft.folder import open_node
+    from raft.node import Raft
     from raft.sessions import ExactlyOnce
     from raft.snapshots import FileSnapshotStore
     from raft.transport import TCPTransport
 
-# These are imported on first use, because some of them import `raftsqlite`, which imports `raft`.
-_LAZY_MODULES = {
+# These are imported on first use, because a client does not need the engine, and because some of
+# them import `raftsqlite`, which imports `raft`.
+_ENGINE_MODULES = {
+    "Raft": "raft.node",
+    **dict.fromkeys(("bootstrap_cluster", "recover_cluster"), "raft.bootstrap"),
+    **dict.fromkeys(("get_configuration", "has_existing_state"), "raft.bootstrap"),
+    **dict.fromkeys(("read_config_json", "read_peers_json"), "raft.bootstrap"),
+}
+_LAZY_MODULES = _ENGINE_MODULES | {
     "ExactlyOnce": "raft.sessions",
     "FileSnapshotStore": "raft.snapshots",
     "RaftClient": "raft.client",
     "TCPTransport": "raft.transport",
     "open_node": "raft.folder",
 }
+# Programs for 0.3.0 could use these after `import raft` alone; `shared` only under `raft serve`.
+_LAZY_SUBMODULES = ("bootstrap", "engine", "node", "sessions", "shared", "snapshots")
 
 if not TYPE_CHECKING:  # type checkers would otherwise accept any name
 
     def __getattr__(name: str) -> object:
         if name in _LAZY_MODULES:
             return getattr(import_module(_LAZY_MODULES[name]), name)
+        if name in _LAZY_SUBMODULES:
+            return import_module(f"raft.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return list({*globals(), *_ENGINE_MODULES})
 
 
 __all__ = [

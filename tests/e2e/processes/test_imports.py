@@ -52,3 +52,20 @@ def test_a_node_loads_no_other_command_and_nothing_while_it_runs(tmp_path):
 
     assert node.returncode == 0
     assert (tmp_path / "unflushed").read_text() == "applied"
+
+
+CLIENT = """
+import sys
+from raft import RaftClient
+import raft
+
+assert "raft.engine.core" not in sys.modules
+assert {"Raft", "recover_cluster"} <= set(dir(raft))
+assert raft.node.Raft is raft.Raft and raft.bootstrap.recover_cluster is raft.recover_cluster
+assert raft.shared.Shared and not hasattr(raft, "missing") and not hasattr(raft, "__main__")
+from raft import *
+"""
+
+
+def test_a_client_loads_the_engine_only_when_it_names_it():
+    subprocess.run([sys.executable, "-c", CLIENT], env=ENVIRONMENT, check=True)

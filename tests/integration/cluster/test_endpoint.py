@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import os
 import re
@@ -50,7 +51,7 @@ from raft.encoding.values import dump_value
 from raft.endpoint import _MAX_UNAUTHENTICATED, Endpoint
 from raft.futures import Future
 from raft.ipc.batching import ClientBatcher
-from raft.ipc.protocol import GREETING, FrameParser, frame
+from raft.ipc.protocol import GREETING, OPERATIONS, FrameParser, frame
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
 from raft.testing.fsm import RecordingFSM
@@ -1099,3 +1100,10 @@ def test_the_reserved_connections_are_limited_and_given_back(
             first._route.own_address().dial(ANSWER)
         first.close()
         assert second.save_backup(tmp_path / "second")
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_a_mirrored_method_takes_the_arguments_of_the_node(name: str) -> None:
+    own, mirrored = (inspect.signature(getattr(each, name)) for each in (raft.Raft, RaftClient))
+
+    assert mirrored.parameters == own.parameters
