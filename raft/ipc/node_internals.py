@@ -11,6 +11,7 @@ from typing import Protocol
 
 from raft.config import Config
 from raft.encoding.entries import pack_entries
+from raft.encoding.sql_control import Action, parse_control_entry
 from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
@@ -18,13 +19,14 @@ from raft.engine.fsm.result_checks import ACCEPT
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.versions import VersionTracker
 from raft.engine.membership.feature_records import FeatureRecords
-from raft.errors import LogNotFoundError, NotLeaderError
+from raft.errors import LogNotFoundError, NotAppliedError, NotLeaderError, OutcomeUnknownError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
 from raft.messages import RPC, RPCHeader, SnapshotReader
 from raft.node import Raft
+from raft.runtime import Deadline
 from raft.types import LogType, ServerID, SnapshotMeta
 
-_ACCEPT_TIMEOUT = 30.0  # seconds
+_ENTRY_TIMEOUT, _POLL_INTERVAL = 30.0, 0.05  # seconds
 # The limits of one `read_log` request. Decoding a batch holds the GIL, so it must be small.
 _READ_ENTRIES, _READ_BYTES = 512, 256 * 1024
 
@@ -66,9 +68,35 @@ def restore_after_backup(node: Raft, meta: SnapshotMeta, reader: SnapshotReader)
 
 def accept_results(node: Raft) -> int:
     """End the findings about different results on all servers. Return the barrier's index."""
-    barrier = node._submit_apply(LogType.BARRIER, b"", ACCEPT, _ACCEPT_TIMEOUT)
-    barrier.result(_ACCEPT_TIMEOUT)
+    barrier = node._submit_apply(LogType.BARRIER, b"", ACCEPT, _ENTRY_TIMEOUT)
+    barrier.result(_ENTRY_TIMEOUT)
     return barrier.index()
+
+
+def abort_sql(node: Raft, index: int) -> bool:
+    """End the SQL command at `index` on all servers. Return False if one had completed it."""
+    core, deadline = node._core, Deadline(node._core.runtime, _ENTRY_TIMEOUT)
+    if core.leadership is None:
+        raise core.not_leader_error()
+    if (sql := core.features.sql) is None:
+        raise NotAppliedError("only a command of a SQLiteFSM can be aborted")
+    is_pending = core.state.applied_index < index <= core.state.commit_index
+    if not is_pending or core.raft_log.entries(index, 1, 1)[0].type is not LogType.COMMAND:
+        raise NotAppliedError(f"entry {index} is not a command that the leader has yet to complete")
+    sql.abort_request = scanned = index
+    while not deadline.is_over() and not core.main_exited.wait(_POLL_INTERVAL):
+        is_applied = core.state.applied_index >= index
+        while (count := min(log_range(node)[1] - scanned, _READ_ENTRIES)) > 0:
+            for log in core.raft_log.entries(scanned + 1, count, _READ_BYTES):
+                scanned, (action, number) = log.index, parse_control_entry(log) or (None, 0)
+                if action in (Action.ABORT, Action.RESUME) and number >= index:
+                    return (action, number) == (Action.ABORT, index)
+        if is_applied:
+            return False
+    raise OutcomeUnknownError(
+        f"entry {index} is still running, so try again. It ends once all servers that are up have"
+        " paused it, which needs a release after 0.3.0 on every voter, and a command that runs SQL"
+    )
 
 
 def log_range(node: Raft) -> tuple[int, int]:

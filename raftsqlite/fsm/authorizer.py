@@ -103,6 +103,7 @@ def find_refusal(
 
 
 def _is_allowed(rules: int, pragma: str, argument: str | None, schema: str | None) -> bool:
+    rules = min(rules, len(_PRAGMAS) - 1)
     if pragma in _PRAGMAS[rules] or (rules and is_ignored(pragma, argument)):
         return True
     if pragma == "data_version":

@@ -23,6 +23,8 @@ POSITION, MIGRATIONS = 1, 2
 RULES, RECURSIVE_TRIGGERS, MAX_STEPS, REHEARSAL = 3, 4, 5, 7  # release 0.3.0 also uses 6
 FINGERPRINTS = 100  # row 100 + n identifies migration n
 APPLICATION_ID = 8  # that of an imported file, which an export gives back
+# The last command that an entry has decided on, and the later ones that have already been aborted.
+DECIDED, ABORTED = 9, 10
 OWN_TABLES = {
     "_raft_state": "CREATE TABLE _raft_state (id INTEGER PRIMARY KEY, value)",
     # One row for each transaction, under the index of its last stored result.

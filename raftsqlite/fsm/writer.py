@@ -164,13 +164,14 @@ class Writer:
         self._db._start_command(connection, log, self.version, self.facts)
         result, error = None, None
         try:
+            self.budget.begin(trace)
             result = function(self._db)
         except BaseException as raised:  # noqa: BLE001 - the caller decides whether to halt
             error = raised
         connection.end_command()
         if trace.interruption is not None:  # whatever the command has made of that error
             error = trace.rollback = trace.interruption
-        self.budget.stuck = NO_INDEX
+        self.budget.running = self.budget.stuck = NO_INDEX
         # A rollback does not reach what a virtual table keeps in the connection. The new connection
         # also has no cached ROLLBACK TO, which the authorizer would not see.
         if trace.undid_changes and self.facts.has_virtual_tables:

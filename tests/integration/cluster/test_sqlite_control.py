@@ -11,6 +11,7 @@ import pytest
 from raft import LogType, RaftError
 from raft.encoding.sql_control import Action, parse_control_entry
 from raft.engine.fsm.versions import parse_version_entry
+from raft.ipc.node_internals import abort_sql
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for
 from raftsqlite import SQLiteFSM
@@ -252,3 +253,105 @@ def test_different_versions_of_sqlite_are_reported(servers, monkeypatch):
     (finding,) = servers.wait_for_finding("versions of SQLite")
     assert "3.99.1" in finding
     assert sqlite3.sqlite_version in finding
+
+
+# ---- servers that count other steps ----
+
+HEAVY = ENDLESS.replace("select i from n", "select i from n limit 50000")
+
+
+def plan_badly(db, command):
+    """Stands for a version of SQLite that needs many more steps for the same rows."""
+    if b"costly" in command:
+        db.execute(HEAVY).fetchall()
+    return run_sql(db, command)
+
+
+def limit(servers, slow):
+    for member in servers.running():
+        apply = plan_badly if member.id in slow else run_sql
+        servers.deploy([USERS], [member], apply=apply, max_steps=100_000)
+    wait_for(lambda: servers["n1"].node.stats()["sqlite_max_steps"] == "100000", PATIENCE)
+    servers.assert_equal()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", [["n1"], ["n1", "n2"]])
+def test_a_command_that_one_server_completes_is_completed_by_all(servers, slow, monkeypatch):
+    limit(servers, slow)
+    other = servers["n3"].fsm.fsm._sql_control
+    report = other.report
+    monkeypatch.setattr(other, "report", lambda: report()._replace(sqlite_version=3_099_001))
+
+    servers.sql("insert into users values ('costly')")
+
+    limit(servers, ["n1", "n2", "n3"])
+    assert servers.sql("select * from users") == [("costly",)]
+
+
+@pytest.mark.slow
+def test_a_replay_that_needs_more_steps_keeps_an_acknowledged_write(servers):
+    limit(servers, [])
+    servers.sql("insert into users values ('costly')")
+
+    servers.deploy([USERS], [servers["n1"]], apply=plan_badly, max_steps=100_000)
+
+    assert servers.sql("select * from users") == [("costly",)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sees_abort_in_time", [True, False])
+def test_a_replay_that_needs_fewer_steps_ends_without_the_aborted_write(
+    servers, sees_abort_in_time, monkeypatch
+):
+    limit(servers, ["n1", "n2", "n3"])
+    with pytest.raises(sqlite3.OperationalError, match="max_steps"):
+        servers.sql("insert into users values ('costly')")
+    servers.assert_equal()
+    if not sees_abort_in_time:
+        monkeypatch.setattr(budget.Budget, "begin", lambda *_: None)
+
+    servers.deploy([USERS], [member := servers.followers()[0]], max_steps=100_000)
+
+    assert servers.sql("select * from users", member) == []
+    assert sees_abort_in_time or member.snapshots.list()
+    servers.assert_equal()
+
+
+@pytest.mark.slow
+def test_the_budget_and_an_operator_end_commands_while_a_voter_is_down(servers):
+    servers.sql("select 1")
+    servers.stop(absent := servers.followers()[0])
+    node = servers.leader().node
+    future = node.apply(ENDLESS.encode())
+    wait_for(lambda: 0 < future.index() <= node.commit_index(), PATIENCE)
+
+    assert abort_sql(servers.leader().node, future.index())
+
+    assert "an operator" in str(future.exception(PATIENCE))
+    servers.restart(absent)
+    limit(servers, [])
+    servers.stop(servers["n3"])
+    with pytest.raises(sqlite3.OperationalError, match="max_steps"):
+        servers.sql(ENDLESS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["restart", "restore"])
+def test_a_paused_command_does_not_block_a(event, tmp_path, monkeypatch):
+    with Servers(tmp_path, 1) as servers:
+        limit(servers, [])
+        node, control = servers["n1"].node, servers["n1"].fsm.fsm._sql_control
+        (snapshot := node.snapshot()).result(PATIENCE)
+        monkeypatch.setattr(node._core.leadership.upgrades.sql, "decide_on_commands", list)
+        node.apply(ENDLESS.encode())
+        wait_for(lambda: control.report().stuck, PATIENCE)
+
+        if event == "restart":
+            servers.restart(servers["n1"])
+        else:
+            monkeypatch.setattr(node, "read_barrier", lambda _: snapshot)  # as if it came earlier
+            node._restore(*snapshot.open(), PATIENCE, can_roll_back=True)
+
+        assert servers.sql("select 1") == [(1,)]
+        assert node.failure is None

@@ -27,11 +27,15 @@ PASSED = 6
 class Machine(Versioned, PersistentFSM):
     """Has the interface of a `SQLiteFSM`, and passes every rehearsal."""
 
-    is_plain, failure = False, ""
+    is_plain, failure, abort_request = False, "", 0
 
     def __init__(self, version, **fields):
         super().__init__()
-        self.version, self._sql_control, self.own = version, self, Report(rules=1, **fields)
+        self.version, self._sql_control, self.own = (
+            version,
+            self,
+            Report(rules=1)._replace(**fields),
+        )
 
     def report(self):
         return self.own
@@ -40,9 +44,12 @@ class Machine(Versioned, PersistentFSM):
         self.own = self.own._replace(rehearsed=log.index, verdict=PASSED)
 
     def budget_in_use(self):
-        return 0
+        return self.own.max_steps
 
-    def load_position(self, *_):
+    def conclude(self, *_):
+        return True
+
+    def load_position(self, *_, **__):
         return None
 
     changed_rows = property(lambda _: {})
@@ -50,7 +57,7 @@ class Machine(Versioned, PersistentFSM):
 
 
 def upgraded(name, own=0, **fields):
-    report = Report(rules=1, applied=10**6, **fields)
+    report = Report(rules=1, applied=10**6)._replace(**fields)
     return replace(program(name, 0, own), sql=report.encode())
 
 
@@ -197,6 +204,47 @@ def test_a_command_is_aborted_only_if_every_voter_is_stuck_in_it():
     led.restart(upgraded("n3", stuck=2))
     led.runtime.advance(0.3)
     assert appended(led).count((Action.ABORT, 2)) == 1
+
+
+def test_the_rules_of_0_3_0_stay_until_every_voter_has_newer_ones():
+    led = lead(upgraded("n2", rules=2), upgraded("n3"), rules=2)
+    assert appended(led) == [Versions(rules=1)]
+
+    led.restart(upgraded("n3", rules=2))
+    led.runtime.advance(0.3)
+    assert appended(led)[1:] == [Versions(rules=2)]
+
+
+@pytest.mark.parametrize(
+    ("third", "is_down", "is_requested", "decision"),
+    [
+        ({"sqlite_version": 9}, False, False, None),
+        ({"sqlite_version": 9}, False, True, None),
+        ({"sqlite_version": 9}, True, False, None),
+        ({"sqlite_version": 9}, True, True, Action.ABORT),
+        ({"sqlite_version": 9, "stuck": 2}, False, False, Action.ABORT),
+        ({}, True, False, Action.ABORT),
+        ({"applied": 2}, True, True, Action.RESUME),
+        ({"stuck": 3}, False, False, Action.RESUME),
+    ],
+)
+def test_a_paused_command_is_aborted_only_if_no_server_may_have_completed_it(
+    third, is_down, is_requested, decision, monkeypatch
+):
+    fields = {"rules": 2, "max_steps": 10**6, "applied": 1}
+    led = lead(upgraded("n2", **fields), upgraded("n3", **fields | third | {"stuck": 0}), **fields)
+    if is_down:
+        led.silence("n3", seconds=0.05)
+    monkeypatch.setattr(type(led.core), "sql_report", lambda _: Report(**fields, stuck=2))
+    led.core.features.sql.abort_request = 2 * is_requested
+
+    led.restart(upgraded("n2", **fields, stuck=2))
+    if not is_down:
+        led.restart(upgraded("n3", **fields | third))
+    led.runtime.advance(1)
+
+    decisions = [each for each in appended(led) if each[0] in (Action.ABORT, Action.RESUME)]
+    assert decisions == ([(decision, 2)] if decision else [])
 
 
 @pytest.mark.parametrize("own", [0, 3, 999_999])

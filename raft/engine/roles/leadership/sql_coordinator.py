@@ -22,6 +22,8 @@ from raft.engine.diagnostics.sql_checks import SQLChecks
 from raft.engine.fsm.versions import Versions, advertised_versions
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.consent import Consent
+from raft.engine.roles.leadership.peers import Peers
+from raft.engine.roles.leadership.sql_aborts import SQLAborts
 from raft.futures import IndexFuture
 from raft.messages import RPCHeader
 from raft.types import NO_INDEX, LogType, ServerID
@@ -61,6 +63,7 @@ class SQLCoordinator:
         core: Core,
         control: SQLControl,
         consent: Consent,
+        peers: Peers,
         dispatch: Callable[[Apply], int],
         activate: Callable[[Versions], None],
         active: Callable[[], Versions],
@@ -72,7 +75,7 @@ class SQLCoordinator:
         self._rehearsal: _Rehearsal | None = None
         self._grace = _GRACE_ELECTION_TIMEOUTS * core.config.election_timeout
         self._budget: int | None = None  # the latest one that this leader has appended
-        self._aborted_index = NO_INDEX
+        self._aborts = SQLAborts(core, control, peers, self._append)
         # The voters must have applied this entry before the next rehearsal. None if none is due.
         self._catch_up_index: int | None = None
         # The budget in the local machine is that of the log once this entry is applied.
@@ -146,9 +149,9 @@ class SQLCoordinator:
         elif self._rehearsal is not None and self.is_holding():
             self._await_verdicts(self._rehearsal, reports)
         elif is_agreed:
-            if not self._active().rules:
-                self._activate(Versions(rules=RULES_VERSION))
-            self._abort_stuck_command(list(reports.values()))
+            rules = min(RULES_VERSION, *(each.rules for each in reports.values()))
+            if self._active().rules < rules:
+                self._activate(Versions(rules=rules))
             if self._core.state.applied_index >= self._start_index:
                 self._update_budget(list(reports.values()))
             versions = [advertised_versions(each).own for each in headers.values() if each]
@@ -158,7 +161,7 @@ class SQLCoordinator:
             if self._core.raft_log.last_index() < self._read_floor:
                 self._dispatch(Apply(LogType.NOOP, b"", b"", IndexFuture()))
             self.release()
-        self._checks.on_tick(self._describe_postponement())
+        self._checks.on_tick(self._aborts.finding or self._describe_postponement())
         return is_agreed or self.is_holding() or self._active().rules > 0
 
     def _start_new_cluster(self, headers: dict[ServerID, RPCHeader | None]) -> None:
@@ -186,13 +189,9 @@ class SQLCoordinator:
             self._budget = wanted
             self._append(Action.BUDGET, wanted)
 
-    def _abort_stuck_command(self, reports: list[Report]) -> None:
-        """Fail a command that precedes its budget in the log, if no voter has finished it."""
-        index, *others = {each.stuck for each in reports}
-        if not others and index > self._aborted_index:
-            self._aborted_index = index
-            self._append(Action.ABORT, index)
-            self._core.logger.warning("aborting a command that exceeds max_steps index=%d", index)
+    def decide_on_commands(self) -> None:
+        """End or resume paused commands. A switch of releases may be waiting for that."""
+        self._aborts.on_tick(self._active().rules)
 
     def _append(self, action: Action, number: int) -> int:
         return self._dispatch(Apply(LogType.BARRIER, b"", action.encode(number), IndexFuture()))

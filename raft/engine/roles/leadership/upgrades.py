@@ -67,7 +67,13 @@ class Upgrades:
         self.sql: SQLCoordinator | None = None
         if (control := core.features.sql) is not None:
             self.sql = SQLCoordinator(
-                core, control, self.consent, dispatch, self._append_version_entry, self._active
+                core,
+                control,
+                self.consent,
+                peers,
+                dispatch,
+                self._append_version_entry,
+                self._active,
             )
 
     def _active(self) -> Versions:

@@ -6,7 +6,7 @@ import sqlite3
 import pytest
 
 from raft import Raised
-from raft.encoding.sql_control import FAILED
+from raft.encoding.sql_control import FAILED, Action
 from raft.errors import InvalidConfigError
 from raftsqlite import SQLiteFSM, apply_sql
 from raftsqlite.fsm import budget
@@ -94,7 +94,9 @@ def test_a_stuck_command_is_reported_and_fails_once_the_log_says_so(start, monke
     machine = start(has_new_rules=False)
     machine.fsm.close()
     machine.create([SCHEMA], max_steps=2_500_000)
-    machine.control.is_aborted = lambda index, _: machine.control.report().stuck == index
+    control = machine.control
+    control.await_decision = pytest.fail  # a leader of an earlier release would never resume it
+    control.find_decision = lambda i: {Action.ABORT} if control.report().stuck == i else set()
 
     _, failed, _ = machine.batch(insert("a"), count_to(-1), insert("b"))
 

@@ -1,0 +1,109 @@
+"""Decides whether a SQL command that has paused fails on all servers, or completes on all.
+
+Versions of SQLite count steps differently, so a server that exceeds the budget only pauses, and
+reports that. So does one that finds an operator's request. If any server has completed the command,
+its result may be acknowledged, and the others must resume. Otherwise the command is aborted.
+
+A server that was absent, or replays the log, may complete the command before it gets the abort.
+It stops at that entry, and the leader sends it a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raft.encoding.sql_control import PAUSING_RULES, Action, Report, SQLControl
+from raft.engine.core import Core
+from raft.engine.fsm import releases
+from raft.engine.roles.leadership.peers import Peers
+from raft.runtime import Throttle
+from raft.types import NO_INDEX, Peer, ServerID
+
+_GRACE_TIMEOUTS = 5  # election timeouts for which a server that would count alike is awaited
+
+
+class SQLAborts:
+    """Appends the entries that pause, abort and resume commands in one term. Main thread only."""
+
+    def __init__(
+        self, core: Core, control: SQLControl, peers: Peers, append: Callable[[Action, int], int]
+    ) -> None:
+        self._core, self._control, self._peers, self._append = core, control, peers, append
+        self._start_index = core.raft_log.last_index() + 1
+        self._decided = self._requested = self._awaited = NO_INDEX
+        self._grace, self._grace_ends_at = _GRACE_TIMEOUTS * core.config.election_timeout, 0.0
+        self._snapshot_throttle = Throttle(core.runtime, self._grace)
+        self.finding = ""
+
+    def on_tick(self, rules: int) -> None:
+        """Append the entry that is due under the `rules` at the end of the log."""
+        core, own = self._core, self._core.sql_report()
+        headers = {
+            each.id: each for each in (core.leader_client.leader_header, *core.peer_headers())
+        }
+        reports = {p.id: Report.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
+        reports[core.local_id], self.finding = own, ""
+        if rules < PAUSING_RULES:  # no server waits, so all voters must be stuck
+            voters = {each.id for each in core.membership.latest.voters()}
+            stuck = {i for i, each in reports.items() if each.stuck == own.stuck > self._decided}
+            if rules and voters <= stuck & self._peers.counting_servers():
+                self._decide(Action.ABORT, own.stuck)
+            return
+        self._send_snapshots(reports)
+        if self._requested != (requested := self._control.abort_request) > own.applied:
+            self._requested = requested
+            self._append(Action.PAUSE, requested)
+        completed = max(max(each.applied, each.stuck - 1) for each in reports.values())
+        if any(self._decided < each.stuck <= completed for each in reports.values()):
+            self._decide(Action.RESUME, completed)
+        if own.stuck > self._decided:
+            idle = {
+                i for i, h in headers.items() if not releases.Report.decode(h.release).can_apply()
+            }
+            self._abort_if_safe(own, [p for p in core.peers() if p.id not in idle], reports)
+
+    def _abort_if_safe(
+        self, own: Report, peers: list[Peer], reports: dict[ServerID, Report]
+    ) -> None:
+        index, now = own.stuck, self._core.runtime.monotonic()
+        if self._awaited != index:
+            self._awaited, self._grace_ends_at = index, now + self._grace
+        is_late = now > self._grace_ends_at
+        awaited = [p.id for p in peers if self._may_complete(own, p, reports.get(p.id), is_late)]
+        if not awaited:
+            self._decide(Action.ABORT, index)
+        elif is_late:
+            self.finding = (
+                f"Entry {index} has paused, and waits for {', '.join(awaited)}, which may have"
+                f" completed it. To end it without servers that are down, run `raft abort {index}`."
+            )
+
+    def _may_complete(self, own: Report, peer: Peer, report: Report | None, is_late: bool) -> bool:
+        """Return True if a peer may have completed the paused command, or may be about to."""
+        index = own.stuck
+        if report and (report.stuck == index or report.needs or report.rules < PAUSING_RULES):
+            return False
+        lacks_entry = (peer.match_index or NO_INDEX) < index
+        if self._requested == index:
+            return not (peer.failures or (is_late and lacks_entry))
+        if peer.failures and lacks_entry and index > self._start_index:
+            return False
+        counts_alike = report is not None and report.sqlite_version == own.sqlite_version
+        is_in_log = own.max_steps == 0 or own.max_steps >= self._control.budget_in_use() > 0
+        return not (counts_alike and is_in_log and (peer.failures or is_late))
+
+    def _decide(self, action: Action, index: int) -> None:
+        self._decided = index
+        self._append(action, index)
+        if action is Action.ABORT:
+            self._core.logger.warning("aborting a SQL command index=%d", index)
+
+    def _send_snapshots(self, reports: dict[ServerID, Report]) -> None:
+        core, newest = self._core, self._core.raft_log.snapshot_boundary().index
+        for server_id, each in reports.items():
+            if NO_INDEX < each.needs <= newest:
+                self._peers.send_snapshot(server_id, newest)
+            elif (
+                newest < each.needs <= core.state.applied_index and self._snapshot_throttle.allow()
+            ):
+                core.snapshotter.take_now(lambda _: None)
