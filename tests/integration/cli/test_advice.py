@@ -693,6 +693,7 @@ def test_a_non_voter_stays_one_after_a_recovery(hosts):
     hosts.succeed("n1", "raft demote n3")
     hosts.write()
     hosts.settle()
+    assert "this non-voter follows" in hosts.succeed("n3", "raft ping")
     hosts.stop("n1", "n2", "n3")
     wipe(hosts, "n2", "n3")
 
