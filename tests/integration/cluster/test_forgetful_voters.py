@@ -188,13 +188,19 @@ def test_all_disks_can_be_replaced_in_turn_by_waiting_for_readiness(size):
         assert all(has_vote(cluster.leader(), each) for each in cluster.members.values())
 
 
-def test_another_leader_finishes_a_readmission():
+@pytest.mark.parametrize("is_added", [False, True])
+def test_another_leader_finishes_a_readmission(is_added):
     with Cluster(5) as cluster:
         leader, wiped, *others = settled(cluster)
         readmissions = leader.node._core.leadership.changes._readmissions
         choose = readmissions.next_change
-        readmissions.next_change = lambda: None if wiped.id in readmissions.demoted else choose()
+        readmissions.next_change = lambda: (
+            None if is_added or wiped.id in readmissions.demoted else choose()
+        )
+        leader.node._core.leadership.changes.on_peer_reached_index = lambda *_: None
         restart_on(cluster, wiped)
+        if is_added:
+            leader.node.add_voter(wiped.id, wiped.address)
         cluster.wait_for(
             lambda: not any(has_vote(each, wiped) for each in cluster.members.values())
         )

@@ -254,6 +254,7 @@ class MembershipChanges:
         """
         if not message.catch_up:  # the caller's timeout was not meant to cover a catch-up
             message = replace(message, deadline=Deadline(self._core.runtime, None), catch_up=True)
+        self._readmissions.demoted.add(message.server_id)
         self._begin_catch_up(message, ChangeKind.DEMOTE_VOTER)
 
     def _next_configuration(self, message: ChangeConfiguration) -> Configuration | None:

@@ -31,12 +31,13 @@ class Readmissions:
             counting = sum(map(members.latest.has_vote, self._peers.counting_servers()))
             if counting < members.latest.quorum() or core.incarnations.is_distrusted(server.id):
                 continue
+            is_demoted = server.id in self.demoted and not members.latest.has_vote(server.id)
             if server.id in self._peers.voters.excluded and disk not in self._readmitted:
                 self._readmitted.add(disk)
                 self.demoted.add(server.id)
                 kind = ChangeKind.DEMOTE_VOTER
                 core.logger.warning("readmitting a voter that has lost its data peer=%s", server.id)
-            elif server.id in self.demoted and peer.match_index >= members.latest_index:
+            elif is_demoted and peer.match_index >= members.latest_index:
                 kind = ChangeKind.ADD_VOTER
             else:
                 continue
