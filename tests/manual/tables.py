@@ -37,6 +37,7 @@ ARGUMENTS = {
     "transfer": "n3",
     "config": "set-all heartbeat_timeout=2 election_timeout=2",
     "sql": '"select * from orders"',
+    "abort": "1234",
     "rehearse": "shop:machine",
     "log": "4700 4720",
     "backup": "monday.raft",

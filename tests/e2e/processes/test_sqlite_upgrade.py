@@ -170,7 +170,7 @@ def test_a_budget_frees_a_cluster_that_0_2_0_left_in_an_endless_query(hosts):
 
     for host in hosts:
         replace(host, options='{"max_steps": 1000000}' if host is not n3 else "{}")
-    wait_for_finding(n3, "set max_steps")
+    wait_for_finding(n3, "raft abort")
     wait_for_finding(n1, "exceeds max_steps")
     replace(n3, options='{"max_steps": 1000000}')
 

@@ -170,6 +170,17 @@ def test_a_write_that_an_import_could_have_half_seen_fails_it(tmp_path):
 NUMBERS = "with n(i) as (select 1 union select i + 1 from n where i < 20000) select i from n"
 
 
+def test_an_import_whose_migrations_fail_has_no_effect(hosts, start):
+    node = start(MIGRATIONS)
+    node.call(b"create table kept (v)")
+    create(APP)
+
+    status, output = hosts.run("n1", "raft restore app.db --migrations 0 --yes")
+
+    assert (status, "already exists" in output, "Nothing was changed" in output) == (1, True, True)
+    assert node.call(b"select * from kept") == []
+
+
 @pytest.mark.slow
 def test_all_servers_run_the_migrations_that_an_imported_database_lacks(hosts, start):
     start([*MIGRATIONS, "alter table notes add column is_done default 0"], count=3)

@@ -9,6 +9,8 @@ from functools import partial
 import pytest
 
 from raft import LogType, RaftError
+from raft.cli.databases import open_as_snapshot
+from raft.cli.progress import StatusLine
 from raft.encoding.sql_control import Action, parse_control_entry
 from raft.engine.fsm.versions import parse_version_entry
 from raft.ipc.node_internals import abort_sql
@@ -16,6 +18,7 @@ from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for
 from raftsqlite import SQLiteFSM
 from raftsqlite.fsm import budget
+from raftsqlite.plain_files import Settings
 
 USERS = "create table users (mail)"
 UNIQUE = "create unique index one_mail on users (mail)"
@@ -30,9 +33,9 @@ def run_sql(db, command):
 class Servers(Cluster):
     """Every start gets an empty folder, so each restart also replays the whole log."""
 
-    def __init__(self, root, count=3):
+    def __init__(self, root, count=3, migrations=(USERS,)):
         self._folders = (root / str(number) for number in itertools.count())
-        super().__init__(count, make_fsm=partial(self.machine, [USERS]))
+        super().__init__(count, make_fsm=partial(self.machine, migrations))
 
     def machine(self, migrations, apply=run_sql, **options):
         return ExactlyOnce(SQLiteFSM(next(self._folders), apply, migrations=migrations, **options))
@@ -82,6 +85,20 @@ def test_a_new_cluster_has_its_schema_and_the_new_rules_for_the_first_read(tmp_p
         with member.fsm.fsm.reading() as db:
             assert db.table_names() == ["users"]
         assert servers.sql("pragma user_version = 2") == []
+
+
+@pytest.mark.slow
+def test_a_first_migration_that_fails_can_be_removed_and_no_command_runs_before(tmp_path):
+    with Servers(tmp_path, migrations=[USERS, "select missing"]) as servers:
+        for _ in range(2):
+            servers.wait_for_finding("Migration 2")
+            with pytest.raises((RaftError, TimeoutError)):
+                servers["n1"].node.call(b"create table early (v)", 1)
+            servers.restart(servers.leader())
+
+        servers.deploy([USERS])
+
+        assert servers.sql("select name from sqlite_master where name > 'a'") == [("users",)]
 
 
 @pytest.mark.slow
@@ -355,3 +372,17 @@ def test_a_paused_command_does_not_block_a(event, tmp_path, monkeypatch):
 
         assert servers.sql("select 1") == [(1,)]
         assert node.failure is None
+
+
+@pytest.mark.slow
+def test_an_import_keeps_the_rules_and_the_budget_while_a_voter_is_down(servers, tmp_path):
+    limit(servers, [])
+    servers.stop(servers.followers()[0])
+    sqlite3.connect(path := tmp_path / "app.db").execute(USERS).connection.close()
+    node = servers.leader().node
+
+    with open_as_snapshot(str(path), Settings(1), StatusLine()) as (meta, reader, _):
+        node.restore(meta, reader, PATIENCE)
+
+    node.call(b"select 1", PATIENCE)
+    assert (node.stats()["sqlite_rules"], node.stats()["sqlite_max_steps"]) == ("2", "100000")

@@ -17,8 +17,8 @@ from raft.messages import AppendEntriesResponse
 from raft.persistent import PersistentFSM
 from raft.runtime import Deadline
 from raft.sessions import ExactlyOnce
-from raft.testing.script import ScriptedNode, configuration_entry, entries
-from raft.types import EntryID, Log
+from raft.testing.script import ScriptedNode, entries
+from raft.types import Log
 from tests.unit.roles.test_consent import THREE, Led, Versioned, probe, program
 
 PASSED = 6
@@ -27,7 +27,7 @@ PASSED = 6
 class Machine(Versioned, PersistentFSM):
     """Has the interface of a `SQLiteFSM`, and passes every rehearsal."""
 
-    is_plain, failure, abort_request = False, "", 0
+    is_plain, failure, abort_request, has_tables = False, "", 0, True
 
     def __init__(self, version, **fields):
         super().__init__()
@@ -63,6 +63,7 @@ def upgraded(name, own=0, **fields):
 
 def lead(*headers, own=0, is_new=False, **fields):
     node = ScriptedNode(configuration=THREE, fsm=ExactlyOnce(Machine(own, **fields)))
+    node.core.features.sql.has_tables = not is_new
     if not is_new:
         node.ask(replace(probe(3, b""), entries=tuple(entries(2, terms=(3,)))))
     led = Led(*headers, node=node)
@@ -98,50 +99,26 @@ def test_a_migration_is_not_rehearsed_while_a_voter_runs_0_2_0():
     assert appended(lead(upgraded("n2", 1), program("n3", 0, 1), own=1)) == [Versions(own=1)]
 
 
-@pytest.mark.parametrize(
-    ("third", "rules"), [([upgraded("n3", 2)], 1), ([], 1), ([program("n3", 0, 2)], 0)]
-)
-def test_a_new_cluster_starts_with_the_rules_of_the_voters_that_respond(third, rules):
-    led = lead(upgraded("n2", 2), *third, own=2, is_new=True)
-    assert appended(led) == [Versions(own=2, rules=rules)]
+def test_a_new_cluster_with_a_voter_of_0_2_0_migrates_without_a_rehearsal():
+    led = lead(upgraded("n2", 2), program("n3", 0, 2), own=2, is_new=True)
+    assert appended(led) == [Versions(own=2)]
 
 
-def successor(logs):
-    """Return n1, restarted after earlier leaders have sent it `logs`."""
-    node = ScriptedNode(configuration=THREE, fsm=ExactlyOnce(Machine(2)))
-    node.ask(replace(probe(4, b""), entries=tuple(logs)))
-    return node.restarted(fsm=ExactlyOnce(Machine(2)))
+@pytest.mark.parametrize("verdict", [PASSED, FAILED, 10])
+def test_a_new_cluster_rehearses_on_the_voters_that_respond_before_any_command(verdict):
+    led = lead(upgraded("n2", 2), own=2, is_new=True)
+    command = submit(led)
+    assert appended(led) == [Versions(rules=1), (Action.REHEARSE, 2)]
+
+    led.restart(upgraded("n2", 2, rehearsed=led.core.raft_log.last_index(), verdict=verdict))
+    led.runtime.advance(0.03)
+
+    assert appended(led)[2:] == ([Versions(own=2), b"x"] if verdict == PASSED else [])
+    assert verdict == PASSED or "no schema yet" in str(command.exception(0))
 
 
-def no_ops(*terms):
-    return entries(2, terms=terms, kind=LogType.NOOP)
-
-
-@pytest.mark.parametrize(
-    "logs",
-    [no_ops(3), no_ops(2, 3, 4), [*no_ops(3), configuration_entry(3, 3, THREE)]],
-    ids=["one leader", "three leaders", "a change of members"],
-)
-def test_a_cluster_is_still_new_if_its_leaders_died_before_creating_the_schema(logs):
-    led = Led(upgraded("n2", 2), node=successor(logs))
-    submit(led)
-    assert appended(led) == [Versions(own=2, rules=1), b"x"]
-
-
-@pytest.mark.parametrize("kind", [LogType.COMMAND, LogType.BARRIER])
-@pytest.mark.parametrize("before", [0, 1, 300])
-def test_a_cluster_with_any_other_entry_migrates_only_with_all_voters(kind, before):
-    logs = [*no_ops(*[3] * before), *entries(2 + before, terms=(3,), kind=kind)]
-    led = Led(upgraded("n2", 2), node=successor(logs))
-    submit(led)
-    assert appended(led) == [b"x"]
-
-
-def test_a_cluster_whose_first_entries_are_in_a_snapshot_is_not_new():
-    node = successor(no_ops(3, 3, 3))
-    node.core.raft_log.set_snapshot_boundary(EntryID(3, 3))
-    node.core.raft_log.compact_step(3)
-    led = Led(upgraded("n2", 2), node=node)
+def test_a_database_with_tables_migrates_only_with_all_voters():
+    led = lead(upgraded("n2", 2), own=2)
     submit(led)
     assert appended(led) == [b"x"]
 

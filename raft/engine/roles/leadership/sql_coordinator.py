@@ -8,11 +8,13 @@ only a migration that has passed:
 2. It holds all commands back, so that the data stays as it was rehearsed.
 3. It appends the version entry if every voter reports a success. Otherwise it tries again later.
 
-A new leader knows nothing of a rehearsal, and begins its own.
+A new leader knows nothing of a rehearsal, and begins its own. While the database is empty, only the
+voters that respond take part, and commands are refused until the migrations have passed.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -36,7 +38,6 @@ _GRACE_ELECTION_TIMEOUTS = 2
 # A failed migration is retried after this multiple of its time, because commands wait for it.
 _RETRY_FACTOR = 100
 _MIN_RETRY_ELECTION_TIMEOUTS = 10
-_STATELESS_TYPES = (LogType.NOOP, LogType.CONFIGURATION)
 
 
 @dataclass(slots=True)
@@ -80,7 +81,7 @@ class SQLCoordinator:
         self._catch_up_index: int | None = None
         # The budget in the local machine is that of the log once this entry is applied.
         self._start_index = core.raft_log.last_index() + 1
-        self._is_new_cluster = False
+        self._is_new_cluster = False  # True until an empty database has got its schema
         self._is_new_state = False  # True while a new or restored state awaits its migrations
         self._read_floor = NO_INDEX
         self._next_check_at = 0.0
@@ -90,7 +91,14 @@ class SQLCoordinator:
     def is_holding(self) -> bool:
         """Return True if no command may be appended now."""
         rehearsal = self._rehearsal
-        return self._is_new_cluster or (rehearsal is not None and rehearsal.retry_at is None)
+        return self._is_new_cluster if rehearsal is None else rehearsal.retry_at is None
+
+    def refusal(self) -> str:
+        """Return why the application's commands are refused, or ""."""
+        if not self._is_new_cluster or self.is_holding():
+            return ""
+        cause = self._control.failure or self._describe_postponement()
+        return f"the database has no schema yet, because its first migrations have not run. {cause}"
 
     def hold(self, applies: list[Apply]) -> None:
         """Keep requests until `is_holding` ends."""
@@ -106,35 +114,39 @@ class SQLCoordinator:
         """Return a list with the time of the next check, or [] if the usual ticks are enough."""
         return [self._next_check_at] if self.is_holding() else []
 
-    def read_floor(self) -> int:
+    def read_floor(self) -> float:
         """Return an index that reads must wait for, so that a new state has its schema."""
-        if self._is_new_state:
-            self._read_floor = self._core.raft_log.last_index() + 1
-        return self._read_floor
+        return math.inf if self._is_new_state else self._read_floor
 
     # ---- deciding ----
 
     def begin(self) -> None:
-        """Start the cluster if it is new, once every voter has either responded or failed to."""
-        if not self._active().rules and self._is_log_unused():
+        """Hold commands back if the cluster may be new."""
+        if self._is_empty() and (self._core.features.supported.own or not self._active().rules):
             self._is_new_cluster = self._is_new_state = True
             self.on_tick()
 
-    def _is_log_unused(self) -> bool:
-        """Return True if earlier leaders have appended nothing but no-ops and configurations.
+    def _is_empty(self) -> bool:
+        return not (self._active().own or self._control.has_tables)
 
-        That is so if they died before they could create the schema. Index 1 is the bootstrap's.
-        """
-        read, indexes = self._core.raft_log.entries, range(2, self._start_index)
-        try:
-            return all(read(index, 1, 1)[0].type in _STATELESS_TYPES for index in indexes)
-        except Exception:  # noqa: BLE001 - compacted or corrupt; a custom store may raise anything
-            return False
+    def plan_restore(self, *, is_import: bool) -> tuple[Callable[[], str], Callable[[], None]]:
+        """Like `Upgrades.plan_restore`. An import keeps the rules and the budget."""
+        rules, now = self._active().rules, self._core.runtime.wall_time_ns()
+        budget = self._control.budget_in_use() if self._budget is None else self._budget
 
-    def after_restore(self) -> None:
-        """Forget the replaced state, and let the next tick migrate the restored one."""
-        self._rehearsal, self._budget, self._start_index = None, None, NO_INDEX
-        self._is_new_state = True
+        def rehearse() -> str:
+            problem = self._control.try_migrations(now) if is_import else ""
+            return problem and f"migration {problem}. Check the number given with --migrations"
+
+        def forget_former_state() -> None:
+            self._rehearsal, self._budget, self._start_index = None, None, NO_INDEX
+            self._is_new_cluster, self._is_new_state = False, True
+            if is_import and rules > self._active().rules:
+                self._activate(Versions(rules=rules))
+            if is_import and budget:
+                self._update_budget([Report(max_steps=budget)])
+
+        return rehearse, forget_former_state
 
     def on_tick(self) -> bool:
         """Append the entries that are due. Return False if a voter has the rules of 0.2.0."""
@@ -143,44 +155,41 @@ class SQLCoordinator:
         reports = {i: Report.decode(header.sql if header else b"") for i, header in headers.items()}
         if self._core.local_id in reports:
             reports[self._core.local_id] = self._core.sql_report()
-        is_agreed = all(each.rules for each in reports.values())
         if self._is_new_cluster:
-            self._start_new_cluster(headers)
-        elif self._rehearsal is not None and self.is_holding():
+            if not self._can_start(headers):
+                return True
+            reports = {i: each for i, each in reports.items() if headers[i] or not self._is_empty()}
+        # A server that uses another wire protocol has no incarnation, and reports no versions.
+        known = [
+            each for each in (self._core.header, *headers.values()) if each and each.incarnation
+        ]
+        version = min(advertised_versions(each).own for each in known)
+        rules = min([RULES_VERSION, *(each.rules for each in reports.values())])
+        if self._rehearsal is not None and self.is_holding():
             self._await_verdicts(self._rehearsal, reports)
-        elif is_agreed:
-            rules = min(RULES_VERSION, *(each.rules for each in reports.values()))
+        elif rules:
             if self._active().rules < rules:
                 self._activate(Versions(rules=rules))
             if self._core.state.applied_index >= self._start_index:
                 self._update_budget(list(reports.values()))
-            versions = [advertised_versions(each).own for each in headers.values() if each]
-            self._rehearse_if_due(min(versions), reports)
+            self._rehearse_if_due(version, reports)
+        elif self._is_new_cluster and self._is_empty() and version:  # 0.2.0 cannot rehearse
+            self._activate(Versions(own=version))
+        self._is_new_cluster &= self._is_empty() and version > 0
         if not self.is_holding():
-            self._is_new_state = False
-            if self._core.raft_log.last_index() < self._read_floor:
-                self._dispatch(Apply(LogType.NOOP, b"", b"", IndexFuture()))
+            if self._is_new_state:
+                self._is_new_state, self._read_floor = False, self._core.raft_log.last_index()
             self.release()
         self._checks.on_tick(self._aborts.finding or self._describe_postponement())
-        return is_agreed or self.is_holding() or self._active().rules > 0
+        return rules > 0 or self.is_holding() or self._active().rules > 0
 
-    def _start_new_cluster(self, headers: dict[ServerID, RPCHeader | None]) -> None:
-        """Activate what the responding voters support. There is no data to rehearse on."""
-        core = self._core
-        votes = core.feature_records.vote_headers(core.state.term)
-        known = [votes.get(i) or header for i, header in headers.items()]
-        if any(each is not None and not (each.id or each.address) for each in known):
-            return
-        self._is_new_cluster = False
-        # A server that uses another wire protocol has no incarnation, and reports no versions.
-        responding = [each for each in (core.header, *known) if each is not None]
-        own = min(advertised_versions(each).own for each in responding if each.incarnation)
-        reports = [Report.decode(each.sql) for each in responding]
-        rules = min(RULES_VERSION, *(each.rules for each in reports))
-        if own or rules:
-            self._activate(Versions(own=own, rules=rules))
-        if rules:
-            self._update_budget(reports)
+    def _can_start(self, headers: dict[ServerID, RPCHeader | None]) -> bool:
+        """Return True once the state is current, and each voter has responded or failed to."""
+        if not self._is_empty():
+            return True
+        responding = [each for each in headers.values() if each is not None]
+        is_heard = 2 * len(responding) > len(headers) and all(i.id or i.address for i in responding)
+        return is_heard and self._core.state.applied_index >= self._start_index
 
     def _update_budget(self, reports: list[Report]) -> None:
         wanted, *others = {each.max_steps for each in reports}
@@ -241,6 +250,7 @@ class SQLCoordinator:
             rehearsal.problem = f"took too long on {missing}"
         else:
             return
+        core.logger.warning("migration %d %s", rehearsal.version, rehearsal.problem)
         shortest = _MIN_RETRY_ELECTION_TIMEOUTS * core.config.election_timeout
         rehearsal.retry_at = now + max(shortest, delay)
 

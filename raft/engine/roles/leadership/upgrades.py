@@ -15,10 +15,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from raft.compat.shared_format import shared_version_of
+from raft.encoding.sql_control import IMPORT_ID
 from raft.engine.core import Core
 from raft.engine.fsm.versions import (
     Versions,
     advertised_versions,
+    is_library_command,
     make_version_entry,
     reads_session_limits,
     session_limit_of,
@@ -137,6 +139,9 @@ class Upgrades:
         If neither this server nor the sender uses `raft.shared`, every command is treated as user
         data.
         """
+        refusal = "" if self.sql is None else self.sql.refusal()
+        if refusal and not (is_library_command(command) or opens_session(extensions)):
+            return refusal
         appended, program = self._appended_versions, self._core.features
         has_shared_fsm = program.shared_fsm is not None or any(sender.versions[:1])
         sessions = extensions.startswith(OPERATION_PREFIX)
@@ -209,17 +214,18 @@ class Upgrades:
 
     # ---- restores ----
 
-    def plan_restore(self) -> tuple[Callable[[], str], Callable[[], None]]:
+    def plan_restore(self, source_id: str) -> tuple[Callable[[], str], Callable[[], None]]:
         """Return two callbacks that keep feature versions consistent across `Raft.restore`.
 
         Call this only once the leader is rejecting new commands.
 
         The first callback runs on the FSM thread after the backup is loaded. It returns a message
-        that names a voter that would be unable to load the backup, or "" if there is none. The
+        that says why the cluster cannot use the backup, or "" if it can. The
         second callback appends the entries that must directly follow the backup.
         """
         core, shared_fsm = self._core, self._core.features.shared_fsm
         find_unsupported_voter = self.consent.plan_restore_check()
+        sql_steps = self.sql and self.sql.plan_restore(is_import=source_id == IMPORT_ID)
         # Count the unapplied entries before reading the highest fencing token. That count can only
         # shrink, so the computed token remains an upper bound.
         unapplied = core.raft_log.last_index() - core.state.applied_index
@@ -227,8 +233,8 @@ class Upgrades:
 
         def append_followup_entries() -> None:
             self._appended_versions = Versions()
-            if self.sql is not None:
-                self.sql.after_restore()
+            if sql_steps:
+                sql_steps[1]()
             self.on_tick()
             command = (
                 b"" if shared_fsm is None else shared_fsm.behind_restore(token, self._timers.now())
@@ -240,7 +246,10 @@ class Upgrades:
             elif command:
                 self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
 
-        return find_unsupported_voter, append_followup_entries
+        def check() -> str:
+            return find_unsupported_voter() or (sql_steps[0]() if sql_steps else "")
+
+        return check, append_followup_entries
 
     def _highest_token(self, shared_fsm: PartsFSM, unapplied: int) -> int:
         """Return the highest fencing token after the last `unapplied` entries have been applied.

@@ -196,10 +196,10 @@ class UserRestores:
             self._fail_restore(current, refusal)
             return True
         current.meta, current.is_stored = meta, True
-        find_unsupported_voter, current.append_followup_entries = self._upgrades.plan_restore()
-        trial = current.trial = TrialRestore(
-            meta, partial(self._on_test_load_done, current), find_unsupported_voter
+        check, current.append_followup_entries = self._upgrades.plan_restore(
+            current.message.meta.id
         )
+        trial = current.trial = TrialRestore(meta, partial(self._on_test_load_done, current), check)
 
         def begin(write: Write) -> None:
             if write.error is None:
