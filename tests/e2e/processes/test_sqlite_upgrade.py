@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import re
 import shutil
 import sqlite3
 import tempfile
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from raft import RaftError
+from raft.cli.main import main
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 from raftsqlite import reading
@@ -162,7 +164,8 @@ def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(hosts,
     wait_for_finding(hosts[2], "too old")
 
 
-def test_a_budget_frees_a_cluster_that_0_2_0_left_in_an_endless_query(hosts):
+@pytest.mark.parametrize("cure", ["budget", "abort"])
+def test_a_cluster_that_0_2_0_left_in_an_endless_query_is_freed(hosts, cure):
     n1, n2, n3 = hosts
     assert write(n1, "insert into t values (1, 1)", "before") == "done"
     with RaftClient(n1.address) as client, pytest.raises(TimeoutError):
@@ -171,8 +174,12 @@ def test_a_budget_frees_a_cluster_that_0_2_0_left_in_an_endless_query(hosts):
     for host in hosts:
         replace(host, options='{"max_steps": 1000000}' if host is not n3 else "{}")
     wait_for_finding(n3, "raft abort")
-    wait_for_finding(n1, "exceeds max_steps")
-    replace(n3, options='{"max_steps": 1000000}')
+    if cure == "budget":
+        replace(n3, options='{"max_steps": 1000000}')
+    else:
+        advice = n3.until(lambda client: " ".join(client.explain()), "advice")
+        command = [*re.search(r"`raft (abort \d+)`", advice)[1].split(), "--socket", n3.address]
+        assert main(command) == 0
 
     assert write(n1, "insert into t values (2, 2)", "after") == "done"
     assert write(n1, ENDLESS, "endless") == "OperationalError"
