@@ -24,7 +24,7 @@ WHOLE_PAGES = {
 PROGRAMS = {
     "e2e/examples/test_readme.py": {
         "README.md": ["# counter.py", "# web.py"],
-        "state-machines.md": ["class Counter", "import sys"],
+        "state-machines.md": ["import sys"],
     },
     "e2e/examples/test_other_programs.py": {
         "interop.md": ["HashicorpTransport"],

@@ -43,8 +43,8 @@ def programs(tmp_path: Path) -> None:
     text = (ROOT / "docs/state-machines.md").read_text()
     for number in "123":
         text = text.replace(f"127.0.0.1:700{number}", free_address())
-    program, three = [each for each in python_blocks(text) if "open_node(" in each]
-    (tmp_path / "program.py").write_text(program)
+    (three,) = [each for each in python_blocks(text) if "open_node(" in each]
+    (tmp_path / "counter.py").write_text(python_blocks(README)[0])
     (tmp_path / "three.py").write_text(three)
 
 
@@ -94,13 +94,6 @@ def test_three_servers_add_up_together(tmp_path: Path) -> None:
         for server in servers.values():
             server.kill()
             server.communicate()
-
-
-@pytest.mark.timeout(60)  # two starts with an election each
-@pytest.mark.usefixtures("programs")
-def test_the_program_with_open_node_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
-    assert run("program.py", folder=tmp_path).split() == ["3"]
-    assert run("program.py", folder=tmp_path).split() == ["6"]
 
 
 @pytest.mark.quick
