@@ -23,7 +23,7 @@ WHOLE_PAGES = {
 
 PROGRAMS = {
     "e2e/examples/test_readme.py": {
-        "README.md": ["# counter.py", "# web.py"],
+        "README.md": ["# counter.py", "# web.py", "# cluster.py"],
         "state-machines.md": ["import sys"],
     },
     "e2e/examples/test_other_programs.py": {

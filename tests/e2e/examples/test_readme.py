@@ -99,11 +99,23 @@ def test_three_servers_add_up_together(tmp_path: Path) -> None:
 @pytest.mark.quick
 @pytest.mark.timeout(60)  # two starts with an election each
 def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
-    program, _ = python_blocks(README)
+    program = python_blocks(README)[0]
     (tmp_path / "counter.py").write_text(program.replace("127.0.0.1:7001", free_address()))
 
     assert run("counter.py", folder=tmp_path) == "3\n"
     assert run("counter.py", folder=tmp_path) == "6\n"
+
+
+@pytest.mark.timeout(60)
+def test_the_program_with_the_go_api_forms_a_cluster_of_two_voters(tmp_path: Path) -> None:
+    counter, _, program = python_blocks(README)
+    for number in "12":
+        program = program.replace(f"127.0.0.1:700{number}", free_address())
+    program += "    print(*(each.id for each in n1.get_configuration().result().voters()))\n"
+    (tmp_path / "counter.py").write_text(counter)
+    (tmp_path / "cluster.py").write_text(program)
+
+    assert run("cluster.py", folder=tmp_path) == "3\nn1 n2\n"
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="the README needs curl")
@@ -115,7 +127,7 @@ def test_the_flask_view_answers_the_printed_commands() -> None:
     curl = curl.replace("127.0.0.1:5000", address)
     script = f"{serve}\n{flask} >&2 &\n{curl} --retry 40 --retry-delay 1 --retry-connrefused"
     with tempfile.TemporaryDirectory() as folder:  # its path is short enough for a socket file
-        for name, program in zip(("counter.py", "web.py"), python_blocks(README), strict=True):
+        for name, program in zip(("counter.py", "web.py"), python_blocks(README)[:2], strict=True):
             Path(folder, name).write_text(program)
         done = subprocess.run(
             ["bash", "-c", f"trap 'kill $(jobs -p); wait' EXIT\n{script} --max-time 20"],
