@@ -30,7 +30,7 @@ PROGRAMS = {
         "interop.md": ["HashicorpTransport"],
         "metrics.md": ["PrometheusSink"],
         "operating.md": ["make_page"],
-        "porting.md": ["wait_until_leading"],
+        "porting.md": ["has_existing_state", "wait_until_leading"],
         "security.md": ["TLSTransport"],
         "releases.md": ["use_version"],
         "state-machines.md": ["operation_id", "def digest", "def persist"],

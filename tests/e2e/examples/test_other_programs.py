@@ -178,3 +178,14 @@ def test_the_contract_tests_run_on_a_store_of_your_own(tmp_path):
     )
 
     assert done.returncode == 0, done.stdout
+
+
+def test_the_porting_guide_bootstraps_only_empty_stores(tmp_path):
+    bootstrap_if_empty = run("porting.md", "has_existing_state")["bootstrap_if_empty"]
+    snapshots = FileSnapshotStore(tmp_path)
+    with SQLiteStore(tmp_path / "raft.db") as store:
+        for address in ("127.0.0.1:7001", "127.0.0.1:7002"):  # a second bootstrap would raise
+            members = Configuration([Server("n1", address)])
+            bootstrap_if_empty(Config("n1"), store, snapshots, members)
+
+        assert store.last_index() == 1
