@@ -83,8 +83,10 @@ class Trace:
     undid_changes = False  # True if a statement failed, or a savepoint may have been rolled back
     statement = ""  # the SQL that was started last
     unchecked_tables: frozenset[str] = frozenset()  # the tables that may have got `MAX_ROWID`
-    # The SQL functions that were called with 'now', each with the statement that called it.
-    asked_for_now: frozenset[tuple[str, str]] = frozenset()
+
+    def __init__(self) -> None:
+        # The SQL functions that were called with 'now', each with the statement that called it.
+        self.asked_for_now: set[tuple[str, str]] = set()
 
 
 class _Writes(NamedTuple):

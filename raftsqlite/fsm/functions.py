@@ -69,7 +69,7 @@ class EntryFunctions:
                     )
                     raise ValueError(word)
             elif word == "now" or (_HAS_SUBSEC and word in ("subsec", "subsecond")):
-                trace.asked_for_now |= {(name, trace.statement)}
+                trace.asked_for_now.add((name, trace.statement))
                 arguments[place] = self._format_now("%Y-%m-%d %H:%M:%S.%f")[:-3]
                 if word != "now" and len(places) == 1:
                     arguments.append("subsec")
