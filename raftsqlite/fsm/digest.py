@@ -16,11 +16,13 @@ from raft.encoding.values import dump_value
 from raft.errors import RaftShutdownError
 from raftsqlite.fsm.checks import has_rowid
 from raftsqlite.fsm.handles import open_view
-from raftsqlite.fsm.schema import OWN_TABLES, quote
+from raftsqlite.fsm.schema import OWN_TABLES, RULES, quote, read_value
 
 _DIGEST_BYTES = 16
 _STOP_TIMEOUT = 10.0  # seconds
 _FTS_MODULE = re.compile(r"\busing\s+\W?fts([345])\b", re.IGNORECASE)
+_RTREE_MODULE = re.compile(r"\busing\s+\W?(rtree|rtree_i32|geopoly)\b", re.IGNORECASE)
+_PORTABLE_RULES = 2  # these leave out what depends on the version of SQLite
 _FTS_LAYOUT_TABLES = {"3": ("segdir", "segments", "stat"), "5": ("data", "idx")}
 _FTS_LAYOUT_TABLES["4"] = _FTS_LAYOUT_TABLES["3"]
 
@@ -62,7 +64,9 @@ class DigestJob:
             ).fetchall()
             if version := self._view.cursor.execute("PRAGMA user_version").fetchall()[0][0]:
                 objects.append(("pragma", "user_version", version))
-            queries = self._plan_queries([row[1:] for row in objects if row[0] == "table"])
+            if is_portable := (read_value(self._view.cursor, RULES) or 0) >= _PORTABLE_RULES:
+                objects = [row for row in objects if not row[1].startswith("sqlite_stat")]
+            queries = self._plan_queries([r[1:] for r in objects if r[0] == "table"], is_portable)
             # Text need not be valid UTF-8. Latin-1 decodes any bytes, and keeps them apart.
             self._view.connection.text_factory = lambda data: data.decode("latin-1")
         total = hashlib.blake2b(digest_size=_DIGEST_BYTES)
@@ -71,7 +75,9 @@ class DigestJob:
             total.update(dump_value([name, self._hash_rows(query)]))
         return total.digest()
 
-    def _plan_queries(self, tables: list[tuple[str, str, bool]]) -> dict[str, str]:
+    def _plan_queries(
+        self, tables: list[tuple[str, str, bool]], is_portable: bool
+    ) -> dict[str, str]:
         """Return a query for the content of each table.
 
         A virtual table keeps its content in ordinary tables. The terms of a full-text index are
@@ -93,6 +99,12 @@ class DigestJob:
                 )
                 cursor.execute(f"CREATE VIRTUAL TABLE {terms} USING {source.format(quote(name))}")
                 queries[name] = f"SELECT * FROM {terms}"
+            elif is_portable and not is_ordinary and _RTREE_MODULE.search(sql):
+                skipped.update(f"{name}_{ending}" for ending in ("node", "parent", "rowid"))
+                # Versions round a float coordinate differently, and a hash has no tolerance.
+                exact = "SELECT name FROM pragma_table_info(?) WHERE type != 'REAL'"
+                selected = ["_rowid_", *(quote(c) for (c,) in cursor.execute(exact, (name,)))]
+                queries[name] = f"SELECT {', '.join(selected)} FROM main.{quote(name)}"
         return queries
 
     def _hash_rows(self, query: str) -> int:
