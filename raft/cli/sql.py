@@ -22,9 +22,11 @@ from raft.cli import arguments as types
 from raft.cli.admin import CommandResult, UsageError
 from raft.cli.output import dump_json, escape_formulas
 from raft.client import RaftClient
-from raft.errors import NotLeaderError, RaftError, StoreError
+from raft.errors import CommandTooLargeError, NotLeaderError, RaftError, StoreError
 from raft.types import one_line
-from raftsqlite.plain import Statement, Value, execute_sql, parse_statements
+from raftsqlite.fsm.authorizer import is_ignored
+from raftsqlite.fsm.scripts import parse_pragma
+from raftsqlite.plain import Statement, Value, execute_sql, find_verb, parse_statements
 
 _SAMPLE_ROWS = 200  # the first rows of a table, which determine the widths of its columns
 _MAX_COLUMN_WIDTH = 60  # a longer value is printed in full, and shifts the rest of its row
@@ -85,6 +87,8 @@ def sql(client: RaftClient | None, options: argparse.Namespace) -> CommandResult
         return _run(client, statements, options)
     except sqlite3.Error as error:
         raise RaftError(f"the SQL failed, and nothing was changed: {error}") from None
+    except CommandTooLargeError as error:
+        raise RaftError(f"{error}. Split the SQL, or import a dump with `raft restore`") from None
 
 
 def _read_script(options: argparse.Namespace) -> str:
@@ -183,6 +187,10 @@ def _start_queries(connection: sqlite3.Connection, statements: list[Statement]) 
     connection.text_factory = lambda data: data.decode(errors="backslashreplace")
     tables = []
     for number, (text, bindings) in enumerate(statements, 1):
+        if is_ignored(*parse_pragma(text)):
+            continue
+        if find_verb(text) == "vacuum":  # SQLite would only object to the view's transaction
+            return []
         try:
             cursors = [connection.execute(text, binding) for binding in bindings]
         except sqlite3.Error as error:

@@ -13,6 +13,18 @@ _FRAGMENT = re.compile(
     rf"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|{_COMMENT}|[/-])*+;""", re.DOTALL
 )
 _END = re.compile(rf"(?:\s|{_COMMENT})*+end(?:\s|{_COMMENT})*+;", re.DOTALL | re.IGNORECASE)
+_GAP = rf"""(?:[\s'"`\[\]]|{_COMMENT})*+"""  # includes the quotes around a word
+_PRAGMA = re.compile(
+    rf"{_GAP}pragma\b{_GAP}(?:\w+{_GAP}\.{_GAP})?(\w+){_GAP}"
+    rf"(?:[=(]{_GAP}([\w+-]+){_GAP}\)?{_GAP})?(?:;{_GAP})*",
+    re.DOTALL | re.IGNORECASE | re.ASCII,
+)
+
+
+def parse_pragma(script: str) -> tuple[str, str | None]:
+    """Return the name and the argument of a script that is one pragma, or else `("", None)`."""
+    found = _PRAGMA.fullmatch(script)
+    return (found[1].lower(), found[2] and found[2].lower()) if found else ("", None)
 
 
 def split_script(script: str) -> Iterator[str]:

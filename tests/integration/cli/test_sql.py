@@ -252,3 +252,15 @@ def test_followers_write_and_read_and_a_lone_host_reads_stale_data(hosts, start,
     assert run(f"{query} --stale", host=other) == answer
     hosts.stop(other)
     assert run(f"{query} --folder {other}") == answer
+
+
+def test_pragmas_that_tune_the_file_are_ignored(table, run):
+    tuning = "/* fast */ PRAGMA synchronous = OFF; pragma main.journal_mode(off); pragma optimize;"
+    assert run(f"'{tuning} vacuum; insert into t values (1, 2)'") == "1 row changed\n"
+    assert run(f"'{tuning} select v from t' --stale --json") == '{"v": 2}\n'
+
+
+@pytest.mark.parametrize("megabytes", [9, 65])
+def test_a_script_that_is_too_large_is_referred_to_raft_restore(table, run, tmp_path, megabytes):
+    (path := tmp_path / "app.sql").write_text(f"begin; select '{'a' * (megabytes << 20)}'; end")
+    assert "raft restore" in run(f"--file {path}", status=1)
