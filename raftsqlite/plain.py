@@ -19,6 +19,7 @@ from weakref import WeakSet
 from raft.encoding.values import dump_value, load_value
 from raft.errors import EnqueueTimeoutError, InvalidConfigError, ProtocolError
 from raft.runtime import THREADS, Deadline
+from raftsqlite.fsm.connection import change_foreign_keys
 from raftsqlite.fsm.datetimes import adapt_value
 from raftsqlite.fsm.scripts import split_script
 
@@ -246,6 +247,8 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
     16 MiB, counting 32 bytes more for each row and each value, raises `sqlite3.DataError`.
     """
     statements, runner = _decode(command), _Runner(db.conn)
+    if len(statements) == 1 and change_foreign_keys(db.conn, statements[0].sql):
+        return [runner.run(Statement("", []))]
     if len(statements) == 1 and _KEYS_OFF.match(statements[0].sql):
         raise sqlite3.NotSupportedError(
             "PRAGMA foreign_keys = OFF lasts for one command. Send it in one script with its writes"

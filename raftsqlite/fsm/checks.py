@@ -16,6 +16,7 @@ from raftsqlite.fsm.schema import OWN_TABLES, TAG, quote
 _STRINGS_AND_COMMENTS = re.compile(r"""("[^"]*")|'[^']*'|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 _DATE_CALL = re.compile(rf"\b({'|'.join(DATE_FUNCTIONS)})[\"`\]]?\s*\(")
 _GENERATED_COLUMN = re.compile(r"\bas\s*(?=\()")
+_TRIGGER_EVENT = re.compile(r"\s(insert|delete|update)\s+(?:of\s(.*?)\s)?on\s", re.DOTALL)
 
 BrokenKeys = Counter[tuple[type[sqlite3.Error], str]]  # by the class and the text of their error
 
@@ -90,6 +91,27 @@ def _first_group(sql: str) -> str:
     """Return the start of `sql`, up to the parenthesis that closes the one it begins with."""
     depths = accumulate((each == "(") - (each == ")") for each in sql)
     return sql[: next((place for place, depth in enumerate(depths) if not depth), len(sql))]
+
+
+def find_refired_triggers(cursor: sqlite3.Cursor) -> tuple[list[str], list[str]]:
+    """Return the triggers whose UPDATE fires them again, and all that recursion may affect."""
+    query = f"SELECT name, tbl_name, sql FROM sqlite_master WHERE type = 'trigger' -- {TAG}"
+    texts = {
+        (name, table): re.sub(r'["`\[\]]', " ", _STRINGS_AND_COMMENTS.sub(r" \1 ", sql)).lower()
+        for name, table, sql in cursor.execute(query).fetchall()
+    }
+    looping, affected, all_texts = [], [], ";".join(texts.values())
+    for (name, table), sql in texts.items():
+        verb, columns = next(iter(_TRIGGER_EVENT.findall(sql)), ("", ""))
+        write = rf"\b(into|update(\s+or\s+\w+)?)\s+{re.escape(table.lower())}\b"
+        write += r"\s+set\b" if verb == "update" else r"(?!\s+set\b)"
+        if names := "|".join(re.escape(each.strip()) for each in columns.split(",")):
+            write += rf"([^;]*,)?\s*({names}|\([^()]*\b({names})\b[^()]*\))\s*="
+        if verb == "update" and re.search(write, sql):
+            looping.append(name)
+        if verb == "delete" or re.search(write, all_texts):  # REPLACE fires it only with recursion
+            affected.append(name)
+    return looping, affected
 
 
 def find_stored_now(facts: SchemaFacts, connection: Connection) -> sqlite3.Error | None:

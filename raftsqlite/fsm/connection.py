@@ -21,8 +21,8 @@ from weakref import WeakSet
 from raftsqlite.fsm import authorizer
 from raftsqlite.fsm.callbacks import Callbacks
 from raftsqlite.fsm.datetimes import adapt_row
-from raftsqlite.fsm.schema import OWN_TABLES
-from raftsqlite.fsm.scripts import split_script
+from raftsqlite.fsm.schema import FOREIGN_KEYS_RULES, OWN_TABLES
+from raftsqlite.fsm.scripts import parse_pragma, split_script
 
 MAX_ROWID = 2**63 - 1
 _MAX_KNOWN_STATEMENTS = 4096  # beyond this number, a new connection starts with an empty record
@@ -46,6 +46,7 @@ _RECURSION_ERRORS = "too many levels of trigger recursion", "triggers nested too
 _RECURSION_ADVICE = (
     "If a trigger updates its own table, run `PRAGMA recursive_triggers = OFF` once, as a migration"
 )
+_BOOLEANS = "on", "off", "yes", "no", "true", "false", "1", "0"
 _execute = sqlite3.Cursor.execute
 
 
@@ -55,6 +56,7 @@ class Mode(Flag):
     NEW_CONNECTION = auto()  # and nothing else
     IN_MEMORY = auto()  # SQLite writes to no file before the commit
     COUNT_BROKEN_KEYS = auto()  # foreign keys that were violated before do not fail the command
+    FOREIGN_KEYS = auto()  # they are enforced, although the setting of the database is off
     NO_FOREIGN_KEYS = auto()  # they are checked only at the end, and their actions do not run
     MIGRATION = auto()  # there is no budget, and the caller checks the foreign keys
 
@@ -78,6 +80,7 @@ class Trace:
     changed_schema = False
     changed_connection = False
     pragmas: frozenset[str] = frozenset()  # the settings that were changed
+    foreign_keys: bool | None = None  # the new setting of the database
     used_temporary_schema = False
     created_virtual_table = False
     undid_changes = False  # True if a statement failed, or a savepoint may have been rolled back
@@ -222,6 +225,16 @@ class Cursor(sqlite3.Cursor):
         raise error from error.__cause__
 
 
+def change_foreign_keys(connection: Any, script: str) -> bool:
+    """If a whole script is `PRAGMA foreign_keys = ...`, change the setting and return True."""
+    name, value = parse_pragma(script)
+    if name != "foreign_keys" or value not in _BOOLEANS or connection.rules < FOREIGN_KEYS_RULES:
+        return False
+    connection.trace.foreign_keys = not authorizer.is_off(value)
+    connection.trace.changed_connection = True
+    return True
+
+
 def mark_as_command_error(error: BaseException) -> None:
     """Replace the result codes for which `is_machine_fault` would blame the server."""
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
@@ -303,6 +316,7 @@ class Connection(sqlite3.Connection):
     """`db.conn` of a command. The writer replaces a connection whose settings a command changed."""
 
     rules = 0  # the version of the rules that the state uses
+    has_foreign_keys = True  # the setting of the database
     trace: Trace
     callbacks: Callbacks
     open_cursors: WeakSet[Cursor]
@@ -373,6 +387,14 @@ class Connection(sqlite3.Connection):
                 trace.required_mode |= Mode.NO_FOREIGN_KEYS | Mode.COUNT_BROKEN_KEYS
                 return sqlite3.SQLITE_DENY
         elif name == "foreign_keys" and argument is not None:
+            if not (self.has_foreign_keys or Mode.NO_FOREIGN_KEYS in trace.mode):
+                if Mode.FOREIGN_KEYS not in trace.mode:
+                    trace.required_mode |= Mode.FOREIGN_KEYS
+                    return sqlite3.SQLITE_DENY
+                # The connection is new, and the writer itself has changed one row.
+                if name not in trace.pragmas and super().total_changes > 1:
+                    trace.refusal = "PRAGMA foreign_keys = ON must come before the first write"
+                    return sqlite3.SQLITE_DENY
             trace.pragmas |= {name}
         return sqlite3.SQLITE_OK
 

@@ -12,13 +12,16 @@ from functools import partial
 from traceback import extract_tb
 
 from raft.errors import InvalidConfigError
-from raft.types import Log
-from raftsqlite.fsm import schema
+from raft.logs import get_logger
+from raft.types import Log, one_line
+from raftsqlite.fsm import checks, schema
 from raftsqlite.fsm.checks import BrokenKeys, count_broken_keys, find_broken_foreign_key
-from raftsqlite.fsm.connection import Mode
+from raftsqlite.fsm.connection import Mode, change_foreign_keys
 from raftsqlite.fsm.database import Database
 from raftsqlite.fsm.scripts import COMMENTS, split_script
 from raftsqlite.fsm.writer import Writer, pragmas_of
+
+_log = get_logger(__name__)
 
 Migration = str | Callable[[Database], object]
 
@@ -92,14 +95,18 @@ def run_migrations(
         if rehearsal := schema.read_value(cursor, schema.REHEARSAL):
             index, appended_at = map(int, rehearsal.split())
             log = Log(index, log.term, log.type, appended_at=appended_at)
-        broken = count_broken_keys(cursor) if writer.rules else BrokenKeys()
+        broken: BrokenKeys | None = None
         for number, migration in enumerate(migrations, 1):
+            if schema.read_value(cursor, schema.FOREIGN_KEYS) == 0:
+                broken = None
+            elif broken is None:
+                broken = count_broken_keys(cursor) if writer.rules else BrokenKeys()
             _run(writer, log, migration)
             writer.version += 1
             # One that asks for foreign keys may rely on a cascade, which a later one could hide.
             has_asked = "foreign_keys" in writer.connection.trace.pragmas
             is_due = number == len(migrations) or has_asked or not writer.rules
-            if is_due and (error := find_broken_foreign_key(cursor, broken)):
+            if is_due and broken is not None and (error := find_broken_foreign_key(cursor, broken)):
                 earlier = " or an earlier one" * (number > 1 and writer.rules > 0)
                 text = f"{writer.version}{earlier} failed with {error!r}"
                 raise MigrationError(text + _NO_ACTIONS * ("missing" in text)) from error
@@ -107,6 +114,14 @@ def run_migrations(
             schema.write_value(cursor, row, fingerprint(migration))
         schema.write_value(cursor, schema.MIGRATIONS, writer.version)
         schema.write_value(cursor, schema.POSITION, position or "")
+        writer.warnings = [
+            f"the trigger {one_line(name)} updates its own table, so it fires itself and can fail."
+            ' Unless that is intended, add the migration "PRAGMA recursive_triggers = OFF"'
+            for name in checks.find_refired_triggers(cursor)[0]
+            if schema.read_value(cursor, schema.RECURSIVE_TRIGGERS) != 0
+        ]
+    for warning in writer.warnings if is_kept else ():
+        _log.warning("%s", warning)
 
 
 def _run(writer: Writer, log: Log, migration: Migration) -> None:
@@ -129,6 +144,8 @@ def _run(writer: Writer, log: Log, migration: Migration) -> None:
 def _call(migration: Migration, db: Database) -> None:
     """Run a migration. Raise `TypeError` if it only returned SQL, a coroutine or a generator."""
     if isinstance(migration, str):
+        if change_foreign_keys(db.conn, migration):
+            return
         for statement in split_script(migration):
             if not _SKIPPED.fullmatch(COMMENTS.sub(" ", statement).strip()):
                 db.conn.executescript(statement)

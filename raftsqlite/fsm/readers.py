@@ -183,7 +183,8 @@ def _open(folder: StateFolder, path: Path) -> tuple[Handle, int] | None:
     """Return a view of `path` and its version, or None if a restore has replaced the file."""
     handle = Handle(path, is_lent=True, factory=_ReadConnection)
     try:
-        handle.cursor.execute("PRAGMA foreign_keys=ON")  # so that readers see the real settings
+        if schema.read_value(handle.cursor, schema.FOREIGN_KEYS) != 0:
+            handle.cursor.execute("PRAGMA foreign_keys=ON")  # so that readers see the real settings
         handle.pin()
         # A restore deletes the old write-ahead log, without which the old file is incomplete.
         if folder.current() != path:

@@ -25,6 +25,8 @@ FINGERPRINTS = 100  # row 100 + n identifies migration n
 APPLICATION_ID = 8  # that of an imported file, which an export gives back
 # The last command that an entry has decided on, and the later ones that have already been aborted.
 DECIDED, ABORTED = 9, 10
+FOREIGN_KEYS = 11  # on by default
+FOREIGN_KEYS_RULES = 2  # the first version of the rules that has that row
 OWN_TABLES = {
     "_raft_state": "CREATE TABLE _raft_state (id INTEGER PRIMARY KEY, value)",
     # One row for each transaction, under the index of its last stored result.

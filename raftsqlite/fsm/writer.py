@@ -26,7 +26,6 @@ from raftsqlite.fsm.wal import CHECKPOINT_BYTES, Checkpointer
 _MAINTENANCE_INTERVAL = 0.05  # minimum seconds between looks at the files
 _SETTINGS = (
     "synchronous=NORMAL",  # the Raft log has the commands that a power cut takes
-    "foreign_keys=ON",
     "trusted_schema=ON",  # lets defaults and triggers call the functions of `functions.py`
     "wal_autocheckpoint=0",
     f"journal_size_limit={CHECKPOINT_BYTES}",
@@ -34,6 +33,7 @@ _SETTINGS = (
 )
 _MODE_SETTINGS = {
     Mode.IN_MEMORY: ("cache_spill=OFF", "temp_store=MEMORY"),
+    Mode.FOREIGN_KEYS: ("foreign_keys=ON",),
     Mode.NO_FOREIGN_KEYS: ("foreign_keys=OFF",),
 }
 _RESET_COUNTERS = f"REPLACE INTO _raft_state VALUES (0, NULL) -- {TAG}"
@@ -51,6 +51,7 @@ class Writer:
 
     def __init__(self, path: Path, db: Database, budget: Budget) -> None:
         self.path, self.budget = path, budget
+        self.warnings: list[str] = []  # about the latest migration or rehearsal
         self._db = db
         self._checkpointer = Checkpointer()
         self._next_maintenance_at = 0.0
@@ -68,7 +69,8 @@ class Writer:
             with handle.lock:
                 read = partial(schema.read_value, handle.cursor)
                 triggers = f"recursive_triggers={read(schema.RECURSIVE_TRIGGERS) != 0}"
-                for setting in (*_SETTINGS, triggers, *settings):
+                has_keys = read(schema.FOREIGN_KEYS) != 0
+                for setting in (*_SETTINGS, triggers, f"foreign_keys={has_keys}", *settings):
                     handle.cursor.execute(f"PRAGMA {setting} -- {TAG}").fetchall()
                 self.facts = checks.SchemaFacts.read(handle.cursor)
                 self.version: int = read(schema.MIGRATIONS) or 0
@@ -79,7 +81,7 @@ class Writer:
             raise
         self.handle, self.cursor = handle, handle.cursor
         self.connection = cast(Connection, handle.connection)
-        vars(self.connection)["rules"] = self.rules
+        vars(self.connection).update(rules=self.rules, has_foreign_keys=has_keys)
         self.budget.watch(self.connection, max_steps)
         self._functions = EntryFunctions(self.connection, self._db)
         self.needs_new_connection = bool(settings)
@@ -201,6 +203,7 @@ class Writer:
         if (
             error is None
             and (trace.pragmas or trace.mode is not USUAL_MODE)
+            and (self.connection.has_foreign_keys or Mode.FOREIGN_KEYS in trace.mode)
             and _may_have_broken_keys(trace)
         ):
             error = checks.find_broken_foreign_key(cursor, broken_keys or checks.BrokenKeys())
@@ -211,6 +214,8 @@ class Writer:
             if "recursive_triggers" in trace.pragmas:
                 ((is_on,),) = cursor.execute(f"PRAGMA recursive_triggers -- {TAG}").fetchall()
                 schema.write_value(cursor, schema.RECURSIVE_TRIGGERS, is_on)
+            if trace.foreign_keys is not None:
+                schema.write_value(cursor, schema.FOREIGN_KEYS, trace.foreign_keys)
         elif self.facts.has_virtual_tables or trace.created_virtual_table:
             trace.rollback = error  # only a new connection undoes everything
             return error

@@ -294,12 +294,10 @@ def test_an_upsert_that_updates_has_no_last_rowid(run):
     assert run(upsert)[0].last_rowid is None
 
 
-def test_vacuum_is_skipped_and_a_pragma_without_effect_is_refused(run, machine):
+def test_vacuum_is_skipped_and_readers_see_the_settings(run, machine):
     assert run("vacuum")[0].changes == 0
     with pytest.raises(sqlite3.OperationalError):
         run(f"vacuum into '{machine.folder}/copy.db'")
-    with pytest.raises(sqlite3.NotSupportedError, match="lasts for one command"):
-        run("PRAGMA foreign_keys = off;")
     with machine.fsm.reading() as db:
         for pragma in ("pragma foreign_keys", "pragma recursive_triggers"):
             assert db.execute(pragma).fetchall() == run(pragma)[0].rows
