@@ -8,19 +8,17 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from raft.errors import SnapshotError
 from raft.persistent import Position
+from raftsqlite.dumps import START_BYTES, RefusalError, is_dump, load_dump
 from raftsqlite.fsm import checks, schema
 from raftsqlite.fsm.handles import BUSY_TIMEOUT, Handle
 from raftsqlite.fsm.schema import quote
 from raftsqlite.fsm.space import copy_compactly, copy_state
-
-IMPORT_RULES = 1
-"""The version of the SQL rules under which an imported database begins."""
 
 _PROGRESS_STEPS = 10_000  # SQLite's steps between reports, and between checks for a signal
 _UNKNOWN = re.compile(r"(no such|unknown) (function|collation|module|tokenizer)")
@@ -28,6 +26,7 @@ _UNKNOWN = re.compile(r"(no such|unknown) (function|collation|module|tokenizer)"
 _LOCAL_TIME = re.compile(
     r"""(?:date|time|day|epoch)\s*\([^()]*,\s*(['"](?:localtime|utc)['"])""", re.IGNORECASE
 )
+_CHILD_TABLES = "SELECT m.name FROM sqlite_master m, pragma_foreign_key_list(m.name)"
 _REMOVE_ADVICE = "SQLiteFSM has only those that are built into SQLite. Remove it from a copy"
 _ADVICE = {
     sqlite3.SQLITE_BUSY: "Try again when no program is writing to it",
@@ -40,22 +39,34 @@ _DEFAULT_ADVICE = (
 
 
 class Settings(NamedTuple):
-    """The facts about a state that a plain file cannot hold."""
+    """The facts about a state that a plain file cannot hold. None stands for the default."""
 
     migrations: int
-    has_recursive_triggers: bool = False
+    has_recursive_triggers: bool | None = None
+    has_foreign_keys: bool | None = None
+
+    def rules(self) -> int:
+        """Return the oldest version of the SQL rules under which an import can begin."""
+        return schema.FOREIGN_KEYS_RULES if self.has_foreign_keys is False else 1
 
 
 def make_state(
-    source: Path, path: Path, settings: Settings, progress: Callable[[int, int], None]
+    source: Path | BinaryIO, path: Path, settings: Settings, progress: Callable[[int, int], None]
 ) -> list[str]:
-    """Copy a plain database to the new file `path`, and describe the writes that would fail on it.
+    """Copy a plain database or a dump to the new file `path`, and return warnings about its schema.
 
     `source` is only read, and may be in use. Raises `SnapshotError` if it cannot be a state.
     """
+    name = source if isinstance(source, Path) else "the input"
     try:
-        with _open_unchanged(source) as database:
-            warnings = _check_schema(database.cursor())
+        with ExitStack() as stack:
+            file = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
+            if not isinstance(source, Path) or is_dump(file.read(START_BYTES)):
+                source = path.with_name(f"{path.name}.dump")
+                stack.callback(source.unlink, missing_ok=True)
+                load_dump(file, source, progress)
+            database = stack.enter_context(_open_unchanged(source))
+            warnings = _check_schema(database.cursor(), settings)
             total = source.stat().st_size
             database.set_progress_handler(lambda: _report(path, total, progress), _PROGRESS_STEPS)
             copy_compactly(database, path)
@@ -68,13 +79,9 @@ def make_state(
         advice = (
             _REMOVE_ADVICE if _UNKNOWN.search(str(error)) else _ADVICE.get(code, _DEFAULT_ADVICE)
         )
-        reason = error if isinstance(error, _RefusalError) else f"{error}. {advice}"
-        raise SnapshotError(f"cannot import {source}, and nothing was changed: {reason}") from error
+        reason = error if isinstance(error, RefusalError) else f"{error}. {advice}"
+        raise SnapshotError(f"cannot import {name}, and nothing was changed: {reason}") from error
     return warnings
-
-
-class _RefusalError(ValueError):
-    """The reason why an intact database cannot be imported, and the remedy."""
 
 
 @contextmanager
@@ -91,7 +98,7 @@ def _open_unchanged(path: Path) -> Iterator[sqlite3.Connection]:
             yield database
         finally:  # such a write may also have looked like damage
             if is_idle and path.stat().st_mtime_ns != modified_at:
-                raise _RefusalError("a program wrote to it during the copy. Try again")
+                raise RefusalError("a program wrote to it during the copy. Try again")
 
 
 def _report(path: Path, total: int, progress: Callable[[int, int], None]) -> None:
@@ -99,16 +106,16 @@ def _report(path: Path, total: int, progress: Callable[[int, int], None]) -> Non
         progress(path.stat().st_size, total)
 
 
-def _check_schema(cursor: sqlite3.Cursor) -> list[str]:
+def _check_schema(cursor: sqlite3.Cursor, settings: Settings) -> list[str]:
     if schema.is_state(cursor):
-        raise _RefusalError(
+        raise RefusalError(
             "it is the state file of a SQLiteFSM. Use `raft backup` or `raft export` on its cluster"
         )
     warnings = []
-    cursor.execute("PRAGMA foreign_keys=ON")
+    cursor.execute(f"PRAGMA foreign_keys={settings.has_foreign_keys is not False}")
     for kind, name, sql in cursor.execute("SELECT type, name, sql FROM sqlite_master").fetchall():
         if name.lower().startswith("_raft_"):
-            raise _RefusalError(
+            raise RefusalError(
                 f"names that begin with _raft_ belong to SQLiteFSM. Rename the {kind} {name}"
             )
         if kind in ("table", "view") and (problem := _check_statements(cursor, kind, name)):
@@ -117,7 +124,20 @@ def _check_schema(cursor: sqlite3.Cursor) -> list[str]:
             warnings.append(f"the {kind} {name} uses {modifier[1]}, which commands refuse")
     facts = checks.SchemaFacts.read(cursor)
     if error := checks.find_max_rowid(cursor, facts, facts.plain_tables):
-        raise _RefusalError(error)
+        raise RefusalError(error)
+    warnings = [f"{each}. Change the schema" for each in warnings]
+    if settings.has_foreign_keys is None and (tables := cursor.execute(_CHILD_TABLES).fetchall()):
+        warnings.append(
+            f"foreign keys, as in {tables[0][0]}, will be enforced, with actions such as ON DELETE"
+            " CASCADE. Pass --no-foreign-keys for SQLite's default, or --foreign-keys to confirm"
+        )
+    _, triggers = checks.find_refired_triggers(cursor)
+    if settings.has_recursive_triggers is None and triggers:
+        warnings.append(
+            f"triggers such as {triggers[0]} will not fire recursively, or for a row that REPLACE"
+            " deletes. Pass --recursive-triggers if they must, as for a full-text index, or"
+            " --no-recursive-triggers to confirm"
+        )
     return warnings
 
 
@@ -133,7 +153,7 @@ def _check_statements(cursor: sqlite3.Cursor, kind: str, name: str) -> str:
             return cursor.execute(sql).fetchall()
         except sqlite3.OperationalError as error:
             if _UNKNOWN.search(str(error)):
-                raise _RefusalError(f"{error}, in the {kind} {name}. {_REMOVE_ADVICE}") from error
+                raise RefusalError(f"{error}, in the {kind} {name}. {_REMOVE_ADVICE}") from error
             if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
                 raise
             if kind == "table" and str(error).startswith(("foreign key mismatch", "no such table")):
@@ -155,8 +175,9 @@ def _add_own_tables(cursor: sqlite3.Cursor, settings: Settings) -> None:
     for row, value in (
         (schema.POSITION, Position().encode()),  # a node replaces it after the restore
         (schema.MIGRATIONS, settings.migrations),
-        (schema.RULES, IMPORT_RULES),
-        (schema.RECURSIVE_TRIGGERS, settings.has_recursive_triggers),
+        (schema.RULES, settings.rules()),
+        (schema.RECURSIVE_TRIGGERS, bool(settings.has_recursive_triggers)),
+        (schema.FOREIGN_KEYS, settings.has_foreign_keys is not False),
         (schema.APPLICATION_ID, application_id),
     ):
         schema.write_value(cursor, row, value)
@@ -189,10 +210,12 @@ def _drop_own_tables(cursor: sqlite3.Cursor) -> Settings:
     migrations: int = schema.read_value(cursor, schema.MIGRATIONS) or 0
     application_id = int(schema.read_value(cursor, schema.APPLICATION_ID) or 0)
     triggers = cursor.execute("SELECT 1 FROM sqlite_master WHERE type = 'trigger'").fetchall()
-    is_recursive = bool(triggers) and schema.read_value(cursor, schema.RECURSIVE_TRIGGERS) != 0
+    is_recursive = schema.read_value(cursor, schema.RECURSIVE_TRIGGERS) != 0 if triggers else None
+    has_keys = schema.read_value(cursor, schema.FOREIGN_KEYS) != 0
+    is_default = has_keys and not cursor.execute(_CHILD_TABLES).fetchall()
     drops = "".join(f"DROP TABLE {name};" for name in schema.OWN_TABLES)
     cursor.executescript(
         "PRAGMA journal_mode=DELETE; PRAGMA secure_delete=ON;"
         f" BEGIN; {drops} PRAGMA application_id={application_id}; COMMIT"
     )
-    return Settings(migrations, is_recursive)
+    return Settings(migrations, is_recursive, None if is_default else has_keys)

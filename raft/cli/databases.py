@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import BinaryIO, cast
 
 from raft.backup import SQLITE_MAGIC, ProgressReader, open_backup, sync_backup_directory
+from raft.cli import arguments as types
 from raft.cli import pipes
 from raft.cli.admin import CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
@@ -27,12 +28,34 @@ from raft.messages import SnapshotReader
 from raft.sessions import SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC, PrefixedStream, read_rows
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import with_checksum
-from raft.types import Configuration, SnapshotMeta
+from raft.types import Configuration, SnapshotMeta, one_line
 from raft.util.files import open_file, sync
-from raftsqlite.plain_files import IMPORT_RULES, Settings, make_plain, make_state
+from raftsqlite.dumps import START_BYTES, is_dump
+from raftsqlite.plain_files import Settings, make_plain, make_state
 
 _BLOCK_BYTES = 1 << 20
 _STALE = "No majority has confirmed that, so the file may be stale: see `raft doctor`"
+
+
+def add_settings_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that give a plain database its `Settings`."""
+    text = "how many of the application's migrations the SQLite database already has"
+    parser.add_argument("--migrations", metavar="N", type=types.whole_number(0, 999_999), help=text)
+    text = "enforce the foreign keys of the SQLite database, which is the default"
+    parser.add_argument("--foreign-keys", action=argparse.BooleanOptionalAction, help=text)
+    triggers = parser.add_mutually_exclusive_group()
+    text = "let its triggers fire recursively, as those of a full-text index need"
+    triggers.add_argument("--recursive-triggers", action="store_true", help=text)
+    text = "do not let them, which is the default"
+    triggers.add_argument("--no-recursive-triggers", action="store_true", help=text)
+
+
+def read_settings(options: argparse.Namespace, *, is_plain: bool) -> Settings:
+    """Return the chosen settings. Raise `UsageError` if there are any, but no plain database."""
+    is_recursive = False if options.no_recursive_triggers else options.recursive_triggers or None
+    if not is_plain and {options.migrations, is_recursive, options.foreign_keys} != {None}:
+        raise UsageError("only a SQLite file takes --migrations, or a flag for keys or triggers")
+    return Settings(options.migrations or 0, is_recursive, options.foreign_keys)
 
 
 def export(client: RaftClient | None, options: argparse.Namespace) -> CommandResult:
@@ -48,18 +71,18 @@ def export(client: RaftClient | None, options: argparse.Namespace) -> CommandRes
         else:
             index, is_current = copy_node_state(client, path, line)
         line.text = "removing the library's tables"
-        migrations, is_recursive = make_plain(path)
+        migrations, is_recursive, has_keys = make_plain(path)
         _publish(path, target)
     text = f"{options.file} has the database up to entry {index}"
     if not is_current:
         text += f". {_STALE}"
-    flags = (
-        f" --migrations {migrations}" * (migrations > 0) + " --recursive-triggers" * is_recursive
-    )
+    flags = f" --migrations {migrations}" * (migrations > 0)
+    for name, is_on in ("recursive-triggers", is_recursive), ("foreign-keys", has_keys):
+        flags += {True: f" --{name}", False: f" --no-{name}", None: ""}[is_on]
     if flags:
         text += f"\nto import it, run `raft restore` with{flags}"
     data = {"index": index, "migrations": migrations, "may_be_stale": not is_current}
-    data["recursive_triggers"] = is_recursive
+    data |= {"recursive_triggers": bool(is_recursive), "foreign_keys": has_keys is not False}
     return CommandResult(text, data, has_warning=not is_current)
 
 
@@ -111,29 +134,34 @@ def copy_backup_state(name: str, path: Path, line: StatusLine) -> int:
     return meta.index
 
 
-def copy_plain_state(name: str, path: Path, line: StatusLine, settings: Settings) -> list[str]:
+def copy_plain_state(
+    source: str | BinaryIO, path: Path, line: StatusLine, settings: Settings
+) -> list[str]:
     """Write a plain database to the new file `path` as a state, and return any warnings."""
     progress = line.track("checking the database", "copying the database", "syncing the copy")
-    return make_state(Path(name), path.absolute(), settings, progress)
+    file = Path(source) if isinstance(source, str) else source
+    return list(map(one_line, make_state(file, path.absolute(), settings, progress)))
 
 
-def is_database(name: str) -> bool:
-    """Return True if `name` is a regular file that begins like a SQLite database."""
+def is_database(source: str | BinaryIO) -> bool:
+    """Return True if `source` is a regular file that begins like a SQLite database or a dump."""
+    if not isinstance(source, str):
+        return is_dump(os.pread(source.fileno(), START_BYTES, 0))
     with suppress(OSError):
-        if not pipes.is_input_stream(name) and Path(name).is_file():
-            with Path(name).open("rb") as file:
-                return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
+        if not pipes.is_input_stream(source) and Path(source).is_file():
+            with Path(source).open("rb") as file:
+                return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC or is_database(file)
     return False
 
 
 @contextmanager
 def open_as_snapshot(
-    name: str, settings: Settings, line: StatusLine
+    source: str | BinaryIO, settings: Settings, line: StatusLine
 ) -> Iterator[tuple[SnapshotMeta, SnapshotReader, list[str]]]:
     """Convert a plain database in a temporary folder. Yield it as a snapshot, and any warnings."""
-    header = version_header(Versions(own=settings.migrations, rules=IMPORT_RULES))
+    header = version_header(Versions(own=settings.migrations, rules=settings.rules()))
     with tempfile.TemporaryDirectory(prefix="raft-import-") as folder:
-        warnings = copy_plain_state(name, path := Path(folder, "state.db"), line, settings)
+        warnings = copy_plain_state(source, path := Path(folder, "state.db"), line, settings)
         with path.open("rb") as file:
             path.unlink()  # so that a command that is killed leaves no copy
             crc = crc64(header)

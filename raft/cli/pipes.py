@@ -14,6 +14,7 @@ from typing import BinaryIO
 from raft.backup import SQLITE_MAGIC, resolve_trusted_symlinks, symlink_chain
 from raft.errors import RaftError
 from raft.util.files import check_owner, sync
+from raftsqlite.dumps import START_BYTES, is_dump
 
 _STDIN_FD, _STDOUT_FD = 0, 1
 _ZIP_MAGIC = b"PK"  # magic bytes at the start of a backup, which is a ZIP archive
@@ -62,7 +63,7 @@ def open_destination(name: str) -> Iterator[str | BinaryIO]:
 
 
 @contextmanager
-def open_source(name: str) -> Iterator[str | BinaryIO]:
+def open_source(name: str, *, allows_dump: bool = False) -> Iterator[str | BinaryIO]:
     """Open a backup source: yield a seekable file for a stream, or `name` for a normal path."""
     if not is_input_stream(name):
         yield name
@@ -75,10 +76,10 @@ def open_source(name: str) -> Iterator[str | BinaryIO]:
                 "cannot read a backup from a terminal: specify a file name, or pipe the"
                 " backup to this command"
             )
-        start = file.read(len(_ZIP_MAGIC))
-        if start == SQLITE_MAGIC[: len(_ZIP_MAGIC)]:  # a stream would lack the write-ahead log
+        start = file.read(START_BYTES)
+        if start.startswith(SQLITE_MAGIC):  # a stream would lack the write-ahead log
             raise RaftError("a SQLite database cannot be read from a pipe: specify its file name")
-        if start != _ZIP_MAGIC:
+        if not (start.startswith(_ZIP_MAGIC) or (allows_dump and is_dump(start))):
             raise RaftError(
                 "the input is not a backup. If it is compressed, unpack it: `zcat FILE | ...`"
                 if start

@@ -35,6 +35,11 @@ class StatusLine:
 
         return update
 
+    def warn(self, text: str) -> None:
+        """Print a warning on stderr, above the status line."""
+        if sys.stderr is not None:
+            print(f"{_ERASE_LINE * sys.stderr.isatty()}raft: warning: {text}", file=sys.stderr)
+
 
 @contextmanager
 def show_progress(options: argparse.Namespace) -> Iterator[StatusLine]:

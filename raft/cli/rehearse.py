@@ -17,17 +17,15 @@ from raft.errors import RaftError
 from raft.interfaces import fsm_layers
 from raft.runtime import THREADS
 from raft.service.application import Application, application_name
-from raftsqlite.plain_files import Settings
 
 
 def add_rehearse_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `raft rehearse`."""
     text = "MODULE:NAME of the new code, as for `raft serve` (default: $RAFT_APP)"
     parser.add_argument("node", nargs="?", type=types.module, help=text)
-    text = "use this backup or SQLite database instead of the node's state"
+    text = "use this backup, SQLite database or dump instead of the node's state"
     parser.add_argument("--from", dest="backup", metavar="FILE", type=types.file, help=text)
-    text = "how many of the application's migrations the SQLite database already has"
-    parser.add_argument("--migrations", metavar="N", type=types.whole_number(0, 999_999), help=text)
+    databases.add_settings_arguments(parser)
 
 
 def rehearse(client: RaftClient | None, options: argparse.Namespace) -> CommandResult:
@@ -46,9 +44,10 @@ def rehearse(client: RaftClient | None, options: argparse.Namespace) -> CommandR
         with show_progress(options) as line, closing(copy):
             copy._folder.lock()
             with copy._folder.next_generation() as path:
-                _copy_state(client, options, path, line)
+                warnings = _copy_state(client, options, path, line)
             line.text = "running the migrations"
             before, seconds = _migrate(copy)
+            warnings += copy._open().warnings
     if before == machine.version:
         text = f"nothing to rehearse: the data already has all {before} migrations"
     else:
@@ -56,7 +55,8 @@ def rehearse(client: RaftClient | None, options: argparse.Namespace) -> CommandR
             f"the migrations from version {before} to {machine.version} pass in {seconds:.1f} s."
             " Commands will wait about twice as long, because the servers rehearse them too"
         )
-    return CommandResult(text, {"from": before, "to": machine.version, "seconds": seconds})
+    data = {"from": before, "to": machine.version, "seconds": seconds, "warnings": warnings}
+    return CommandResult("\nwarning: ".join([text, *warnings]), data, has_warning=bool(warnings))
 
 
 def _load_machine(name: str, folder: Path) -> raftsqlite.SQLiteFSM:
@@ -73,13 +73,15 @@ def _load_machine(name: str, folder: Path) -> raftsqlite.SQLiteFSM:
 
 def _copy_state(
     client: RaftClient | None, options: argparse.Namespace, path: Path, line: StatusLine
-) -> None:
+) -> list[str]:
+    settings = databases.read_settings(options, is_plain=options.migrations is not None)
     if client is not None:
         databases.copy_node_state(client, path, line)
     elif options.migrations is None:
         databases.copy_backup_state(options.backup, path, line)
     else:
-        databases.copy_plain_state(options.backup, path, line, Settings(options.migrations))
+        return databases.copy_plain_state(options.backup, path, line, settings)
+    return []
 
 
 def _migrate(copy: raftsqlite.SQLiteFSM) -> tuple[int, float]:

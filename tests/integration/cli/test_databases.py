@@ -190,7 +190,8 @@ def test_all_servers_run_the_migrations_that_an_imported_database_lacks(hosts, s
         status, output = hosts.run(follower, f"raft restore app.db {option}")
         assert (status, "from 0 to 2" in output) == (2, True)
 
-    hosts.succeed(follower, "raft restore app.db --migrations 1 --yes")
+    output = hosts.succeed(follower, "raft restore app.db --migrations 1 --yes")
+    assert version(follower) == 2 or "have not run yet" in output  # as after an election
 
     def notes(name):
         with reading(name) as db:
@@ -208,7 +209,11 @@ def test_an_import_over_data_needs_yes_names_what_is_lost_and_can_be_undone(host
 
     status, output = hosts.run("n1", "raft restore app.db")
     assert (status, "add --yes" in output, "runs of raft.shared" in output) == (1, True, True)
-    kept = json.loads(hosts.run("n1", "raft restore app.db --yes --json")[1])["kept"]
+    assert "--no-foreign-keys" in output
+    output = hosts.run("n1", "raft restore app.db --yes --json")[1]
+    data, _ = json.JSONDecoder().raw_decode(output)  # standard error follows
+    kept = data["kept"]
+    assert "--no-foreign-keys" in data["warnings"][0]
     assert Shared(node).dict("flags").get("a") is None
 
     assert hosts.run("n1", f"raft restore {kept} --migrations 0")[0] == 2
@@ -264,6 +269,126 @@ def test_only_a_sqlite_fsm_imports_a_database_and_only_by_its_name(hosts):
         assert (
             "specify its file name" in hosts.run("n1", f"raft restore /dev/fd/{file.fileno()}")[1]
         )
+
+
+TRIGGER = "create trigger g after {} on t begin {}; end"
+
+
+@pytest.mark.parametrize(
+    ("sql", "flag"),
+    [
+        ("create table child (a references t)", "--no-foreign-keys"),
+        (TRIGGER.format("delete", "select 1"), "--recursive-triggers"),
+        (TRIGGER.format("update", "update t set a = 1"), "--recursive-triggers"),
+        (TRIGGER.format("insert", "insert into t values (1)"), "--recursive-triggers"),
+        (TRIGGER.format("insert", "update t set a = 'references'"), None),
+    ],
+)
+def test_an_import_names_the_flag_that_the_schema_depends_on(tmp_path, sql, flag):
+    create(f"create table t (a primary key); {sql}", source := tmp_path / "app.db")
+    warnings = make_state(source, tmp_path / "a", Settings(0), max)
+    assert [flag in each for each in warnings] == [True] * bool(flag)
+    assert make_state(source, tmp_path / "b", Settings(0, False, True), max) == []
+
+
+def test_foreign_keys_stay_off_from_an_import_to_an_export(hosts, start):
+    node, flags = start(), "--no-recursive-triggers --no-foreign-keys"
+    create(APP)
+    assert "warning" not in hosts.succeed("n1", f"raft restore app.db {flags}")
+    node.call(b"delete from users")
+    assert flags in hosts.run("n1", "raft export out.db")[1]
+
+
+def test_an_import_waits_for_the_remaining_migrations(hosts, start):
+    start([*MIGRATIONS, f"create table numbers as {NUMBERS}"])
+    create(APP)
+    output = hosts.succeed("n1", "raft restore app.db --migrations 1 --yes")
+    assert (version("n1"), "migrations that ran: 1" in output) == (2, True)
+
+
+@pytest.mark.slow
+def test_an_import_says_that_its_migrations_wait_for_a_voter(hosts, start):
+    start([*MIGRATIONS, "select 1"], count=3)
+    create(APP)
+    hosts.stop("n3")
+    assert "have not run yet" in hosts.succeed("n1", "raft restore app.db --migrations 1 --yes")
+
+
+# ---- dumps ----
+
+# The forms that the shells of 3.40 and 3.53 write.
+DUMP = r"""/* WARNING: Script requires that SQLITE_DBCONFIG_DEFENSIVE be disabled */
+PRAGMA foreign_keys=OFF;
+BEGIN TRANSACTION;
+CREATE TABLE t(a);
+INSERT INTO t VALUES(unistr('a;\u000a\\u0041é'));
+INSERT INTO t VALUES(replace('(Inf)\n','\n',char(10)));
+INSERT INTO t VALUES(-Inf);
+PRAGMA writable_schema=ON;
+INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)
+VALUES('table','f','f',0,'CREATE VIRTUAL TABLE f using fts3tokenize(simple)');
+ANALYZE sqlite_schema;
+INSERT INTO sqlite_stat4 VALUES('t','i','1','0','0',X'00');
+DELETE FROM sqlite_sequence;
+CREATE TRIGGER g after insert on t begin select 1; select 2; end;
+PRAGMA writable_schema=OFF;
+COMMIT;
+"""
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("is_piped", [False, True])
+def test_a_dump_is_imported(hosts, start, monkeypatch, encoding, is_piped):
+    monkeypatch.setattr("raftsqlite.dumps._BLOCK_BYTES", 7)
+    node = start()
+    Path("app.sql").write_text(DUMP, encoding)
+    reader, writer = os.pipe()
+    with open(reader, "rb"):
+        os.set_inheritable(reader, True)
+        os.write(writer, DUMP.encode(encoding))
+        os.close(writer)
+        name = f"/dev/fd/{reader}" if is_piped else "app.sql"
+        status, output = hosts.run("n1", f"raft restore {name}")
+
+    assert status == 0, output
+    assert node.call(b"select a from t") == [("a;\n\\u0041é",), ("(Inf)\n",), (float("-inf"),)]
+    assert node.call(b"select token from f where input = 'Tea'") == [("tea",)]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(DUMP.partition(end)[0] for end in ("BEGIN", "u000a", "select 2", "COMMIT", "MIT;")),
+        DUMP.replace("COMMIT;", "ROLLBACK; -- due to errors"),
+        DUMP.replace("COMMIT;", "/****** CORRUPTION ERROR *******/\nCOMMIT;"),
+        DUMP + "BEGIN;",
+        DUMP + "\0",
+        DUMP + "ATTACH 'other.db' AS other;",
+        DUMP + "VACUUM INTO 'other.db';",
+        DUMP + "EXPLAIN PRAGMA temp_store_directory = '.';",
+    ],
+    ids=lambda text: repr(text[-20:]),
+)
+def test_a_dump_that_is_incomplete_or_names_a_file_is_refused(tmp_path, monkeypatch, text):
+    monkeypatch.chdir(tmp_path)
+    Path("app.sql").write_text(text)
+    with pytest.raises(SnapshotError, match=r"app\.sql, and nothing was changed: .*dump"):
+        make_state(Path("app.sql"), tmp_path / "state.db", Settings(0), max)
+    assert files() == {"app.sql"}
+
+
+def test_a_dump_sets_only_the_pragmas_that_belong_to_its_data(tmp_path):
+    pragmas = f"PRAGMA temp_store_directory = '{tmp_path}'; PRAGMA user_version = 7;"
+    (source := tmp_path / "app.sql").write_text(pragmas + DUMP)
+    make_state(source, path := tmp_path / "state.db", Settings(0), max)
+    assert query(path, "pragma user_version") == [(7,)]
+    assert query(path, "pragma temp_store_directory") == []
+
+
+@pytest.mark.parametrize("start", [b"", b"\0" * 512, b"PK\3\4", b"\xff\xfe\3\4"], ids=len)
+def test_a_damaged_backup_is_not_taken_for_a_dump(tmp_path, start):
+    (path := tmp_path / "a.raft").write_bytes(start and start + DUMP.encode())
+    assert not databases.is_database(str(path))
 
 
 # ---- raft export ----

@@ -91,3 +91,14 @@ def test_doctor_names_a_failed_migration_once_on_every_host(hosts, deploy):
         output = hosts.until(name, "raft doctor", lambda _, text: text.count("Migration 2") == 1)
         assert "UNIQUE constraint failed: users.mail" in output
     hosts.write()
+
+
+@pytest.mark.parametrize("flag", ["--recursive-triggers", "--no-recursive-triggers"])
+def test_a_rehearsal_warns_of_a_trigger_that_fires_itself(hosts, deploy, flag):
+    trigger = "create trigger g after update on users begin update users set mail = 1; end"
+    Path("app.sql").write_text(f"begin; {USERS}; {trigger}; commit;")
+    command = f"raft rehearse new_code:good --from app.sql --migrations 1 {flag}"
+
+    status, output = hosts.run("n1", command)
+
+    assert (status, "recursive_triggers" in output) == (0, flag == "--recursive-triggers")
