@@ -58,15 +58,20 @@ def make_state(
     `source` is only read, and may be in use. Raises `SnapshotError` if it cannot be a state.
     """
     name = source if isinstance(source, Path) else "the input"
+    staged = path.with_name(f"{path.name}.staged")
     try:
         with ExitStack() as stack:
+            stack.callback(staged.unlink, missing_ok=True)
             file = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
             if not isinstance(source, Path) or is_dump(file.read(START_BYTES)):
-                source = path.with_name(f"{path.name}.dump")
-                stack.callback(source.unlink, missing_ok=True)
-                load_dump(file, source, progress)
+                load_dump(file, source := staged, progress)
             database = stack.enter_context(_open_unchanged(source))
             warnings = _check_schema(database.cursor(), settings)
+            if database.execute("SELECT 1 FROM sqlite_master WHERE sql LIKE '%check%'").fetchall():
+                writable = stack.enter_context(closing(sqlite3.connect(staged)))
+                if source != staged:
+                    database.backup(writable, progress=lambda *_: None)  # lets signal handlers run
+                database = writable  # which `copy_compactly` needs
             total = source.stat().st_size
             database.set_progress_handler(lambda: _report(path, total, progress), _PROGRESS_STEPS)
             copy_compactly(database, path)

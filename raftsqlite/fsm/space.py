@@ -29,7 +29,7 @@ def convert_state(folder: StateFolder, path: Path) -> Path:
 
     Return the file that then holds the state. No writer may be open.
     """
-    with closing(Handle(path)) as handle, handle.lock:
+    with closing(Handle(path, writable=True)) as handle, handle.lock:
         if handle.cursor.execute("PRAGMA auto_vacuum").fetchall() == [(schema.AUTO_VACUUM,)]:
             return path
         _log.info("rewriting the state once, so that it can shrink path=%s", path)
@@ -65,6 +65,7 @@ def copy_compactly(source: sqlite3.Connection, path: Path) -> None:
     """Durably copy a database to the new file `path`, in WAL mode and with auto-vacuum.
 
     No command can tell the copy from the source. Raises `sqlite3.DatabaseError` for damage.
+    A `source` with a CHECK must be writable, or SQLite 3.40 renumbers the rows of that table.
     """
     if damage := find_damaged_page(source.cursor()):
         raise sqlite3.DatabaseError(f"it is damaged ({damage})")

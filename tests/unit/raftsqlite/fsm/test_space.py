@@ -6,6 +6,9 @@ from contextlib import closing
 import pytest
 
 from raftsqlite.fsm import schema, space, wal
+from raftsqlite.fsm.folder import StateFolder
+from raftsqlite.fsm.space import convert_state
+from raftsqlite.plain_files import Settings, make_state
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, comparable, insert, persist
 
 SMALL = 500_000
@@ -152,3 +155,21 @@ def test_a_conversion_does_not_hide_damage(start_old, caplog):
     machine.restart()
     assert "state-1.db" in machine.files()
     assert "in database main" in caplog.text
+
+
+@pytest.mark.parametrize("generated", ["", ", b as (a + 1)"])
+def test_a_table_with_a_check_keeps_its_rowids_in_an_import_and_a_rewrite(tmp_path, generated):
+    with closing(sqlite3.connect(source := tmp_path / "app.db")) as db:
+        db.execute(f"create table t (a check (a > 0){generated})")
+        db.executescript("insert into t (rowid, a) values (7, 1)")
+    make_state(source, imported := tmp_path / "imported.db", Settings(0), max)
+    folder = StateFolder(tmp_path / "n1")
+    folder.lock()
+    rewritten = convert_state(folder, source)
+    folder.unlock()
+
+    for path in imported, rewritten:
+        with closing(sqlite3.connect(path)) as db:
+            assert db.execute("select t.rowid, v.* from t, pragma_auto_vacuum v").fetchall() == [
+                (7, 1)
+            ]
