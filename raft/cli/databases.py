@@ -21,6 +21,7 @@ from raft.cli import pipes
 from raft.cli.admin import CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
 from raft.client import RaftClient
+from raft.encoding.sql_control import IMPORT_ID
 from raft.engine.fsm.versions import Versions, read_versions, version_header
 from raft.errors import RaftError, SnapshotError
 from raft.ipc.backup_client import open_remote_state
@@ -167,7 +168,7 @@ def open_as_snapshot(
             crc = crc64(header)
             while block := file.read(_BLOCK_BYTES):
                 crc = crc64(block, crc)
-            meta = SnapshotMeta("import", 1, 1, Configuration(), 0)
+            meta = SnapshotMeta(IMPORT_ID, 1, 1, Configuration(), 0)
             meta = with_checksum(meta, crc, len(header) + file.tell())
             file.seek(0)
             yield meta, _unread(header, file), warnings

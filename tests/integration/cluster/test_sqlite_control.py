@@ -92,6 +92,7 @@ def test_a_first_migration_that_fails_can_be_removed_and_no_command_runs_before(
     with Servers(tmp_path, migrations=[USERS, "select missing"]) as servers:
         for _ in range(2):
             servers.wait_for_finding("Migration 2")
+            assert not servers.leader().node.is_ready()
             with pytest.raises((RaftError, TimeoutError)):
                 servers["n1"].node.call(b"create table early (v)", 1)
             servers.restart(servers.leader())
