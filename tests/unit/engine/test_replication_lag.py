@@ -1,7 +1,9 @@
 """Test that a follower is not ready while its log is far behind, and only then."""
 
+import pytest
+
 from raft.engine.diagnostics.explain import explain, is_ready
-from raft.messages import AppendEntriesRequest
+from raft.messages import AppendEntriesRequest, Note
 from raft.testing.script import ScriptedNode, header
 from raft.types import Log, LogType
 
@@ -12,9 +14,10 @@ def send(node, count, leader_commit):
     node.ask(AppendEntriesRequest(header("n2"), 1, last.index, last.term, logs, leader_commit))
 
 
-def test_a_heartbeat_does_not_show_that_the_log_is_current():
+@pytest.mark.parametrize("notes", [(), (Note("n2", "disk", 1),)], ids=["heartbeat", "probe"])
+def test_a_request_without_an_index_does_not_show_that_the_log_is_current(notes):
     node = ScriptedNode()
-    node.ask(AppendEntriesRequest(header("n2"), 1))
+    node.ask(AppendEntriesRequest(header("n2"), 1, notes=notes))
     assert not is_ready(node.core)
     send(node, 0, 1)
     assert is_ready(node.core)
