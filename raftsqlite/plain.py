@@ -247,7 +247,7 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
     16 MiB, counting 32 bytes more for each row and each value, raises `sqlite3.DataError`.
     """
     statements, runner = _decode(command), _Runner(db.conn)
-    if len(statements) == 1 and change_foreign_keys(db.conn, statements[0].sql):
+    if change_foreign_keys(db.conn, [each.sql for each in statements]):
         return [runner.run(Statement("", []))]
     if len(statements) == 1 and _KEYS_OFF.match(statements[0].sql):
         raise sqlite3.NotSupportedError(

@@ -22,7 +22,7 @@ from raftsqlite.fsm import authorizer
 from raftsqlite.fsm.callbacks import Callbacks
 from raftsqlite.fsm.datetimes import adapt_row
 from raftsqlite.fsm.schema import FOREIGN_KEYS_RULES, OWN_TABLES
-from raftsqlite.fsm.scripts import parse_pragma, split_script
+from raftsqlite.fsm.scripts import COMMENTS, parse_pragma, split_script
 
 MAX_ROWID = 2**63 - 1
 _MAX_KNOWN_STATEMENTS = 4096  # beyond this number, a new connection starts with an empty record
@@ -225,14 +225,21 @@ class Cursor(sqlite3.Cursor):
         raise error from error.__cause__
 
 
-def change_foreign_keys(connection: Any, script: str) -> bool:
-    """If a whole script is `PRAGMA foreign_keys = ...`, change the setting and return True."""
-    name, value = parse_pragma(script)
-    if name != "foreign_keys" or value not in _BOOLEANS or connection.rules < FOREIGN_KEYS_RULES:
+def change_foreign_keys(connection: Any, statements: list[str]) -> bool:
+    """Note the setting that a script asks for. Return True if the script does nothing else.
+
+    Dumps and migrations switch foreign keys off for their own duration, so that changes nothing.
+    """
+    pragmas = [parse_pragma(each) for each in statements if "foreign_keys" in each.lower()]
+    values = [value for name, value in pragmas if name == "foreign_keys" and value in _BOOLEANS]
+    if not values or connection.rules < FOREIGN_KEYS_RULES:
         return False
-    connection.trace.foreign_keys = not authorizer.is_off(value)
-    connection.trace.changed_connection = True
-    return True
+    is_on = not any(map(authorizer.is_off, values))
+    is_alone = sum(bool(COMMENTS.sub("", each).strip()) for each in statements) == 1
+    if is_on or is_alone:
+        connection.trace.foreign_keys = is_on
+        connection.trace.changed_connection |= is_on != connection.has_foreign_keys
+    return is_alone
 
 
 def mark_as_command_error(error: BaseException) -> None:

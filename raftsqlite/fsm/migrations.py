@@ -144,9 +144,9 @@ def _run(writer: Writer, log: Log, migration: Migration) -> None:
 def _call(migration: Migration, db: Database) -> None:
     """Run a migration. Raise `TypeError` if it only returned SQL, a coroutine or a generator."""
     if isinstance(migration, str):
-        if change_foreign_keys(db.conn, migration):
+        if change_foreign_keys(db.conn, statements := list(split_script(migration))):
             return
-        for statement in split_script(migration):
+        for statement in statements:
             if not _SKIPPED.fullmatch(COMMENTS.sub(" ", statement).strip()):
                 db.conn.executescript(statement)
         return

@@ -62,14 +62,16 @@ def test_nothing_is_checked_while_the_setting_is_off(start, sql):
     start(FAMILY, OFF, sql, ON, "select 1")
 
 
-def test_a_leading_pragma_enforces_foreign_keys_for_one_command(start):
+def test_a_leading_pragma_enforces_foreign_keys_from_that_command_on(start):
     run = connect(start(FAMILY, OFF))
     with pytest.raises(sqlite3.IntegrityError):
         run(ON + ORPHAN)
     with pytest.raises(sqlite3.NotSupportedError, match="before the first write"):
         run(f"delete from parent; {ON}")
     assert run(f"{ON} delete from parent; {ON} select * from child")[-1].rows == []
-    run(ORPHAN)
+    with pytest.raises(sqlite3.IntegrityError):
+        run(ORPHAN)
+    run("pragma foreign_keys = off")
 
 
 @pytest.mark.parametrize(
