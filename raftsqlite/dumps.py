@@ -57,7 +57,10 @@ def load_dump(file: BinaryIO, path: Path, progress: Callable[[int, int], None]) 
                 raise RefusalError(f"a dump cannot contain {sql.strip()[:60]!r}. Remove it")
             is_committed |= verb in ("commit", "end")
         if db.in_transaction or not is_committed:
-            raise RefusalError("the dump does not end with COMMIT. Run `.dump` again")
+            raise RefusalError(
+                "the dump does not end with COMMIT. Run `.dump` again. If another tool wrote it,"
+                " and it is complete, put it between BEGIN; and COMMIT;"
+            )
 
 
 def _read_statements(file: BinaryIO, progress: Callable[[int, int], None]) -> Iterator[str]:

@@ -48,6 +48,7 @@ class Budget:
         self.wanted = wanted  # the program's budget, which is in use once the log says so
         self.in_use = 0
         self.running = self.stuck = NO_INDEX  # the command, and again if it awaits a decision
+        self.resumed = NO_INDEX  # the latest command that had to run to its end
         self._control, self._pauses = control, False
         self._started_at = self._check_at = 0.0
 
@@ -101,7 +102,9 @@ class Budget:
         except Exception as error:  # noqa: BLE001 - SQLite would discard it
             trace.fault = trace.interruption = error
             return
-        if Action.ABORT in found:
+        if Action.RESUME in found:
+            self.resumed = index
+        elif Action.ABORT in found:
             _interrupt(trace, _BY_OPERATOR if Action.PAUSE in found else _BY_BUDGET)
 
 

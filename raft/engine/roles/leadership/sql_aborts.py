@@ -75,7 +75,8 @@ class SQLAborts:
         elif is_late:
             self.finding = (
                 f"Entry {index} has paused, and waits for {', '.join(awaited)}, which may have"
-                f" completed it. To end it without servers that are down, run `raft abort {index}`."
+                " completed and acknowledged it. Start any that is down. Otherwise `raft abort"
+                f" {index}` rolls it back, even if it was acknowledged."
             )
 
     def _may_complete(self, own: Report, peer: Peer, report: Report | None, is_late: bool) -> bool:

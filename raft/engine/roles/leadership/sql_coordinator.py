@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from raft.encoding.sql_control import FAILED, RULES_VERSION, Action, Report, SQLControl
 from raft.engine.core import Core
 from raft.engine.diagnostics.sql_checks import SQLChecks
+from raft.engine.fsm import releases
 from raft.engine.fsm.versions import Versions, advertised_versions
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.consent import Consent
@@ -51,6 +52,10 @@ class _Rehearsal:
     failed: frozenset[ServerID] = frozenset()  # the voters at which it failed or differed
     problem: str = ""
     retry_at: float | None = None  # None until the attempt has ended without success
+
+
+def _can_rehearse(header: RPCHeader | None) -> bool:
+    return header is not None and releases.Report.decode(header.release).can_apply()
 
 
 class SQLCoordinator:
@@ -98,7 +103,10 @@ class SQLCoordinator:
         if not self._is_new_cluster or self.is_holding():
             return ""
         cause = self._control.failure or self._describe_postponement()
-        return f"the database has no schema yet, because its first migrations have not run. {cause}"
+        return (
+            f"the database has no schema yet. {cause} Deploy a correction to all hosts at once,"
+            " because none is ready before"
+        )
 
     def hold(self, applies: list[Apply]) -> None:
         """Keep requests until `is_holding` ends."""
@@ -136,7 +144,7 @@ class SQLCoordinator:
 
         def rehearse() -> str:
             problem = self._control.try_migrations(now) if is_import else ""
-            return problem and f"migration {problem}. Check the number given with --migrations"
+            return problem and f"migration {problem}. Check the data, and --migrations"
 
         def forget_former_state() -> None:
             self._rehearsal, self._budget, self._start_index = None, None, NO_INDEX
@@ -158,7 +166,8 @@ class SQLCoordinator:
         if self._is_new_cluster:
             if not self._can_start(headers):
                 return True
-            reports = {i: each for i, each in reports.items() if headers[i] or not self._is_empty()}
+            if self._is_empty():
+                reports = {i: each for i, each in reports.items() if _can_rehearse(headers[i])}
         # A server that uses another wire protocol has no incarnation, and reports no versions.
         known = [
             each for each in (self._core.header, *headers.values()) if each and each.incarnation
@@ -192,7 +201,7 @@ class SQLCoordinator:
         return is_heard and self._core.state.applied_index >= self._start_index
 
     def _update_budget(self, reports: list[Report]) -> None:
-        wanted, *others = {each.max_steps for each in reports}
+        wanted, *others = {each.max_steps for each in reports or [self._control.report()]}
         in_use = self._control.budget_in_use() if self._budget is None else self._budget
         if not others and wanted != in_use:
             self._budget = wanted
@@ -201,6 +210,7 @@ class SQLCoordinator:
     def decide_on_commands(self) -> None:
         """End or resume paused commands. A switch of releases may be waiting for that."""
         self._aborts.on_tick(self._active().rules)
+        self._checks.on_tick(self._aborts.finding or self._describe_postponement())
 
     def _append(self, action: Action, number: int) -> int:
         return self._dispatch(Apply(LogType.BARRIER, b"", action.encode(number), IndexFuture()))
