@@ -230,6 +230,7 @@ def test_a_restarted_follower_does_not_depose_its_leader(servers: Servers, slow:
     votes: list[float] = []
     for server in servers.followers():
         watch_votes(server, votes)
+        server.node._core.transport.set_hangup_handler(lambda _: None)  # only the timer counts
         now = server.node.reloadable_config()
         timeout = 0.25 * SCALE
         server.node.reload_config(replace(now, heartbeat_timeout=timeout, election_timeout=timeout))

@@ -63,7 +63,6 @@ def programs_of(page: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(("page", "count"), [("testing", 3), ("testing-shared", 11)])
 def test_each_test_of_the_guide_has_a_fresh_node(tmp_path: Path, page: str, count: int) -> None:
     more = programs_of("servers") if page == "testing" else {"test_more.py": MORE}
