@@ -112,7 +112,9 @@ def test_a_server_that_lost_its_folder_forms_no_other_cluster(
         nodes[name].shutdown().result(ANSWER)
         shutil.rmtree(tmp_path / name)
     # n2 may have taken over in between, and would then send them its log.
-    wait_for(lambda: nodes["n2"]._core.elections.last_lost_round and not nodes["n2"].leader())
+    wait_for(
+        lambda: nodes["n2"]._core.elections.last_lost_round and not nodes["n2"].leader_with_id()[1]
+    )
 
     again = [start(name) for name in ("n1", "n3")]
 
