@@ -175,10 +175,13 @@ def test_a_lock_is_kept_when_the_leader_is_killed(cluster):
 def test_reloading_all_certificates_causes_no_election(cluster):
     cluster.start(tls=True)
 
-    for _ in range(RESETS):
+    for done in range(RESETS):
         for host in cluster.hosts:
             host.process.send_signal(signal.SIGHUP)
-        time.sleep(0.2)  # a node reports only a failed reload
+        for host in cluster.hosts:
+            host.wait_for(
+                lambda h=host, n=done: h.output().count("certificates replaced") > n, "a reload"
+            )
         cluster.assert_no_election()
 
     assert not any("nothing was reloaded" in host.output() for host in cluster.hosts)
