@@ -75,7 +75,6 @@ class HeldChanges:
 
     def hold(self, message: ChangeConfiguration) -> None:
         """Start asking the server of a change."""
-        # A timeout of 0 is usual in programs for hashicorp/raft, where it means "no limit".
         seconds = message.deadline.remaining() or _DEFAULT_HOLD_SECONDS
         if message.catch_up or message.server_id in self._peers.voters.excluded:
             seconds = min(seconds, CATCH_UP_SILENCE_TIMEOUTS * self._core.config.election_timeout)

@@ -104,7 +104,7 @@ class MembershipChanges:
         """Start queued changes for as long as the previous change is committed.
 
         `fresh` is a change that was just submitted. It is started even if its deadline has passed,
-        because a timeout of 0 only means "do not wait".
+        because the timeout limits only the wait for other changes.
         """
         while (self._promotions or self._queue or self._held.probes) and self._may_change():
             if released := self._held.pop_released():
