@@ -286,3 +286,15 @@ class LatestValue:
             if remaining == 0.0:
                 raise QueueEmpty
             self._wakeup.wait(remaining)
+
+    def get_nowait(self) -> bool:
+        """Remove and return the value, or raise `queue.Empty`."""
+        return self.get(block=False)
+
+    def qsize(self) -> int:
+        """Return 1 if there is an unread value, and otherwise 0."""
+        return len(self._values)
+
+    def empty(self) -> bool:
+        """Return True if there is no unread value."""
+        return not self._values

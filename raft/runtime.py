@@ -125,6 +125,11 @@ class Queue(Protocol, Generic[T]):
     def qsize(self) -> int: ...
 
 
+def is_unbounded_queue(value: object) -> bool:
+    """Return True for a queue of the standard library whose `put` never waits."""
+    return isinstance(value, SimpleQueue) or (isinstance(value, queue.Queue) and value.maxsize <= 0)
+
+
 class Task(Protocol):
     """A handle for a real or simulated thread."""
 

@@ -1,5 +1,6 @@
 """Programs that are ported from hashicorp/raft keep their habits."""
 
+import queue
 from contextlib import ExitStack
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from raft import Configuration, Raft, Server
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
-from raft.testing.cluster import fast_config
+from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import ANSWER
@@ -64,3 +65,37 @@ def test_a_full_queue_of_commands_does_not_refuse_a_membership_change(start):
     for _ in range(20):
         node.apply(b"x", 0)
         assert node.add_nonvoter("n2", address, 0, 0).error(ANSWER) is None
+
+
+@pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
+def test_an_unread_queue_gets_every_change_of_leadership(start, kind):
+    changes = kind()
+    first = found(start, notify_ch=changes)
+    second, address = start("n2")
+    first.add_voter("n2", address, catch_up=True).result(ANSWER)
+
+    for old, new in (first, second), (second, first):
+        old.leadership_transfer().result(ANSWER)
+        wait_for(lambda new=new: new.barrier().error(ANSWER) is None)
+    first.shutdown().result(ANSWER)
+
+    assert [changes.get_nowait() for _ in range(changes.qsize())] == [True, False, True, False]
+
+
+def test_a_queue_that_was_shut_down_does_not_stop_the_node(start):
+    class Closed(queue.Queue):
+        def put(self, *_):
+            raise RuntimeError("shut down")
+
+    assert found(start, notify_ch=Closed()).apply(b"x").error(ANSWER) is None
+
+
+def test_leader_ch_reads_like_a_queue(start):
+    node = found(start)
+    node.barrier().result(ANSWER)
+    channel = node.leader_ch()
+
+    assert (channel.empty(), channel.qsize(), channel.get_nowait()) == (False, 1, True)
+    assert (channel.empty(), channel.qsize()) == (True, 0)
+    with pytest.raises(queue.Empty):
+        channel.get_nowait()
