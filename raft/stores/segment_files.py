@@ -8,11 +8,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 
-from raft.errors import KeyNotFoundError, StoreError, StoreVersionError
+from raft.errors import StoreError, StoreVersionError
 from raft.interfaces import StableStore
 from raft.stores.frames import KEY_BYTES, Frame, decode_entries, find_frames, is_intact
 from raft.stores.segments import FrameIndex, Segment, SegmentWriter
 from raft.types import SEGMENT_LOG_KEY, Log
+from raft.util.stable_keys import read_key
 
 _VERSION = 1
 _SEGMENT_FILE_NAME = re.compile(r"(\d+)-(\d+)\.log")
@@ -135,18 +136,17 @@ class SegmentFiles:
             Segment(int(match[1]), int(match[2]), os.path.join(self._folder, match[0]))
             for match in filter(None, map(_SEGMENT_FILE_NAME.fullmatch, names))
         )
-        try:
-            version, key, sequence = self._stable.get(SEGMENT_LOG_KEY).split()
-        except KeyNotFoundError:
+        if (record := read_key(self._stable.get, SEGMENT_LOG_KEY)) is None:
             if found:
                 raise StoreError(
                     f"the log in {self._folder} does not belong to {self._stable!r}. Pass the"
                     " stable store that it was created with. If that store is lost:"
                     f" {_REBUILD_ADVICE}"
-                ) from None
+                )
             if not read_only:
                 self._record_newest(0)
             return ()
+        version, key, sequence = record.split()
         if int(version) > _VERSION:
             raise StoreVersionError(
                 f"{self._folder} was written by a newer version of this library: upgrade the"

@@ -27,7 +27,7 @@ from raft.engine.log.raft_log import RaftLog
 from raft.engine.log.writer import DiskWriter
 from raft.engine.membership.configurations import Membership
 from raft.engine.state import decode_entry_id, encode_entry_id, read_value
-from raft.errors import KeyNotFoundError, ProtocolError
+from raft.errors import ProtocolError
 from raft.interfaces import StableStore
 from raft.messages import AppendEntriesRequest, Note, RPCHeader
 from raft.metrics import count
@@ -83,9 +83,7 @@ def save_incarnation(stable: StableStore, incarnation: str) -> None:
     Call this before the node starts, but only after all other state has been read successfully. A
     store written by a newer version is then left unchanged.
     """
-    try:
-        stable.get(INCARNATION_KEY)
-    except KeyNotFoundError:
+    if not read_value(stable, INCARNATION_KEY, bool, False):
         stable.set(INCARNATION_KEY, incarnation.encode())
 
 

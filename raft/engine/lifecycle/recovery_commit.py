@@ -29,7 +29,7 @@ from raft.engine.state import (
     read_value,
     save_committed_configuration,
 )
-from raft.errors import KeyNotFoundError, SnapshotError
+from raft.errors import SnapshotError
 from raft.interfaces import LogStore, SnapshotStore, StableStore
 from raft.logs import get_logger
 from raft.runtime import THREADS
@@ -141,8 +141,7 @@ def _cluster_id_before_recovery(stable: StableStore, last: EntryID) -> str:
     If nothing was appended since the previous recovery, return the id from before that one. A
     server that is recovered twice then gets the same new id as a server that is recovered once.
     """
-    try:
-        old, term, index = loads(stable.get(RECOVERY_KEY))
-    except KeyNotFoundError:
+    if (record := read_value(stable, RECOVERY_KEY, loads, None)) is None:
         return load_cluster_id(stable) or ""
+    old, term, index = record
     return str(old) if EntryID(term, index) == last else load_cluster_id(stable) or ""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from raft.engine.log.ported_stores import check_stored_entries
 from raft.errors import (
     IncompatibleLogStoreError,
     LogCompactedError,
@@ -315,6 +316,8 @@ class RaftLog:
         else:
             self._store.delete_range(first, self._store.last_index())
             self._store.store_logs(logs)
+        if self._first_index == NO_INDEX:
+            check_stored_entries(self._store, first, logs[-1].index)
         with self._lock:
             self._corrupt_index = NO_INDEX
             if conflict:
@@ -445,6 +448,8 @@ class RaftLog:
         if self._corrupt_index != NO_INDEX:
             last = self._corrupt_index - 1
             first, last = (first, last) if first <= last else (NO_INDEX, NO_INDEX)
+        if last:
+            check_stored_entries(self._store, first, last)
         last_log = self._store.get_log(last) if last else None
         if last_log is not None and not last_log.is_intact():
             raise checksum_error(last)

@@ -1,13 +1,23 @@
 """Programs that are ported from hashicorp/raft keep their habits."""
 
 import queue
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
-from raft import Configuration, Raft, Server
+from raft import (
+    Configuration,
+    IncompatibleLogStoreError,
+    Log,
+    Raft,
+    RaftError,
+    Server,
+    has_existing_state,
+    recover_cluster,
+)
+from raft.engine.disk_loss.incarnations import INCARNATION_KEY
 from raft.snapshots import InmemSnapshotStore
-from raft.stores import InmemStore
+from raft.stores import InmemStore, LogCache, SegmentLog
 from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
@@ -99,3 +109,91 @@ def test_leader_ch_reads_like_a_queue(start):
     assert (channel.empty(), channel.qsize()) == (True, 0)
     with pytest.raises(queue.Empty):
         channel.get_nowait()
+
+
+# ---- ported stores ----
+
+
+class StableStoreOfGo:
+    """Numbers and bytes share their keys, as in raft-boltdb."""
+
+    def __init__(self, missing):
+        self.values, self.missing = {}, missing
+        self.set = self.set_uint64 = self.values.__setitem__
+        self.get_uint64 = self.get
+
+    def get(self, key):
+        if key not in self.values and isinstance(self.missing, Exception):
+            raise self.missing
+        return self.values.get(key, self.missing)
+
+
+class LogStoreOfGo:
+    def __init__(self, decode):
+        below = InmemStore()
+        for name in "first_index", "last_index", "store_log", "store_logs", "delete_range":
+            setattr(self, name, getattr(below, name))
+        self.decode = decode
+        self.get_log = lambda index: self.decode(below.get_log(index))
+
+
+def six_fields(log):
+    return Log(*log[:6])
+
+
+@pytest.mark.parametrize("missing", [b"", None, KeyError("not found")])
+def test_a_stable_store_may_report_a_missing_key_as_in_go(start, missing, tmp_path):
+    stable, snapshots = StableStoreOfGo(missing), InmemSnapshotStore()
+    with closing(SegmentLog(tmp_path / "log", stable)) as logs:
+        assert not has_existing_state(logs, stable, snapshots)
+        with found(start, logs=logs, stable=stable) as node:
+            node.apply(b"x").result(ANSWER)
+            members = node.get_configuration().configuration()
+        assert stable.values[INCARNATION_KEY]  # or each restart would look like a new disk
+        recover_cluster(fast_config("n1"), RecordingFSM(), logs, stable, snapshots, members)
+
+        with start("n1", logs, stable, snapshots)[0] as node:
+            node.wait_for_leader(ANSWER)
+            assert node.apply(b"y").error(ANSWER) is None
+
+
+def test_another_error_of_a_stable_store_is_no_missing_key(start):
+    with pytest.raises(KeyError, match="raise KeyNotFoundError"):
+        start("n1", stable=StableStoreOfGo(KeyError("bucket")))
+
+
+@pytest.mark.parametrize(
+    ("decode", "lack"),
+    [(six_fields, "Log.checksum"), (lambda log: log._replace(type=int(log.type)), "LogType")],
+)
+def test_a_founder_is_told_what_its_log_store_lacks(start, decode, lack):
+    with pytest.raises(RaftError, match=lack):
+        found(start, logs=LogCache(8, LogStoreOfGo(decode)))
+
+
+def test_a_joining_server_is_told_before_it_counts_and_the_advice_works(start):
+    leader, logs, stable = found(start), LogStoreOfGo(six_fields), InmemStore()
+    node, address = start("n2", logs, stable)
+
+    leader.add_nonvoter("n2", address).result(ANSWER)
+
+    wait_for(lambda: "Log.checksum" in " ".join(node.explain()))
+    assert leader.peers()[0].match_index == 0
+    node.shutdown().result(ANSWER)
+    with pytest.raises(IncompatibleLogStoreError, match=r"sealed\(\)"):
+        start("n2", logs, stable)
+    logs.decode = lambda log: six_fields(log).sealed()
+    node, address = start("n2", logs, stable)
+    assert leader.add_voter("n2", address, catch_up=True).error(ANSWER) is None
+
+
+def test_a_snapshot_store_is_told_at_startup_what_it_lacks(start, caplog):
+    class SnapshotStoreOfGo:
+        def create(self, version, index, term, configuration, configuration_index, transport): ...
+        def open(self, snapshot_id): ...
+        def list(self):
+            return []
+
+    start("n1", snapshots=SnapshotStoreOfGo())
+
+    wait_for(lambda: "unsettled=False)" in caplog.text and "settle and remove" in caplog.text)
