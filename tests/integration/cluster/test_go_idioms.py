@@ -2,6 +2,7 @@
 
 import queue
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -197,3 +198,27 @@ def test_a_snapshot_store_is_told_at_startup_what_it_lacks(start, caplog):
     start("n1", snapshots=SnapshotStoreOfGo())
 
     wait_for(lambda: "unsettled=False)" in caplog.text and "settle and remove" in caplog.text)
+
+
+# ---- transports ----
+
+
+def test_the_node_reads_from_the_consumer_of_a_subclass(start):
+    seen = []
+
+    class Recording(TCPTransport):
+        def consumer(self):
+            below = super().consumer()
+
+            def get(timeout):
+                seen.append(below.get(timeout=timeout))
+                return seen[-1]
+
+            return SimpleNamespace(get=get)
+
+    leader = found(start, transport=Recording("127.0.0.1:0"))
+    follower, address = start("n2", transport=Recording("127.0.0.1:0"))
+    leader.add_voter("n2", address, catch_up=True).result(ANSWER)
+
+    assert follower.call(b"x", ANSWER) == 1
+    assert any(log.data == b"x" for rpc in seen for log in getattr(rpc.command, "entries", ()))
