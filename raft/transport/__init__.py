@@ -3,7 +3,7 @@
 from raft.transport.certificates import MutualTLS
 from raft.transport.inmem import InmemTransport
 from raft.transport.network import NetworkTransport
-from raft.transport.stream import Stream, StreamLayer
+from raft.transport.stream import SocketStream, Stream, StreamLayer
 from raft.transport.tcp import TCPStreamLayer, TCPTransport
 from raft.transport.tls import TLSStreamLayer, TLSTransport
 
@@ -11,6 +11,7 @@ __all__ = [
     "InmemTransport",
     "MutualTLS",
     "NetworkTransport",
+    "SocketStream",
     "Stream",
     "StreamLayer",
     "TCPStreamLayer",

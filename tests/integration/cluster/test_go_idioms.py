@@ -1,7 +1,8 @@
 """Programs that are ported from hashicorp/raft keep their habits."""
 
 import queue
-from contextlib import ExitStack, closing
+import socket
+from contextlib import ExitStack, closing, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -21,7 +22,7 @@ from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore, LogCache, SegmentLog
 from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
-from raft.transport import TCPTransport
+from raft.transport import NetworkTransport, SocketStream, TCPTransport
 from tests.integration.cluster.helpers import ANSWER
 
 
@@ -222,3 +223,39 @@ def test_the_node_reads_from_the_consumer_of_a_subclass(start):
 
     assert follower.call(b"x", ANSWER) == 1
     assert any(log.data == b"x" for rpc in seen for log in getattr(rpc.command, "entries", ()))
+
+
+def test_a_stream_layer_can_share_a_port_by_a_first_byte(start):
+    class Multiplexed:
+        def __init__(self):
+            self.listener, self.streams = socket.create_server(("127.0.0.1", 0)), []
+            address = f"127.0.0.1:{self.listener.getsockname()[1]}"
+            self.local_addr = lambda: address
+
+        def wrap(self, sock):
+            self.streams.append(stream := SocketStream(sock, str(sock.getpeername())))
+            return stream
+
+        def accept(self, timeout):
+            self.listener.settimeout(min(timeout, 0.05))
+            with suppress(TimeoutError):
+                sock = self.listener.accept()[0]
+                sock.recv(1)
+                return self.wrap(sock)
+
+        def dial(self, address, timeout):
+            sock = socket.create_connection(tuple(address.split(":")), timeout)
+            sock.sendall(b"R")
+            return self.wrap(sock)
+
+        def close(self):
+            for each in (self.listener, *self.streams):
+                each.close()
+
+        def abandon(self): ...
+
+    leader = found(start, transport=NetworkTransport(Multiplexed()))
+    follower, address = start("n2", transport=NetworkTransport(Multiplexed()))
+    leader.add_voter("n2", address, catch_up=True).result(ANSWER)
+
+    assert follower.call(b"x", ANSWER) == 1
