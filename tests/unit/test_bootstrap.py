@@ -234,6 +234,12 @@ def test_an_invalid_peers_file_is_reported_with_its_name(file, readers, text, fa
         assert isinstance(error.value, RaftError)
 
 
+def test_the_case_of_a_field_is_ignored_as_in_go(file):
+    text = '[{"ID": "A", "Address": "a:1", "Non_Voter": false}]'
+
+    assert read_config_json(file(text)) == Configuration([Server("A", "a:1")])
+
+
 def test_bytes_that_are_no_text_are_refused(tmp_path):
     path = tmp_path / "peers.json"
     path.write_bytes(b'["\xff"]')
