@@ -115,7 +115,7 @@ class PersistentFSM(ABC):
         """
 
     @abstractmethod
-    def store_position(self, position: str) -> None:
+    def store_position(self, position: str, /) -> None:
         """Replace the stored position, and make it and all earlier changes durable.
 
         The node calls this before `snapshot` and after `restore`.

@@ -63,6 +63,9 @@ class DiscardSnapshotSink:
     def cancel(self) -> None:
         """Do nothing."""
 
+    def flush(self) -> None:
+        """Do nothing, because `close` finishes the snapshot."""
+
     def id(self) -> str:
         """Return the id that all discarded snapshots share."""
         return "discard"

@@ -129,6 +129,9 @@ class InmemSnapshotSink:
         """Discard the snapshot."""
         self._done = True
 
+    def flush(self) -> None:
+        """Do nothing, because `close` finishes the snapshot."""
+
     def id(self) -> str:
         """Return the snapshot's id."""
         return self._meta.id

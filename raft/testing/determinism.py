@@ -60,6 +60,7 @@ class _MemorySink:
     def __init__(self) -> None:
         self._buffer = io.BytesIO()
         self.write = self._buffer.write
+        self.flush = self._buffer.flush
         self.getvalue = self._buffer.getvalue
 
     def id(self) -> str:

@@ -109,6 +109,9 @@ class _GuardedSink:
         self.id = sink.id
         self.is_cancelled = False
 
+    def flush(self) -> None:
+        """Do nothing, because only a complete snapshot needs to be durable."""
+
     def close(self) -> None:
         """Do nothing. `write_snapshot` closes the real sink after the FSM has succeeded."""
 
