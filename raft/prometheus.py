@@ -2,7 +2,7 @@
 
     sink = PrometheusSink("node1")
     Config(local_id="node1", metrics=sink, ...)
-    prometheus_client.start_http_server(9100, registry=sink.registry)
+    prometheus_client.start_http_server(7200, registry=sink.registry)
 
 Names and units are converted to Prometheus conventions. For example, `raft.leader.oldestLogAge`, in
 milliseconds, becomes `raft_leader_oldest_log_age_seconds`. Counters end in `_total`, and samples
