@@ -13,8 +13,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from raft.client import RaftClient
 from raft.compat.texts import voters_without
 from raft.engine.diagnostics.explain import BACKUP_OVERDUE
-from raft.errors import DiskFullError, RaftError
-from raft.runtime import start_thread
+from raft.errors import RaftError
+from raft.runtime import THREADS, start_thread
 from raft.service.operations import check_remaining_quorum, parse_releases
 from raft.types import Configuration, LeadershipEvent, Peer, Server, ServerSuffrage
 
@@ -36,17 +36,17 @@ class _LeaderReport(NamedTuple):
     stats: dict[str, str]
 
 
-class _WriteProbeResult(NamedTuple):
-    """The latency of a test write, or a description of why the write failed.
+class _ProbeResult(NamedTuple):
+    """The latency of a test read, or a description of why the read failed.
 
-    Both fields keep their defaults if this host cannot measure write latency.
+    Both fields keep their defaults if this host cannot measure read latency.
     """
 
     seconds: float | None = None
     failure: str = ""
 
 
-_WRITE_TIMED_OUT = _WriteProbeResult(failure="a write takes more than a second")
+_READ_TIMED_OUT = _ProbeResult(failure="a read takes more than a second")
 
 
 class ServerView(NamedTuple):
@@ -75,7 +75,7 @@ class ClusterView:
     outdated_voters: str
     """Names the voters that must be upgraded before durable functions can run; empty if none."""
     releases: dict[str, dict[str, str]]
-    write_seconds: float | None
+    read_seconds: float | None
     free_disk_bytes: int | None
     events: list[LeadershipEvent]
 
@@ -127,7 +127,7 @@ class ClusterMonitor:
     def __init__(self, client: RaftClient) -> None:
         self._client = client
         self._leader_query = _SingleFlightQuery(self._fetch_leader_report)
-        self._write_probe = _SingleFlightQuery(self._time_write)
+        self._read_probe = _SingleFlightQuery(self._time_read)
 
     def get_status(self) -> ClusterView:
         """Return the cluster's current status. Raise `RaftError` if the local node is down."""
@@ -135,26 +135,21 @@ class ClusterMonitor:
         # Call is_ready() first, so that an unreachable node fails fast. The other calls have much
         # longer timeouts.
         is_ready = client.is_ready(QUERY_TIMEOUT)
-        report, write = (
-            self._probe_leader() if client.leader_with_id()[1] else (None, _WriteProbeResult())
+        report, read = (
+            self._probe_leader() if client.leader_with_id()[1] else (None, _ProbeResult())
         )
         stats, leader = client.stats(), client.leader_with_id()[1]
-        local_id, problems, members = (
-            stats["server_id"],
-            client.explain(),
-            client.get_configuration(),
-        )
-        if leader == local_id:
+        problems, members = client.explain(), client.get_configuration()
+        if leader == stats["server_id"]:
             report = _LeaderReport(client.peers(), [], stats)
+            if any(each.startswith("This server's disk is nearly full") for each in problems):
+                read = _ProbeResult(failure="its disk is too full to accept writes")
         elif not leader:
             report = None
         if report is not None:
-            others = [each for each in report.problems if not each.startswith(f"{local_id} says: ")]
-            others = [e for e in others if not (e.startswith(BACKUP_OVERDUE) and e in problems)]
-            # Prefix each problem with the leader's id, because its text refers to "this server".
-            problems += [f"{leader} reports: {each}" for each in others]
+            problems += _problems_from_leader(leader, report, stats, problems)
         peers = {peer.id: peer for peer in (client.peers() if report is None else report.peers)}
-        verdict, mood = _summarize_health(leader, write, is_ready, problems)
+        verdict, mood = _summarize_health(leader, read, is_ready, problems)
         versions = report.stats.get("fsm_versions", "") if report else ""
         return ClusterView(
             stats=stats,
@@ -176,18 +171,18 @@ class ClusterMonitor:
             has_leader_report=report is not None,
             outdated_voters=voters_without("raft.shared", 3, versions),
             releases=parse_releases((report.stats if report else stats).get("releases", "")),
-            write_seconds=write.seconds,
+            read_seconds=read.seconds,
             free_disk_bytes=client.store_stats().get("room_bytes"),
             events=client.history()[: -_MAX_LEADERSHIP_EVENTS - 1 : -1],
         )
 
-    def _probe_leader(self) -> tuple[_LeaderReport | None, _WriteProbeResult]:
-        # Query the leader and time a test write concurrently, with one timeout for both.
-        report, write = self._leader_query.start_or_join(), self._write_probe.start_or_join()
-        wait(list[Future[Any]]((report, write)), QUERY_TIMEOUT)
+    def _probe_leader(self) -> tuple[_LeaderReport | None, _ProbeResult]:
+        # Query the leader and time a test read concurrently, with one timeout for both.
+        report, read = self._leader_query.start_or_join(), self._read_probe.start_or_join()
+        wait(list[Future[Any]]((report, read)), QUERY_TIMEOUT)
         return (
             report.result() if report.done() else None,
-            write.result() if write.done() else _WRITE_TIMED_OUT,
+            read.result() if read.done() else _READ_TIMED_OUT,
         )
 
     def _fetch_leader_report(self) -> _LeaderReport | None:
@@ -204,27 +199,37 @@ class ClusterMonitor:
             )
         return None
 
-    def _time_write(self) -> _WriteProbeResult:
+    def _time_read(self) -> _ProbeResult:
+        """Time a consistent read. It needs a majority and the state machine, but no log entry."""
+        began = THREADS.monotonic()
         try:
-            return _WriteProbeResult(self._client.time_write(QUERY_TIMEOUT).applied)
+            self._client.read_barrier(QUERY_TIMEOUT).result(QUERY_TIMEOUT)
         except TimeoutError:
-            return _WRITE_TIMED_OUT
-        except DiskFullError:
-            return _WriteProbeResult(failure="its disk is too full to accept writes")
-        # Only the leader's host can time a write. This host is not the leader, or leadership is
-        # changing.
-        except RaftError:
-            return _WriteProbeResult()
+            return _READ_TIMED_OUT
+        except RaftError:  # leadership is changing, or the node's own findings give the reason
+            return _ProbeResult()
+        return _ProbeResult(THREADS.monotonic() - began)
+
+
+def _problems_from_leader(
+    leader: str, report: _LeaderReport, stats: dict[str, str], known: list[str]
+) -> list[str]:
+    """Return what the leader's report adds to the `known` problems of the node with `stats`."""
+    local_id = stats["server_id"]
+    others = [each for each in report.problems if not each.startswith(f"{local_id} says: ")]
+    others = [e for e in others if not (e.startswith(BACKUP_OVERDUE) and e in known)]
+    # Prefix each problem with the leader's id, because its text refers to "this server".
+    return [f"{leader} reports: {each}" for each in others]
 
 
 def _summarize_health(
-    leader: str, write: _WriteProbeResult, is_ready: bool, problems: list[str]
+    leader: str, read: _ProbeResult, is_ready: bool, problems: list[str]
 ) -> tuple[str, str]:
     """Return a one-sentence summary of the cluster's health, and the CSS class for its severity."""
     if not leader:
         return "The cluster is down, as seen from this host: there is no leader.", "bad"
-    if write.failure:
-        return f"The cluster has a leader, but {write.failure}.", "bad"
+    if read.failure:
+        return f"The cluster has a leader, but {read.failure}.", "bad"
     if not is_ready:
         return "The cluster is up, but this host cannot serve requests.", "bad"
     if problems:

@@ -383,7 +383,7 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
     text = read(operator(client), "/")
 
     go_on.set()
-    assert "The cluster has a leader, but a write takes more than a second." in text
+    assert "The cluster has a leader, but a read takes more than a second." in text
     assert re.search("The shared state cannot be read: .* Servers n1", text)
 
 
@@ -423,3 +423,25 @@ def test_the_page_names_the_server_that_holds_functions_back(tmp_path: Path) -> 
                 Shared(node, timeout=0.2).durable(lambda: 1, name="sell").start()
 
             wait_for(lambda: "No function can start until n2 has been upgraded" in log_in(visitor))
+
+
+@pytest.mark.slow
+def test_watching_appends_nothing_to_the_log(cluster: Cluster, visitor: FlaskClient) -> None:
+    node = cluster.leader().node
+    node.barrier().result(ANSWER)
+    before = node.last_index()
+
+    overview, *_ = [read(visitor, path) for path in ("/", "/runs", "/locks")]
+
+    assert node.last_index() == before
+    assert "and a read takes" in overview
+
+
+@pytest.mark.slow
+def test_a_full_disk_of_the_leader_is_the_heading(
+    cluster: Cluster, visitor: FlaskClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    always = property(lambda _: True, lambda *_: None)
+    monkeypatch.setattr(type(cluster.leader().node._core.disk), "is_full", always, raising=False)
+
+    assert "has a leader, but its disk is too full to accept writes." in read(visitor, "/")
