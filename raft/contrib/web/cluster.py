@@ -37,7 +37,7 @@ class _LeaderReport(NamedTuple):
 
 
 class _ProbeResult(NamedTuple):
-    """The latency of a test read, or a description of why the read failed.
+    """The latency of a test read, or a description of why requests fail.
 
     Both fields keep their defaults if this host cannot measure read latency.
     """
@@ -219,7 +219,14 @@ def _problems_from_leader(
     others = [each for each in report.problems if not each.startswith(f"{local_id} says: ")]
     others = [e for e in others if not (e.startswith(BACKUP_OVERDUE) and e in known)]
     # Prefix each problem with the leader's id, because its text refers to "this server".
-    return [f"{leader} reports: {each}" for each in others]
+    problems = [f"{leader} reports: {each}" for each in others]
+    own, leaders = stats.get("fsm_application"), report.stats.get("fsm_application")
+    if own and leaders and own != leaders:
+        problems.append(
+            f"{local_id} runs the state machine {own}, but the leader {leader} runs {leaders}."
+            " Unless you are renaming the class, correct RAFT_APP on one of them."
+        )
+    return problems
 
 
 def _summarize_health(

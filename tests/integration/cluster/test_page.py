@@ -549,3 +549,19 @@ def test_the_page_fits_every_window(
         Shared(client).durable(sell).using(delay=600).start(22, 900)
         open_page.wait_for("update().then(() => document.querySelectorAll('td a').length == 6)")
         assert open_page.run("document.activeElement.href") == focused
+
+
+@pytest.mark.slow
+def test_the_page_warns_if_the_leader_runs_another_class(tmp_path: Path) -> None:
+    classes = (type(f"Shop{number}", (RecordingFSM,), {}) for number in range(9))
+    address = f"unix://{tmp_path}/raft.sock"
+    with (
+        Cluster(2, configure=wait_longer, make_fsm=lambda: next(classes)()) as cluster,
+        Endpoint(cluster.leader().node, f"unix://{tmp_path}/leader.sock"),
+        Endpoint(cluster.followers()[0].node, address),
+        RaftClient(address) as client,
+    ):
+        visitor = make_page(client, is_operator=lambda _: True).test_client()
+        warning = r"needs attention.*runs the state machine \S*Shop\d, but the leader .*Shop\d"
+
+        cluster.wait_for(lambda: re.search(warning, visitor.get("/").text, re.DOTALL))
