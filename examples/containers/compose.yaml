@@ -25,7 +25,7 @@ x-environment: &environment
   RAFT_APP: board:Board
   MEMBERS: n1=n1:7000,n2=n2:7000,n3=n3:7000
   SECRET_FILE: /run/secrets/raft
-  RAFT_CLIENTS: 0.0.0.0:7100
+  RAFT_CLIENTS: "[::]:7100"
 
 services:
   n1:
@@ -47,7 +47,7 @@ services:
   # At http://127.0.0.1:8080. Your application connects with the same first two variables.
   page:
     <<: *image
-    command: [raft, web, --listen, "0.0.0.0:8080"]
+    command: [raft, web, --listen, "[::]:8080"]
     environment:
       RAFT_SOCKET: tcp://raft-clients:7100
       SECRET_FILE: /run/secrets/raft

@@ -77,7 +77,7 @@ spec:
             - name: MEMBERS
               value: raft-0=raft-0.raft:7000,raft-1=raft-1.raft:7000,raft-2=raft-2.raft:7000
             - {name: SECRET_FILE, value: /etc/raft/secret}
-            - {name: RAFT_CLIENTS, value: "0.0.0.0:7100"}
+            - {name: RAFT_CLIENTS, value: "[::]:7100"}
           ports:
             - {name: raft, containerPort: 7000}
             - {name: clients, containerPort: 7100}

@@ -145,4 +145,11 @@ def _local_addresses(bind: ServerAddress) -> list[tuple[int, tuple[Any, ...]]]:
 
 def _bind(family: int, name: tuple[Any, ...]) -> socket.socket:
     is_dual_stack = name[0] == "::" and socket.has_dualstack_ipv6()
-    return socket.create_server(name, family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack)
+    try:
+        return socket.create_server(
+            name, family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack
+        )
+    except OSError as exc:
+        if name[0] != "::" or exc.errno != errno.EAFNOSUPPORT:
+            raise
+    return _bind(socket.AF_INET, ("0.0.0.0", name[1]))  # the kernel has no IPv6

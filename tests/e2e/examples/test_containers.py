@@ -134,13 +134,13 @@ def test_systemd_signals_only_the_main_process_of_a_worker():
 def test_the_ports_and_paths_of_the_manifests_are_those_of_the_nodes():
     node = kubernetes()[0]
     peers, clients, _, _ = OBJECTS
-    ports = {each["name"]: f"0.0.0.0:{each['containerPort']}" for each in CONTAINER["ports"]}
+    ports = {each["name"]: f"[::]:{each['containerPort']}" for each in CONTAINER["ports"]}
     mounts = {each["name"]: Path(each["mountPath"]) for each in CONTAINER["volumeMounts"]}
 
     assert list(ports.values()) == [node[f"RAFT_{n}"] for n in ("LISTEN", "CLIENTS", "HEALTH")]
     for service in (peers, clients):
         (port,) = service["spec"]["ports"]
-        assert ports[port["name"]] == f"0.0.0.0:{port['port']}"
+        assert ports[port["name"]] == f"[::]:{port['port']}"
     assert f"raft-0=raft-0.{peers['metadata']['name']}:7000," in node["MEMBERS"]
     assert CONTAINER["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "health"}
     assert CONTAINER["livenessProbe"]["httpGet"] == {"path": "/livez", "port": "health"}

@@ -1,5 +1,6 @@
 """Test TCP address parsing, listening and dialing."""
 
+import errno
 import socket
 import threading
 from contextlib import ExitStack, closing, nullcontext
@@ -349,3 +350,16 @@ def test_a_target_that_is_no_address_is_unreachable(address):
     with pytest.raises(PeerUnreachableError):
         transport.append_entries("b", address, REQUEST)
     transport.close()
+
+
+def test_the_ipv6_wildcard_falls_back_to_ipv4_if_the_kernel_has_no_ipv6(monkeypatch):
+    def create_server(name, *, family, **_):
+        if family == socket.AF_INET6:
+            raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+        return name
+
+    monkeypatch.setattr(socket, "create_server", create_server)
+
+    assert listen("[::]:7000") == ("0.0.0.0", 7000)
+    with pytest.raises(OSError, match="not supported"):
+        listen("[::1]:7000")
