@@ -7,6 +7,8 @@ import http.client
 import json
 import logging
 import os
+import queue
+import random
 import secrets
 import signal
 import sys
@@ -14,6 +16,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -22,12 +25,21 @@ from waitress import create_server
 
 from examples.kv.machine import KVMachine, encode_member
 from examples.kv.service import create_app
-from raft import Config, Configuration, Raft, RaftError, Server, has_existing_state
+from raft import (
+    Config,
+    Configuration,
+    Raft,
+    RaftError,
+    Server,
+    has_existing_state,
+    read_config_json,
+    recover_cluster,
+)
 from raft.snapshots import FileSnapshotStore
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 
-ANNOUNCE_TIMEOUT = 60.0  # how long a node keeps trying to register its addresses
+LEADER_WAIT = 2.0  # seconds for which an empty founder listens for an existing leader
 RETRY_DELAY = 0.2
 
 _log = logging.getLogger("kv")
@@ -49,34 +61,83 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         help="file with the token that authorizes joins, the same for all nodes; created if"
         " missing (default: kv-token next to the --data directory)",
     )
-    start = parser.add_mutually_exclusive_group()
-    start.add_argument(
-        "--bootstrap", action="store_true", help="create a new cluster (first node only)"
+    parser.add_argument(
+        "--bootstrap",
+        action="store_true",
+        help="create a new cluster (first node only), unless a node in --join has one",
     )
-    start.add_argument("--join", metavar="HOST:PORT", help="HTTP address of any member")
+    parser.add_argument(
+        "--join", nargs="+", default=[], metavar="HOST:PORT", help="HTTP addresses of other nodes"
+    )
+    parser.add_argument("--nonvoter", action="store_true", help="join as a read replica")
     parser.add_argument("--verbose", action="store_true", help="log Raft events at INFO level")
     return parser.parse_args(arguments)
 
 
-def announce(node: Raft, machine: KVMachine, options: argparse.Namespace) -> None:
-    """Register this node's addresses with the cluster, retrying for up to `ANNOUNCE_TIMEOUT`.
+def bootstrap(node: Raft, options: argparse.Namespace) -> None:
+    """Create the cluster, unless it exists already: a replaced disk looks like a first start."""
+    unknown = set(options.join) - {options.http}
+    while True:
+        with suppress(TimeoutError):
+            node.wait_for_leader(LEADER_WAIT)
+            return
+        for address in sorted(unknown):
+            try:
+                with urllib.request.urlopen(f"http://{address}/status", timeout=5) as response:
+                    if json.load(response)["servers"]:
+                        return
+                unknown.remove(address)
+            except (OSError, ValueError, http.client.HTTPException) as error:
+                _log.warning("cannot bootstrap until %s responds error=%s", address, error)
+        if not unknown:
+            node.bootstrap_cluster(Configuration([Server(options.id, options.raft)])).result()
+            return
 
-    The leader applies the command directly. Any other node sends a `/join` request.
-    """
-    deadline = time.monotonic() + ANNOUNCE_TIMEOUT
-    body = {"id": options.id, "raft": options.raft, "http": options.http}
-    pause = threading.Event()
-    while machine.members().get(options.id) != options.http and time.monotonic() < deadline:
-        _, leader_id = node.leader_with_id()
+
+def recover(config: Config, store: SQLiteStore, snapshots: FileSnapshotStore, peers: Path) -> None:
+    """Replace the members with those in `peers`, after a majority was lost."""
+    recover_cluster(config, KVMachine(), store, store, snapshots, read_config_json(peers))
+    peers.replace(peers.with_suffix(".info"))
+    folder = os.open(peers.parent, os.O_RDONLY)
+    os.fsync(folder)  # if a power failure undid the rename, the next start would recover again
+    os.close(folder)
+
+
+def leader_loop(
+    node: Raft, machine: KVMachine, options: argparse.Namespace, leadership: queue.Queue[bool]
+) -> None:
+    """On gaining leadership, correct the HTTP addresses to which clients are redirected."""
+    while True:
+        is_leader = leadership.get()
+        while is_leader and leadership.empty():
+            try:
+                node.barrier().result()  # the state may still lack commands of earlier leaders
+                if machine.members().get(options.id) != options.http:
+                    node.apply(encode_member(options.id, options.http)).result()
+                for node_id in machine.members():  # a recovery leaves those of lost nodes behind
+                    if node.get_configuration().result().server(node_id) is None:
+                        node.apply(encode_member(node_id, None)).result()
+                break
+            except RaftError as error:
+                _log.info("failed to correct the addresses error=%s", error)
+                time.sleep(RETRY_DELAY)
+
+
+def announce(node: Raft, machine: KVMachine, options: argparse.Namespace) -> None:
+    """Send `/join` requests until the cluster has this node and its HTTP address."""
+    voter = not options.nonvoter
+    body = {"id": options.id, "raft": options.raft, "http": options.http, "voter": voter}
+    while True:
         try:
-            if leader_id == options.id:
-                node.apply(encode_member(options.id, options.http), 1.0).result(5.0)
-            else:
-                address = machine.members().get(leader_id) or options.join
+            members, (_, leader_id) = machine.members(), node.leader_with_id()
+            needs_vote = voter and not node.get_configuration().result().has_vote(options.id)
+            if needs_vote or members.get(options.id) != options.http:
+                address = members.get(leader_id) or random.choice(options.join or [""])
                 post_join(address, body, read_token(options))
+            return
         except (RaftError, OSError, ValueError, http.client.HTTPException) as error:
             _log.info("failed to register with the cluster, retrying error=%s", error)
-        pause.wait(RETRY_DELAY)
+            time.sleep(RETRY_DELAY)
 
 
 def read_token(options: argparse.Namespace) -> str:
@@ -109,6 +170,7 @@ def post_join(address: str | None, body: dict[str, Any], token: str) -> None:
             if error.code != 421:
                 raise ValueError(answer.get("error", str(error))) from error
             address = answer["leader"]["http"]
+    raise ValueError("too many redirects")
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -127,18 +189,20 @@ def main(arguments: list[str] | None = None) -> int:
     )
     options.data.mkdir(mode=0o700, parents=True, exist_ok=True)
     token = read_token(options)
-    machine = KVMachine()
+    machine, leadership = KVMachine(), queue.Queue[bool]()
+    config = Config(local_id=options.id, notify_ch=leadership)
     with SQLiteStore(options.data / "raft.db") as store:
         snapshots = FileSnapshotStore(options.data, retain=2)
+        if (peers := options.data / "peers.json").exists():
+            recover(config, store, snapshots, peers)
         is_new = not has_existing_state(store, store, snapshots)
         transport = TCPTransport(options.raft)
-        config = Config(local_id=options.id)
         with Raft(config, machine, store, store, snapshots, transport) as node:
             if options.bootstrap and is_new:
-                node.bootstrap_cluster(Configuration([Server(options.id, options.raft)])).result(5)
-            threading.Thread(
-                target=announce, args=(node, machine, options), name="announce", daemon=True
-            ).start()
+                bootstrap(node, options)
+            common = node, machine, options
+            threading.Thread(target=leader_loop, args=(*common, leadership), daemon=True).start()
+            threading.Thread(target=announce, args=common, daemon=True).start()
             serve(node, machine, options.http, token)
     return 0
 

@@ -14,8 +14,6 @@ from __future__ import annotations
 import hmac
 import json
 import math
-from collections.abc import Callable
-from concurrent.futures import Future
 from typing import Any, NoReturn
 
 from flask import Flask, Response, jsonify, request
@@ -103,7 +101,7 @@ class Views:
         if wanted not in ("0", "1"):
             raise BadInputError("consistent must be 0 or 1")
         if wanted == "1":
-            wait(lambda: self._node.read_barrier(ENQUEUE_TIMEOUT), ANSWER_SECONDS)
+            self._node.read_barrier(ENQUEUE_TIMEOUT).result(ANSWER_SECONDS)
         found, value, applied = self._machine.read(key)
         response = jsonify(value) if found else error_response(404, f"no such key: {key}")
         response.headers[APPLIED_HEADER] = str(applied)
@@ -133,6 +131,7 @@ class Views:
         return jsonify(
             stats=node.stats(),
             cluster=node.cluster_id(),
+            ready=node.is_ready(),
             applied=applied,
             leader={"id": leader_id, "raft": address, "http": members.get(leader_id)},
             servers=[
@@ -152,26 +151,23 @@ class Views:
         return jsonify(values=values, applied=applied)
 
     def join(self) -> Response:
-        """Add a node as a voter, and record its HTTP address. Idempotent.
+        """Add a node, as a voter unless `voter` is false, and record its HTTP address. Idempotent.
 
         The node becomes a voter only after it has caught up, so that adding an unreachable node
         cannot cost the cluster its quorum.
         """
         self._check_caller()
         node_id, raft_address, http = required_fields("id", "raft", "http")
-        server = self._node.get_configuration().result().server(node_id)
-        if server != Server(node_id, raft_address):
-            wait(
-                lambda: self._node.add_voter(
-                    node_id, raft_address, timeout=MEMBERSHIP_TIMEOUT, catch_up=True
-                ),
-                MEMBERSHIP_TIMEOUT,
-            )
+        node, timeout = self._node, MEMBERSHIP_TIMEOUT
+        if not isinstance(voter := read_json().get("voter", True), bool):
+            raise BadInputError("voter must be true or false")
+        if not voter:
+            node.add_nonvoter(node_id, raft_address, 0, timeout).result(timeout)
+        elif node.get_configuration().result().server(node_id) != Server(node_id, raft_address):
+            node.add_voter(node_id, raft_address, 0, timeout, catch_up=True).result(timeout)
         # Record the address only after the node has joined, because clients are redirected to it if
         # the node becomes the leader.
-        wait(
-            lambda: self._node.apply(encode_member(node_id, http), ENQUEUE_TIMEOUT), ANSWER_SECONDS
-        )
+        self._node.apply(encode_member(node_id, http), ENQUEUE_TIMEOUT).result(ANSWER_SECONDS)
         return jsonify(joined=node_id)
 
     def leave(self) -> Response:
@@ -180,13 +176,8 @@ class Views:
         (node_id,) = required_fields("id")
         if self._node.get_configuration().result().server(node_id) is None:
             return error_response(404, f"no such server: {node_id}")
-        wait(
-            lambda: self._node.apply(encode_member(node_id, None), ENQUEUE_TIMEOUT), ANSWER_SECONDS
-        )
-        wait(
-            lambda: self._node.remove_server(node_id, timeout=MEMBERSHIP_TIMEOUT),
-            MEMBERSHIP_TIMEOUT,
-        )
+        self._node.apply(encode_member(node_id, None), ENQUEUE_TIMEOUT).result(ANSWER_SECONDS)
+        self._node.remove_server(node_id, timeout=MEMBERSHIP_TIMEOUT).result(MEMBERSHIP_TIMEOUT)
         return jsonify(left=node_id)
 
     def _check_caller(self) -> None:
@@ -224,11 +215,6 @@ class Views:
     def http_error(self, error: HTTPException) -> Response:
         """Render Flask's own HTTP errors as JSON."""
         return error_response(error.code or 500, error.description or error.name)
-
-
-def wait(send: Callable[[], Future[Any]], seconds: float) -> None:
-    """Submit a request to the node, and wait up to `seconds` for it to complete."""
-    send().result(seconds)
 
 
 def check_key(key: str) -> None:

@@ -136,7 +136,7 @@ class Process:
     id: str
     folder: Path
     first: bool
-    join: str | None
+    join: str | None  # HTTP addresses, separated by spaces
     raft: str = field(default_factory=free_address)
     http: str = field(default_factory=free_address)
     child: subprocess.Popen[bytes] | None = None
@@ -145,7 +145,8 @@ class Process:
         """Start the node process, reusing any existing data in its data directory."""
         command = [sys.executable, "-m", "examples.kv.node", "--id", self.id]
         command += ["--raft", self.raft, "--http", self.http, "--data", str(self.folder / self.id)]
-        command += ["--bootstrap"] if self.first else ["--join", str(self.join)]
+        command += ["--bootstrap"] if self.first else []
+        command += ["--join", *self.join.split()] if self.join else []
         with (self.folder / f"{self.id}.log").open("ab") as log, defer_sigint():
             self.child = subprocess.Popen(
                 [*command, "--verbose"], stdout=log, stderr=log, start_new_session=True
@@ -248,9 +249,9 @@ class Tour:
     """The steps of the demo, and the cluster that they run on."""
 
     def __init__(self, folder: Path) -> None:
-        first = Process("node1", folder, first=True, join=None)
-        others = [Process(f"node{n}", folder, first=False, join=first.http) for n in (2, 3)]
-        self.nodes = [first, *others]
+        self.nodes = [Process(f"node{n}", folder, first=n == 1, join=None) for n in (1, 2, 3)]
+        for node in self.nodes:
+            node.join = " ".join(other.http for other in self.nodes if other is not node)
         self.folder = folder
         self.writer = Writer(self.nodes)
 

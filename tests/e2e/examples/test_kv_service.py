@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
 from examples.kv.machine import KVMachine, encode_member, encode_put
+from examples.kv.node import leader_loop
 from examples.kv.service import APPLIED_HEADER, MAX_BODY, MAX_KEY, create_app
 from raft import Configuration, LeadershipLostError, Log, Raft, Server
 from raft.futures import ApplyFuture
@@ -40,7 +43,7 @@ class Service:
         self.node.wait_for_leader(10)
         self.node.barrier().result(10)
 
-    def change(self, path: str, **values: str) -> TestResponse:
+    def change(self, path: str, **values: object) -> TestResponse:
         """Ask for a change of members, as one who may."""
         return self.client.post(path, json=values, headers=ALLOWED)
 
@@ -215,6 +218,27 @@ def test_a_node_that_cannot_be_reached_gets_no_vote_and_stops_nobody(service: Se
     assert service.machine.members() == {}  # nobody is sent to where nobody may be
     assert service.client.put("/kv/a", data="1").status_code == 200
     assert service.change("/leave", id="n2").status_code == 200
+
+
+def test_a_node_can_join_without_a_vote(service: Service) -> None:
+    body = {"id": "n2", "raft": "n2:1", "http": "127.0.0.1:82"}
+
+    assert service.change("/join", **body, voter="no").status_code == 400
+    assert service.change("/join", **body, voter=False).status_code == 200
+
+    servers = service.client.get("/status").json["servers"]
+    assert [server["suffrage"] for server in servers] == ["voter", "nonvoter"]
+
+
+def test_a_new_leader_records_its_address_and_drops_those_of_lost_nodes(service: Service) -> None:
+    service.node.apply(encode_member("lost", "127.0.0.1:82"))
+    options = Namespace(id="n1", http="127.0.0.1:81")
+    leadership = Mock(get=Mock(side_effect=[True, False, EOFError]))
+
+    with pytest.raises(EOFError):
+        leader_loop(service.node, service.machine, options, leadership)
+
+    assert service.machine.members() == {"n1": "127.0.0.1:81"}
 
 
 def test_leaving_of_an_unknown_node_is_404(service: Service) -> None:
