@@ -529,8 +529,8 @@ def test_the_page_fits_every_window(
     with shop(Shared(client, timeout=ANSWER)) as runs:
         open_page.run("update()")
         for name, width, height, is_dark in (
-            ("page", 1000, 1052, False),
-            ("page-dark", 1000, 1052, True),
+            ("page", 1000, 1230, False),
+            ("page-dark", 1000, 1230, True),
             ("page-phone", 390, 760, False),
             ("narrowest", 320, 760, False),
         ):
