@@ -22,8 +22,10 @@ def wants_vote(core: Core) -> bool:
 
     After a rollback or lost writes, other disks may be wrong too, so a person must decide.
     """
+    known = core.incarnations
     return (
-        core.incarnations.admission.is_refused
+        # If this server has led to commit its own demotion, the others know its new disk already.
+        (known.admission.is_refused or known.pending_readmission() == core.local_id)
         and not core.replication_lag.is_far_behind()
         and (core.fsm.restores.failure is None or bool(core.fsm.standby()))
         and not (core.epochs.is_rolled_back or any(describe_lost_writes(core)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+from itertools import permutations
 
 import pytest
 
@@ -210,6 +211,27 @@ def test_another_leader_finishes_a_readmission(is_added):
         for each in others:
             cluster.stop(each)
             cluster.restart(each)
+
+        cluster.wait_for(wiped.node.is_ready)
+        assert has_vote(cluster.leader(), wiped)
+
+
+def test_a_readmission_ends_although_the_demoted_server_has_led():
+    """It may lead until its demotion commits (thesis 4.2.2), and its disk is known from then on."""
+    with Cluster(5, configure=setting(heartbeat_timeout=0.5, election_timeout=0.5)) as cluster:
+        leader, wiped, *others = settled(cluster)
+        leader.node._core.leadership.changes._commitment._recalculate = lambda *_: None
+        demotion = leader.node.last_index() + 1
+        restart_on(cluster, wiped)
+        cluster.wait_for(lambda: all(m.node.last_index() >= demotion for m in (wiped, *others)))
+        cluster.disconnect(leader)
+        for source, target in permutations(others, 2):
+            cluster.cut(source, target)
+
+        cluster.wait_for(lambda: not wiped.node.leader_ch().empty())
+        cluster.wait_for(lambda: wiped.node.commit_index() > demotion)
+        cluster.stop(leader)
+        cluster.heal()
 
         cluster.wait_for(wiped.node.is_ready)
         assert has_vote(cluster.leader(), wiped)
