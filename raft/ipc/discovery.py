@@ -46,7 +46,9 @@ def find_address(given: AddressOrList | None = None) -> str:
     default socket if it exists.
     """
     if test_node := isolation.fresh_node_address():
-        return str(test_node)
+        own = normalize_address(given or "")
+        is_kept = isolation.is_between_tests() and isolation.is_served_by_test(own)
+        return own if is_kept else str(test_node)
     if address := given or read_variable(os.environ, "RAFT_SOCKET"):
         return normalize_address(address)
     return local_address() if os.path.exists(LOCAL_SOCKET) else ""
@@ -121,6 +123,11 @@ class Route:
             return self.own_address()
         return fresh
 
+    def start_test_node(self) -> None:
+        """Start the running test's node, if this client follows it."""
+        if self._follows_tests:
+            isolation.fresh_node_address(start=True)
+
     def _own_name(self) -> str:
         return str(self._own[0]) if self._own else default_address()
 
@@ -146,6 +153,7 @@ class Route:
         """Return the address to use now. Raise `InvalidConfigError` if a test must not use it."""
         if self._follows_tests:
             if test_node := self._test_node():
+                self.start_test_node()
                 return test_node
             if isolation.test_runner() or (
                 self._guarded and isolation.share_a_node(self._guarded, self._own_name())

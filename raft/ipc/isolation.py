@@ -39,6 +39,8 @@ class _Redirect(NamedTuple):
     fresh: Nodes
     real: str  # the address that RAFT_SOCKET had before the test
     closed: set[str]  # the addresses of the test's own endpoints that it has closed
+    start: Callable[[], None]  # starts the node, unless it runs
+    is_outer: bool  # True for the node of a class, a module or the whole run
 
 
 _redirects: list[_Redirect] = []  # a stack, of which the last one counts
@@ -46,20 +48,32 @@ _test_endpoints: dict[object, str] = {}  # the open endpoints of tests and fixtu
 
 
 @contextmanager
-def redirect(address: str, real: str) -> Iterator[None]:
+def redirect(
+    address: str, real: str, start: Callable[[], None] = lambda: None, *, is_outer: bool = False
+) -> Iterator[None]:
     """Send the application's clients to `address` for the duration of the block."""
-    _redirects.append(_Redirect(Nodes(parse_addresses(address)), real, set()))
+    _redirects.append(_Redirect(Nodes(parse_addresses(address)), real, set(), start, is_outer))
     try:
         yield
     finally:
         _redirects.pop()
 
 
-def fresh_node_address() -> Nodes | None:
-    """Return the address of the running test's node, or None if there is none."""
+def fresh_node_address(*, start: bool = False) -> Nodes | None:
+    """Return the address of the running test's node, or None. With `start`, the node then runs."""
     for each in _redirects[-1:]:
+        chosen = each.is_outer and read_variable(os.environ, "RAFT_TEST_SOCKET")
+        if chosen and all(chosen != str(other.fresh) for other in _redirects):
+            break  # a fixture has selected a node since the run began
+        if start:
+            each.start()
         return each.fresh
     return None
+
+
+def is_between_tests() -> bool:
+    """Return True unless a single test has a fresh node."""
+    return all(each.is_outer for each in _redirects)
 
 
 def note_endpoint_opened(endpoint: object, address: str) -> None:
@@ -75,15 +89,16 @@ def note_endpoint_closed(endpoint: object) -> None:
     """Forget an endpoint once the running test ends, which may be testing an outage."""
     if address := _test_endpoints.get(endpoint):
         for each in _redirects[-1:]:
-            each.closed.add(address)
+            if not each.is_outer:
+                each.closed.add(address)
         _test_endpoints.pop(endpoint, None)
 
 
 def is_served_by_test(addresses: str) -> bool:
     """Return True if a test or fixture runs a node of its own at one of the addresses."""
-    served = set(_test_endpoints.copy().values())
-    for each in _redirects.copy():
-        served = (served | each.closed) - {str(each.fresh)}
+    redirects = _redirects.copy()
+    served = set(_test_endpoints.copy().values()).union(*(each.closed for each in redirects))
+    served -= {str(each.fresh) for each in redirects}
     return not served.isdisjoint(map(_canonical, split_addresses(addresses)))
 
 
@@ -122,7 +137,8 @@ def is_application_client(address: str, default: Callable[[], str]) -> bool:
     redirects = _redirects.copy()
     if not (redirects or _is_in_test()):
         return True
-    usual = [name for each in redirects for name in (str(each.fresh), each.real)] or [default()]
+    usual = [name for each in redirects for name in (str(each.fresh), each.real)]
+    usual += [default()] if is_between_tests() else []
     return any(share_a_node(address, each) for each in usual) or _is_importing()
 
 
@@ -154,8 +170,8 @@ def check_real_node(address: str, *, was_discovered: bool) -> None:
         )
     if not runner or (has_name and not allowed and _PROVIDERS.get(runner) in sys.modules):
         raise InvalidConfigError(
-            "there is no node outside a single test: not during imports, setUpTestData, or fixtures"
-            " of a wider scope. Move this call into setUp, or into a fixture with the default scope"
+            "there is no node outside a single test for imports and child processes. Move this"
+            " call into setUp, or into a fixture with the default scope"
         )
     if was_discovered or has_name:
         raise InvalidConfigError(

@@ -110,10 +110,12 @@ def get_client(address: str) -> RaftClient:
 
 
 @contextmanager
-def redirect_to(address: str) -> Iterator[None]:
+def redirect_to(
+    address: str, start: Callable[[], None] = lambda: None, *, is_outer: bool = False
+) -> Iterator[None]:
     """Temporarily redirect all address-based connections in this process to `address`."""
     try:
-        with isolation.redirect(address, default_address()):
+        with isolation.redirect(address, default_address(), start, is_outer=is_outer):
             _forget_nodes()
             yield
     finally:

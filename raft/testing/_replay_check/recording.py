@@ -54,11 +54,15 @@ def _is_wanted() -> bool:
 class Recording:
     """Records the commands and queries of one test. Does nothing without RAFT_TEST_REPLAY."""
 
-    def __init__(self, fsm: FSM, make_fsm: Factory | None) -> None:
-        """Call this before the node starts. Without `make_fsm`, the replay uses copies of `fsm`."""
+    def __init__(self, fsm: FSM, make_fsm: Factory | None, earlier: Recording | None) -> None:
+        """Call this before the node starts. Without `make_fsm`, the replay uses copies of `fsm`.
+
+        `earlier` has recorded the data with which the node starts.
+        """
         if wrong := set(_switches()) - set(_SWITCH):
             raise InvalidConfigError(f"RAFT_TEST_REPLAY must be 1 or 0, not {wrong.pop()!r}")
-        self._steps: list[Step] = []  # appended to by the FSM thread
+        self._steps: list[Step] = earlier._steps.copy() if earlier else []  # the FSM thread appends
+        self._max_steps = len(self._steps) + _MAX_STEPS
         self._make_fsm: Factory | None = None  # None if nothing is to be replayed
         if _is_wanted():
             self._application = own = application_of(fsm)
@@ -96,7 +100,7 @@ class Recording:
         # A decorator that overrides the switch has ended by the time of the replay.
         if requests and not _is_wanted():
             self._make_fsm = None
-        if not requests or self._make_fsm is None or len(self._steps) >= _MAX_STEPS:
+        if not requests or self._make_fsm is None or len(self._steps) >= self._max_steps:
             return call()
         trace = Trace(self._own_modules)
         with trace.observing():
@@ -110,7 +114,7 @@ class Recording:
         make_fsm, self._make_fsm = self._make_fsm, None
         if make_fsm is None or not _is_wanted():
             return
-        steps = self._steps[:_MAX_STEPS]
+        steps = self._steps[: self._max_steps]
         steps = [i for i in steps if isinstance(i.request, Log) or not i.trace.has_used_mock()]
         steps = list(itertools.takewhile(lambda step: not step.trace.has_used_mock(), steps))
         # Like the node's thread, the replay has a context of its own, as for `decimal`.

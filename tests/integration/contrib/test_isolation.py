@@ -206,16 +206,53 @@ def test_an_application_that_cannot_be_made_again_is_refused(project, name):
     assert not (project.folder / "own").exists()
 
 
-def test_a_fixture_of_a_wider_scope_is_told_where_the_call_belongs(project):
-    more = """
-@pytest.fixture(scope="module", autouse=True)
-def seed():
-    web.cluster.call(b"1")
-"""
-    status, output = project.pytest(PLUGIN, more=more, RAFT_APP="shop:Shop")
+def test_what_a_fixture_writes_lasts_as_long_as_its_scope(project):
+    conftest = f"""{PLUGIN}
+import pytest, raft
 
-    assert (status, project.real.commands()) == (1, [])
-    assert "InvalidConfigError: there is no node outside a single test" in output
+def seed(scope, command):
+    return pytest.fixture(scope=scope)(lambda: raft.RaftClient().call(command))
+
+hundred, ten = seed("session", b"100"), seed("module", b"10")
+"""
+    tests = """
+import pytest, threading
+
+def test_no_node_runs():
+    assert not [each for each in threading.enumerate() if each.name.startswith("raft-dev")]
+
+@pytest.mark.parametrize("number", range(2))
+def test_a_sale(hundred, ten, raft_node, number):
+    assert raft_node.call(b"1") == 111
+"""
+    files = {"conftest.py": conftest, "test_a.py": tests, "test_b.py": tests}
+
+    assert project.run(["pytest", "-q"], files, RAFT_APP="shop:Shop")[0] == 0
+    assert project.real.commands() == []
+
+
+def test_every_test_uses_a_raft_node_that_the_project_overrides(project):
+    conftest = f"""{PLUGIN}
+import pytest, shop
+shop.Shop.sold = -5
+
+@pytest.fixture
+def raft_node(raft_node):
+    raft_node.call(b"5")
+"""
+    assert project.pytest(conftest, RAFT_APP="shop:Shop")[0] == 0
+
+
+def test_a_fixture_may_select_the_real_node(project):
+    more = """
+@pytest.fixture(scope="session", autouse=True)
+def select():
+    web.os.environ["RAFT_TEST_SOCKET"] = "real.sock"
+    web.cluster.call(b"5")
+"""
+    project.pytest(PLUGIN, more=more, RAFT_APP="shop:Shop")
+
+    assert project.real.commands() == [b"5", b"1", b"1"]
 
 
 def test_a_child_process_outside_a_single_test_is_refused(project):
@@ -278,6 +315,60 @@ def test_djangos_runner_gives_each_test_a_fresh_node(project, options):
     assert project.real.commands() == []
 
 
+CLASS_DATA = """
+from django.db.models.signals import post_migrate
+from django.test import TestCase
+from raft.contrib.django import client
+
+def sell(**_):
+    return client().call(b"1")
+
+post_migrate.connect(sell)
+
+class First(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        assert sell() == 2
+
+    @classmethod
+    def tearDownClass(cls):
+        super().tearDownClass()
+        assert sell() == 3
+
+    def test_a_sale(self):
+        with self.subTest():
+            self.assertEqual(sell(), 3)
+
+    test_another = test_a_sale
+
+class Second(First):
+    pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "start_method"),
+    [
+        ("django test", "database", "fork"),
+        ("django test --parallel 2", "with_locks", "fork"),
+        ("django test --parallel 2", "Shop", "spawn"),
+        ("pytest -p pytest_django.plugin tests.py", "Shop", "fork"),
+    ],
+)
+def test_each_test_starts_with_the_data_of_its_class(project, command, name, start_method):
+    settings = f"""{SETTINGS}{RUNNER}
+INSTALLED_APPS += ["django.contrib.contenttypes"]
+RAFT_APP, RAFT_TEST_REPLAY = "shop:{name}", True
+import multiprocessing
+multiprocessing.set_start_method("{start_method}", force=True)
+"""
+    files = {"settings.py": settings, "tests.py": CLASS_DATA, "conftest.py": PLUGIN}
+
+    status, output = project.run(command.split(), files, DJANGO_SETTINGS_MODULE="settings")
+
+    assert (status, project.real.commands()) == (0, []), output
+
+
 RANDOM_SHOP = f"""{SHOP}
 import random
 
@@ -316,13 +407,22 @@ class Tests(TestCase):
     @override_settings(RAFT_TEST_REPLAY=False)
     def test_exempt(self):
         client().call(b"2")
+
+class WithData(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        client().call(b"3")
+
+    def test_checked(self):
+        client().query(b"")
 """
     settings = f'{SETTINGS}{RUNNER}RAFT_APP = "shop:Lottery"\nRAFT_TEST_REPLAY = True'
     files = {"shop.py": RANDOM_SHOP, "settings.py": settings, "tests.py": tests}
 
     _, output = project.run(["django", "test"], files, DJANGO_SETTINGS_MODULE="settings")
 
-    assert "FAILED (failures=1)" in output
+    assert "FAILED (failures=2)" in output
+    assert "after command 1, b'3'" in output
     assert "after command 1, b'1'" in output
 
 

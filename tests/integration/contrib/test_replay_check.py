@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 import uuid
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import date
 from time import time_ns
 from unittest import mock
@@ -18,9 +18,8 @@ import pytest
 from freezegun import freeze_time
 
 from raft import ExactlyOnce, InvalidConfigError
-from raft.contrib.testing import fresh_node, temporary_folder
+from raft.contrib.testing import FreshNode
 from raft.shared import Shared, SharedMachine
-from raft.testing._replay_check.recording import Recording
 from raft.testing.determinism import NotDeterministicError
 from raftsqlite import SQLiteFSM
 
@@ -39,10 +38,9 @@ def _replay(monkeypatch):
 
 @contextmanager
 def checked(make, *, is_copied=False):
-    with temporary_folder() as folder:
-        fsm = ExactlyOnce(make(folder))
-        with fresh_node(folder, fsm, Recording(fsm, None if is_copied else make)) as node:
-            yield node
+    with FreshNode() as fresh, fresh.serving():
+        yield fresh.start(ExactlyOnce(make(fresh.folder)), None if is_copied else make)
+        fresh.check()
 
 
 def use(make, **options):
@@ -234,7 +232,9 @@ def test_a_side_effect_whose_mock_has_ended_never_happens(fake):
 
 def test_retries_and_shared_commands_are_not_replayed():
     fsm = SharedMachine(Mailer())
-    with temporary_folder() as folder, fresh_node(folder, fsm, Recording(fsm, Mailer)) as node:
+    with FreshNode() as fresh, fresh.serving(), ExitStack() as stack:
+        node = fresh.start(fsm, Mailer)
+        stack.callback(fresh.check)
         for _ in range(2):
             node.call(b"a", operation_id="once")
         Shared(node).counter("visits").add()
