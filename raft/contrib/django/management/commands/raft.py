@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib
+import os
+import re
 import sys
 from typing import Any
 
@@ -12,6 +14,31 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import module_has_submodule
 
 from raft.cli.main import main
+
+_DJANGO_OPTION = re.compile(
+    r"--(settings|pythonpath)=(?!-).*|(-v=?|--verbosity=)[0-3]"
+    r"|--(traceback|no-color|force-color|skip-checks)"
+)
+
+
+def _drop_django_options(words: list[str]) -> list[str]:
+    """Return the arguments for `raft`. Django has already applied --settings and --pythonpath.
+
+    Adding these options to the parser would make abbreviations such as `--s` ambiguous.
+    """
+    kept: list[str] = []
+    names: list[str] = []  # the subcommand and its arguments; the third of `lock` begins a command
+    while words and words[0] != "--" and not (names[:1] == ["lock"] and names[2:]):
+        if _DJANGO_OPTION.fullmatch(words[0]):
+            del words[0]
+        elif _DJANGO_OPTION.fullmatch("=".join(words[:2])):
+            del words[:2]
+        else:
+            # In `lock`, only --json and --quiet take no value.
+            is_value = kept and re.fullmatch(r"--[^jq][^=]*", kept[-1])
+            names += [] if is_value or words[0].startswith("-") else words[:1]
+            kept.append(words.pop(0))
+    return kept + words
 
 
 def _register_durable_functions() -> None:
@@ -38,8 +65,11 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Pass all arguments, including `--help`, to the `raft` CLI without parsing them."""
-        sys.exit(main(argv[2:], prepare_worker=_register_durable_functions))
+        """Pass all arguments but Django's own to the `raft` CLI, including `--help`."""
+        arguments = _drop_django_options(argv[2:])
+        if "--no-color" in argv and "watch" in arguments and "lock" not in arguments:
+            os.environ["NO_COLOR"] = "1"  # no other command has colors
+        sys.exit(main(arguments, prepare_worker=_register_durable_functions))
 
     def handle(self, *_: Any, **__: Any) -> None:
         """Raise `CommandError`: `call_command` is not supported, and code should use `client()`."""
