@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from dataclasses import replace
 from datetime import datetime
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -77,13 +77,14 @@ class _Source(NamedTuple):
 
 
 def save_earlier_state(
-    client: RaftClient | None, options: argparse.Namespace, file: PathOrFile, line: StatusLine
+    options: argparse.Namespace, file: PathOrFile, line: StatusLine
 ) -> tuple[int, list[str]]:
-    """Write the state before `options.before`. Return its last index, and any warnings.
-
-    `client` is None if `options.source` is a folder.
-    """
+    """Write the state before `options.before`. Return its last index, and any warnings."""
+    is_folder = options.source and os.path.isdir(options.source)
     with ExitStack() as opened:
+        connect = cache(lambda: opened.enter_context(options.connect()))
+        if not (is_folder or application_name()):
+            connect()  # the node must name the application
         opened.enter_context(redirect_stdout(sys.stderr))  # `apply` may print into `raft backup -`
         temporary = tempfile.TemporaryDirectory(prefix="raft-replay-", ignore_cleanup_errors=True)
         scratch = Path(opened.enter_context(temporary))
@@ -91,10 +92,10 @@ def save_earlier_state(
         opened.enter_context(_naming_the_release())
         config, fsm = _load_machine(application_name() or _served_application(options), scratch)
         line.text = "reading the log"
-        if client is None:
+        if is_folder:
             source = _open_folder(Path(options.source), opened)
         else:
-            source = _open_node(client, options.source, opened)
+            source = _open_node(connect(), options.source, opened)
         end, warnings = _find_end(source, options.before)
         base = _open_base(source, end)
         if base is not None:

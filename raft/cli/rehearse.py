@@ -12,7 +12,6 @@ from raft.cli import arguments as types
 from raft.cli import databases
 from raft.cli.admin import CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
-from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.interfaces import fsm_layers
 from raft.runtime import THREADS
@@ -28,12 +27,9 @@ def add_rehearse_arguments(parser: argparse.ArgumentParser) -> None:
     databases.add_settings_arguments(parser)
 
 
-def rehearse(client: RaftClient | None, options: argparse.Namespace) -> CommandResult:
-    """Try the new migrations of a SQLiteFSM on a temporary copy of the data.
-
-    `client` is None with `--from`.
-    """
-    is_plain = client is None and databases.is_database(options.backup)
+def rehearse(options: argparse.Namespace) -> CommandResult:
+    """Try the new migrations of a SQLiteFSM on a temporary copy of the data."""
+    is_plain = bool(options.backup) and databases.is_database(options.backup)
     if is_plain != (options.migrations is not None):
         raise UsageError("--migrations N goes with --from and a plain SQLite file, which needs it")
     with tempfile.TemporaryDirectory(prefix="raft-rehearse-") as name:
@@ -44,7 +40,7 @@ def rehearse(client: RaftClient | None, options: argparse.Namespace) -> CommandR
         with show_progress(options) as line, closing(copy):
             copy._folder.lock()
             with copy._folder.next_generation() as path:
-                warnings = _copy_state(client, options, path, line)
+                warnings = _copy_state(options, path, line)
             line.text = "running the migrations"
             before, seconds = _migrate(copy)
             warnings += copy._open().warnings
@@ -71,12 +67,11 @@ def _load_machine(name: str, folder: Path) -> raftsqlite.SQLiteFSM:
     return machine
 
 
-def _copy_state(
-    client: RaftClient | None, options: argparse.Namespace, path: Path, line: StatusLine
-) -> list[str]:
+def _copy_state(options: argparse.Namespace, path: Path, line: StatusLine) -> list[str]:
     settings = databases.read_settings(options, is_plain=options.migrations is not None)
-    if client is not None:
-        databases.copy_node_state(client, path, line)
+    if not options.backup:
+        with options.connect() as client:
+            databases.copy_node_state(client, path, line)
     elif options.migrations is None:
         databases.copy_backup_state(options.backup, path, line)
     else:

@@ -12,6 +12,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any
@@ -29,6 +30,7 @@ from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import LOCAL_SOCKET, local_address
 from raft.ipc.protocol import Address
 from raft.node import Raft
+from raft.service.application import Application, application_name
 from raft.service.environment import (
     read_address,
     warn_of_unused_variables,
@@ -156,18 +158,42 @@ def _start(
     Return the node and its TCP endpoint, which is None unless RAFT_CLIENTS is set.
     """
     health, clients = (read_address(os.environ, name) for name in ("RAFT_HEALTH", "RAFT_CLIENTS"))
-    credentials = read_credentials(os.environ, clients) if clients else None
-    warn_of_unused_variables(os.environ)
+    credentials = None
     if health:  # start first, so that /livez responds while the node restores a large snapshot
         opened.enter_context(serve_probes(health, is_ready))
-    Address(options.sockets[-1])  # reject an overlong socket path before creating a directory
-    if options.sockets[-1] == local_address():
-        make_directories(os.path.dirname(LOCAL_SOCKET))
-    node = opened.enter_context(start_node(options.node, is_reloading=options.reload))
+    with suppress(OSError, InvalidConfigError):  # the application may choose another socket
+        _prepare_socket(options.sockets[-1])
+    if clients and not options.reload:  # check now, as the application's function may start a node
+        if name := options.node or application_name():
+            Application(name, Path)._import()
+        read_credentials(os.environ, clients)
+
+    def read_variables(loaded: object) -> None:  # which the application may have read from `.env`
+        nonlocal clients, credentials
+        with ExitStack() as on_error:
+            if isinstance(loaded, Raft):
+                on_error.enter_context(loaded)
+            clients = read_address(os.environ, "RAFT_CLIENTS")
+            credentials = read_credentials(os.environ, clients) if clients else None
+            warn_of_unused_variables(os.environ)
+            if not health and (address := read_address(os.environ, "RAFT_HEALTH")):
+                opened.enter_context(serve_probes(address, is_ready))
+            options.find_sockets()
+            _prepare_socket(options.sockets[-1])
+            on_error.pop_all()
+
+    node = start_node(options.node, is_reloading=options.reload, on_loaded=read_variables)
+    opened.enter_context(node)
     opened.enter_context(Endpoint(node, options.sockets[-1]))
     if credentials is None:
         return node, None
     return node, opened.enter_context(Endpoint(node, f"tcp://{clients}", **credentials))
+
+
+def _prepare_socket(address: str) -> None:
+    Address(address)  # reject an overlong socket path before creating a directory
+    if address == local_address():
+        make_directories(os.path.dirname(LOCAL_SOCKET))
 
 
 def configure_logging(*, as_json: bool) -> None:
