@@ -1,0 +1,50 @@
+"""A client names an argument of the wrong type."""
+
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+
+from raft import ExactlyOnce, RaftClient
+from raft.contrib.testing import FreshNode
+from raft.testing.fsm import RecordingFSM
+
+ID = UUID(int=1)
+
+
+class Echo(RecordingFSM):
+    def query(self, question):
+        return question
+
+
+@pytest.fixture
+def client():
+    with FreshNode() as fresh, fresh.serving(), RaftClient() as client:
+        fresh.start(ExactlyOnce(Echo()))
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("name", "use"),
+    [
+        ("operation_id", lambda client: client.call(b"", operation_id=ID)),
+        ("extensions", lambda client: client.call(b"", extensions=object())),
+        ("timeout", lambda client: client.call(b"", "order-1")),
+        ("timeout", lambda client: client.apply(b"", timedelta(1))),
+        ("timeout", lambda client: client.time_write("1")),
+        ("question", lambda client: client.query({"id": ID})),
+        ("server_id", lambda client: client.remove_server(ID)),
+        ("server_id", lambda client: client.leadership_transfer(ID)),
+        ("address", lambda client: client.add_voter("n2", ("localhost", 1))),
+        ("prev_index", lambda client: client.demote_voter("n2", ID)),
+        ("settings", lambda client: client.reload_config({})),
+    ],
+)
+def test_the_error_names_the_argument(client, name, use):
+    with pytest.raises(TypeError, match=name):
+        use(client)
+
+
+@pytest.mark.parametrize("question", ["text", None, {"id": 1}, bytearray(b"a")])
+def test_a_question_may_be_anything_that_reaches_the_node(client, question):
+    assert client.query(question) == question
