@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from raft.engine.log.ported_stores import check_stored_entries
+from raft.engine.log.ported_stores import EntryCheck
 from raft.errors import (
     IncompatibleLogStoreError,
     LogCompactedError,
@@ -71,6 +71,7 @@ class RaftLog:
     ) -> None:
         self._runtime = runtime
         self._store = store
+        self._entry_check = EntryCheck(store)
         # Called just before the store becomes empty. Its argument is the last entry of the snapshot
         # that replaces the log.
         self._before_empty = before_empty
@@ -280,6 +281,7 @@ class RaftLog:
         if tail:
             self._stage_commit_index(commit_index, tail)
             self._store.store_logs(tail)
+            self._entry_check.compare(tail)
             with self._lock:
                 self._durable_index = tail[-1].index
                 self._first_index = self._first_index or tail[0].index
@@ -317,7 +319,8 @@ class RaftLog:
             self._store.delete_range(first, self._store.last_index())
             self._store.store_logs(logs)
         if self._first_index == NO_INDEX:
-            check_stored_entries(self._store, first, logs[-1].index)
+            self._entry_check.require_readable(logs[-1].index, first)
+        self._entry_check.compare(logs)
         with self._lock:
             self._corrupt_index = NO_INDEX
             if conflict:
@@ -449,7 +452,7 @@ class RaftLog:
             last = self._corrupt_index - 1
             first, last = (first, last) if first <= last else (NO_INDEX, NO_INDEX)
         if last:
-            check_stored_entries(self._store, first, last)
+            self._entry_check.require_readable(last, first)
         last_log = self._store.get_log(last) if last else None
         if last_log is not None and not last_log.is_intact():
             raise checksum_error(last)

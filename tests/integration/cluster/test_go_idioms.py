@@ -189,6 +189,20 @@ def test_a_joining_server_is_told_before_it_counts_and_the_advice_works(start):
     assert leader.add_voter("n2", address, catch_up=True).error(ANSWER) is None
 
 
+@pytest.mark.parametrize("dropped", [{"appended_at": 0}, {"extensions": b""}])
+def test_a_log_store_is_told_of_a_field_that_it_drops(start, caplog, dropped):
+    def decode(log):
+        return six_fields(log)._replace(**dropped).sealed()
+
+    node = found(start, logs=LogStoreOfGo(decode))
+    for _ in range(3):
+        node.apply_log(Log(0, 0, data=b"x", extensions=b"y")).result(ANSWER)
+    node.shutdown().result(ANSWER)
+
+    wait_for(lambda: f"does not keep Log.{next(iter(dropped))} " in caplog.text)
+    assert caplog.text.count("does not keep") == 1
+
+
 def test_a_snapshot_store_is_told_at_startup_what_it_lacks(start, caplog):
     class SnapshotStoreOfGo:
         def create(self, version, index, term, configuration, configuration_index, transport): ...
