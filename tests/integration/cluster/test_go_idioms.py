@@ -2,6 +2,7 @@
 
 import queue
 import socket
+import ssl
 from contextlib import ExitStack, closing, suppress
 from types import SimpleNamespace
 
@@ -18,11 +19,13 @@ from raft import (
     recover_cluster,
 )
 from raft.engine.disk_loss.incarnations import INCARNATION_KEY
+from raft.errors import PeerUnreachableError
+from raft.runtime import THREADS
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore, LogCache, SegmentLog
 from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
-from raft.transport import NetworkTransport, SocketStream, TCPTransport
+from raft.transport import NetworkTransport, SocketStream, TCPStreamLayer, TCPTransport
 from tests.integration.cluster.helpers import ANSWER
 
 
@@ -273,3 +276,29 @@ def test_a_stream_layer_can_share_a_port_by_a_first_byte(start):
     leader.add_voter("n2", address, catch_up=True).result(ANSWER)
 
     assert follower.call(b"x", ANSWER) == 1
+
+
+def refuse():
+    raise ConnectionRefusedError("refused")
+
+
+def wrap_tls_socket():
+    with ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(
+        socket.socket(), server_hostname="n"
+    ) as s:
+        return SocketStream(s, "n2:1")
+
+
+@pytest.mark.parametrize(
+    ("dial", "advice"),
+    [(refuse, "refused"), (socket.socket, "SocketStream"), (wrap_tls_socket, "TLSTransport")],
+)
+def test_a_failed_dial_of_a_stream_layer_is_an_unreachable_peer(dial, advice):
+    layer = TCPStreamLayer("127.0.0.1:0", None, THREADS)
+    layer.dial = lambda *_: dial()
+
+    with (
+        closing(NetworkTransport(layer)) as transport,
+        pytest.raises(PeerUnreachableError, match=advice),
+    ):
+        transport.check_peer("n2", "127.0.0.1:1", 1.0)
