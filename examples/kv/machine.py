@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import threading
-from typing import Any
+from typing import Any, BinaryIO
 
-from raft import Log, SnapshotReader, SnapshotSink
+from raft import Log, SnapshotSink
 
 
 def encode_put(key: str, value: Any) -> bytes:
@@ -78,7 +78,7 @@ class KVMachine:
         with self._lock:
             return KVSnapshot(dict(self._values), dict(self._members), self._applied)
 
-    def restore(self, reader: SnapshotReader) -> None:
+    def restore(self, reader: BinaryIO) -> None:
         """Atomically replace the state with the contents of a snapshot."""
         state = json.loads(reader.read())
         with self._lock:

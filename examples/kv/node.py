@@ -167,6 +167,8 @@ def post_join(address: str | None, body: dict[str, Any], token: str) -> None:
             return
         except urllib.error.HTTPError as error:
             answer = json.loads(error.read() or b"{}")
+            if error.code == 401:
+                _log.warning("%s refuses this node's token: give all nodes one token file", address)
             if error.code != 421:
                 raise ValueError(answer.get("error", str(error))) from error
             address = answer["leader"]["http"]
