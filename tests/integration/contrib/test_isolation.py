@@ -231,6 +231,42 @@ def test_a_sale(hundred, ten, raft_node, number):
     assert project.real.commands() == []
 
 
+def test_the_start_of_a_node_escapes_the_patches_and_the_log_of_a_test(project):
+    tests = """
+import datetime, logging, pytest, raft, raft.logs, raft.shared
+from freezegun import freeze_time
+from unittest import mock
+
+items = raft.shared.Shared().dict("items")
+
+@mock.patch("builtins.open", mock.mock_open(read_data="x"))
+@mock.patch("os.path.exists", lambda _: True)
+def test_files():
+    assert raft.RaftClient().call(b"1") == 1
+    assert open("missing").read() == "x"
+
+def test_log(caplog):
+    caplog.set_level(logging.INFO)
+    raft.RaftClient().query(b"")
+    logging.info("sold")
+    raft.logs.flush(10)
+    assert caplog.messages == ["sold"]
+
+@pytest.fixture(scope="module")
+def expiring():
+    items.set("key", 1, ttl=300)
+
+def test_clock(expiring):
+    with freeze_time(datetime.timedelta(days=1)):
+        assert items.get("key") is None
+"""
+    files = {"conftest.py": PLUGIN, "test_a.py": tests}
+
+    status, output = project.run(["pytest"], files, RAFT_APP="shop:with_locks", RAFT_RELEASE="v1")
+
+    assert status == 0, output
+
+
 def test_every_test_uses_a_raft_node_that_the_project_overrides(project):
     conftest = f"""{PLUGIN}
 import pytest, shop
