@@ -267,6 +267,28 @@ def test_clock(expiring):
     assert status == 0, output
 
 
+@pytest.mark.parametrize("autouse", [False, True])
+def test_a_wide_fixture_that_comes_too_late_is_refused(project, autouse):
+    tests = f"""
+import pytest, raft
+
+client = raft.RaftClient()
+wide = pytest.fixture(scope="session", autouse={autouse})(lambda: client.call(b"100"))
+narrow = pytest.fixture(scope="module")(lambda: client.call(b"10"))
+unrelated = pytest.fixture(scope="session")(lambda: raft.RaftClient())
+
+def test_first(narrow): ...
+def test_second(unrelated): assert unrelated.call(b"1") % 100 == 11
+def test_third(wide): assert client.call(b"1") == 111
+"""
+    files = {"conftest.py": PLUGIN, "test_a.py": tests}
+
+    _, output = project.run(["pytest"], files, RAFT_APP="shop:Shop")
+
+    assert ("3 passed" if autouse else "2 passed, 1 error") in output
+    assert autouse or "the fixture wide uses the node after" in output
+
+
 def test_every_test_uses_a_raft_node_that_the_project_overrides(project):
     conftest = f"""{PLUGIN}
 import pytest, shop
