@@ -91,7 +91,8 @@ class Recording:
 
         def record_query(question: bytes) -> Any:
             is_repeated = [step.request for step in self._steps[-1:]] == [question]
-            is_skipped = is_repeated or question[: len(_LIBRARY_PREFIX)] == _LIBRARY_PREFIX
+            is_shared = type(question) is bytes and question.startswith(_LIBRARY_PREFIX)
+            is_skipped = is_repeated or is_shared
             return self._record([] if is_skipped else [question], lambda: query(question))
 
         vars(self._machine).update(apply=record_commands, query=record_query)
