@@ -387,6 +387,7 @@ class First(TestCase):
     @classmethod
     def setUpTestData(cls):
         assert sell() == 2
+        cls.cluster = client()
 
     @classmethod
     def tearDownClass(cls):
@@ -395,7 +396,7 @@ class First(TestCase):
 
     def test_a_sale(self):
         with self.subTest():
-            self.assertEqual(sell(), 3)
+            self.assertEqual(self.cluster.call(b"1"), 3)
 
     test_another = test_a_sale
 
