@@ -6,6 +6,7 @@ from uuid import UUID
 import pytest
 
 from raft import ExactlyOnce, RaftClient
+from raft.contrib.django import call_on_commit
 from raft.contrib.testing import FreshNode
 from raft.testing.fsm import RecordingFSM
 
@@ -37,6 +38,8 @@ def client():
         ("server_id", lambda client: client.leadership_transfer(ID)),
         ("address", lambda client: client.add_voter("n2", ("localhost", 1))),
         ("prev_index", lambda client: client.demote_voter("n2", ID)),
+        ("command", lambda _: call_on_commit("text")),
+        ("operation_id", lambda _: call_on_commit(b"", operation_id=ID)),
         ("settings", lambda client: client.reload_config({})),
     ],
 )
