@@ -374,14 +374,23 @@ def test_djangos_runner_gives_each_test_a_fresh_node(project, options):
 
 
 CLASS_DATA = """
-from django.db.models.signals import post_migrate
-from django.test import TestCase
+from django.db.models.signals import post_migrate, post_save
+from django.test import TestCase, TransactionTestCase
 from raft.contrib.django import client
 
 def sell(**_):
     return client().call(b"1")
 
 post_migrate.connect(sell)
+post_save.connect(lambda raw, **_: raw and sell(), weak=False)
+
+class Flushed(TransactionTestCase):
+    fixtures = ["rows.json"]
+
+    def test_a_sale(self):
+        self.assertEqual(sell(), 3)
+
+    test_second = test_third = test_a_sale
 
 class First(TestCase):
     @classmethod
@@ -422,6 +431,7 @@ import multiprocessing
 multiprocessing.set_start_method("{start_method}", force=True)
 """
     files = {"settings.py": settings, "tests.py": CLASS_DATA, "conftest.py": PLUGIN}
+    files["rows.json"] = '[{"model": "contenttypes.contenttype", "fields": {"model": "row"}}]'
 
     status, output = project.run(command.split(), files, DJANGO_SETTINGS_MODULE="settings")
 
