@@ -351,8 +351,12 @@ class Deadline:
 
     def __init__(self, runtime: Runtime, timeout: float | None) -> None:
         self._runtime = runtime
-        if timeout is not None and timeout > _MAX_WAIT_TIMEOUT:
-            timeout = None
+        try:
+            if timeout is not None and timeout > _MAX_WAIT_TIMEOUT:
+                timeout = None
+        except TypeError as error:
+            error.add_note(f"A timeout must be seconds or None, not {type(timeout).__name__}.")
+            raise
         self.at = None if timeout is None else runtime.monotonic() + timeout
 
     def remaining(self) -> float | None:

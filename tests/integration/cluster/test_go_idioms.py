@@ -4,6 +4,7 @@ import queue
 import socket
 import ssl
 from contextlib import ExitStack, closing, suppress
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -103,6 +104,11 @@ def test_a_queue_that_was_shut_down_does_not_stop_the_node(start):
             raise RuntimeError("shut down")
 
     assert found(start, notify_ch=Closed()).apply(b"x").error(ANSWER) is None
+
+
+def test_a_duration_as_a_timeout_is_named(start):
+    with pytest.raises(TypeError, match="timeout must be seconds or None, not timedelta"):
+        found(start).apply(b"x", timedelta(seconds=10))
 
 
 def test_leader_ch_reads_like_a_queue(start):
