@@ -167,7 +167,7 @@ from raft.types import (
     WriteTimes,
 )
 
-__version__ = "0.4.0.dev0"
+__version__ = "0.4.0"
 
 if TYPE_CHECKING:
     from raft.bootstrap import (
