@@ -10,8 +10,7 @@ import threading
 from contextlib import suppress
 from typing import NoReturn
 
-from raft.cli.admin import UsageError
-from raft.cli.application import find_cluster_variable
+from raft.cli.application import check_may_reload
 
 _log = logging.getLogger("raft.serve")
 
@@ -33,11 +32,7 @@ def is_abandoned() -> bool:
 
 def supervise() -> NoReturn:
     """Run this same command in a child, again after each edit, until a stop signal raises."""
-    if variable := find_cluster_variable():
-        raise UsageError(
-            f"--reload is for a development node, but {variable} asks for a cluster, whose servers"
-            f" must all run the same code. Unset {variable}, or omit --reload"
-        )
+    check_may_reload()
     # Cached byte code would hide a second edit of the same size within one second.
     variables = {**os.environ, _PARENT_VARIABLE: str(os.getpid()), "PYTHONDONTWRITEBYTECODE": "1"}
     while True:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from examples.kv.tour import free_address
 from raft import RaftClient
 from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import PATIENCE, ROOT
@@ -60,3 +61,15 @@ def test_the_node_ends_with_its_supervisor(folder, supervisor, stop, status):
     supervisor.communicate(timeout=PATIENCE)
     assert supervisor.returncode == status
     assert not (folder / "data/raft.sock").exists()
+
+
+def test_members_from_the_applications_env_file_are_refused(folder, request):
+    variables = {"HOST": "n1", "MEMBERS": f"n1={free_address()}"}
+    (folder / "shop.py").write_text(f"{SHOP}\nimport os\nos.environ.update({variables})\n")
+    request.getfixturevalue("supervisor")
+    log, socket = folder / "log", folder / "data/raft.sock"
+
+    wait_for(lambda: socket.exists() or "the node has stopped" in log.read_text(), PATIENCE)
+
+    assert "Unset MEMBERS, or omit --reload" in log.read_text()
+    assert not (folder / "data/n1").exists()
