@@ -43,3 +43,22 @@ def test_djangos_options_are_taken_out(line, options):
 )
 def test_everything_else_is_left_to_raft(line):
     assert forwarded(line) == line
+
+
+@pytest.mark.parametrize(
+    ("line", "is_shown"),
+    [
+        ("inspect missing", False),
+        ("inspect missing --traceback", True),
+        ("--traceback inspect missing", True),
+        ("inspect -- --traceback", False),
+    ],
+)
+def test_traceback_shows_where_a_command_failed(line, is_shown, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SystemExit) as ended:
+        command.Command().run_from_argv(["manage.py", "raft", *line.split()])
+    output, errors = capsys.readouterr()
+    assert (ended.value.code, output) == (1, "")
+    assert errors.startswith("Traceback") == is_shown
+    assert errors.splitlines()[-1].startswith("raft: ")

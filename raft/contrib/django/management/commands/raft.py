@@ -69,7 +69,8 @@ class Command(BaseCommand):
         arguments = _drop_django_options(argv[2:])
         if "--no-color" in argv and "watch" in arguments and "lock" not in arguments:
             os.environ["NO_COLOR"] = "1"  # no other command has colors
-        sys.exit(main(arguments, prepare_worker=_register_durable_functions))
+        shows = argv.count("--traceback") > arguments.count("--traceback")
+        sys.exit(main(arguments, prepare_worker=_register_durable_functions, show_traceback=shows))
 
     def handle(self, *_: Any, **__: Any) -> None:
         """Raise `CommandError`: `call_command` is not supported, and code should use `client()`."""
