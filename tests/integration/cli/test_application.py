@@ -150,3 +150,22 @@ def test_reload_refuses_a_cluster(monkeypatch, capsys):
         main(["serve", "shop:Shop", "--reload", "--socket", "/nowhere/raft.sock"])
 
     assert "MEMBERS asks for a cluster" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("is_reloading", "advice"), [(False, "load it when the module is imported"), (True, "--reload")]
+)
+def test_members_that_are_set_too_late_start_no_development_node(monkeypatch, is_reloading, advice):
+    monkeypatch.setenv("MEMBERS", "")
+    with Path("shop.py").open("a") as file:
+        file.write(
+            "\ndef late(folder):\n"
+            "    import os\n"
+            "    os.environ['MEMBERS'] = 'n1=127.0.0.1:1'\n"
+            "    return Shop()\n"
+        )
+
+    with pytest.raises((InvalidConfigError, UsageError), match=advice):
+        start_node("shop:late", is_reloading=is_reloading).shutdown().result()
+
+    assert not Path("data/dev/raft.db").exists()
