@@ -64,12 +64,12 @@ def test_the_node_ends_with_its_supervisor(folder, supervisor, stop, status):
 
 
 def test_members_from_the_applications_env_file_are_refused(folder, request):
-    variables = {"HOST": "n1", "MEMBERS": f"n1={free_address()}"}
+    variables = {"HOST": "n1", "MEMBERS": f"n1={free_address()}", "FOLDER": "data/n1"}
     (folder / "shop.py").write_text(f"{SHOP}\nimport os\nos.environ.update({variables})\n")
     request.getfixturevalue("supervisor")
     log, socket = folder / "log", folder / "data/raft.sock"
 
     wait_for(lambda: socket.exists() or "the node has stopped" in log.read_text(), PATIENCE)
 
-    assert "Unset MEMBERS, or omit --reload" in log.read_text()
+    assert "Unset MEMBERS, FOLDER in the environment and in any .env" in log.read_text()
     assert not (folder / "data/n1").exists()
