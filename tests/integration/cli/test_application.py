@@ -169,3 +169,22 @@ def test_members_that_are_set_too_late_start_no_development_node(monkeypatch, is
         start_node("shop:late", is_reloading=is_reloading).shutdown().result()
 
     assert not Path("data/dev/raft.db").exists()
+
+
+@pytest.mark.parametrize(("before", "is_ignored"), [("", True), ("./store/", False)])
+def test_a_folder_that_is_set_too_late_is_reported(monkeypatch, caplog, before, is_ignored):
+    monkeypatch.setenv("HOST", "n1")
+    monkeypatch.setenv("MEMBERS", f"n1={free_address()}")
+    monkeypatch.setenv("FOLDER", before)
+    with Path("shop.py").open("a") as file:
+        file.write(
+            "\ndef late(folder):\n"
+            "    import os\n"
+            "    os.environ['FOLDER'] = './store/'\n"
+            "    return Shop()\n"
+        )
+
+    with start_node("shop:late"):
+        assert Path("data/n1" if is_ignored else "store", "raft.db").exists()
+
+    assert ("FOLDER has no effect" in caplog.text) == is_ignored
