@@ -97,6 +97,16 @@ class Servers:
 
         self._hosts[name].until(leads, "its leadership")
 
+    def demote(self, name: str, *, leader: str) -> None:
+        """Return once the named one of two servers is a non-voter, so that only `leader` leads."""
+
+        def is_demoted(client: RaftClient) -> bool:
+            self.lead(leader)
+            client.demote_voter(name)
+            return True
+
+        self._hosts[leader].until(is_demoted, f"the demotion of {name}")
+
     def snapshot(self, name: str) -> None:
         with RaftClient(self._hosts[name].address) as client:
             client.snapshot()
@@ -140,11 +150,15 @@ def mix_releases(old: Path, wrapper: str) -> Iterator[str]:
 
 
 def mix_wrappers(old: Path) -> Iterator[str]:
-    """An upgraded leader keeps to the limit of a server that cannot read it from the log."""
+    """An upgraded leader keeps to the limit of a server that cannot read it from the log.
+
+    The old server must not win an election after a stall. Its entries would state no limit, and
+    docs/upgrading.md forbids different wrappers on such a log.
+    """
     with ExitStack() as stack:
         servers = Servers(stack, 2)
         servers.start(n1=(old, ONCE), n2=(ROOT, SHARED))
-        servers.lead("n2")
+        servers.demote("n1", leader="n2")
         servers.sell_after_eviction("n1")
         servers.sell_after_eviction("n2")
         yield from servers.expect(200, f"an old {ONCE} beside a new {SHARED}")
