@@ -111,6 +111,11 @@ class Servers:
     def finding(self):
         return " ".join(each for each in self.cluster.leader().node.explain() if "result" in each)
 
+    def wait_for_reports(self):
+        """A check does not wait for a server that has never reported, which needs another."""
+        core = self.cluster.leader().node._core
+        wait_for(lambda: sum(bool(each.results) for each in core.peer_headers()) == 2)
+
     def wait_until_judged(self, index):
         records = [member.node._core.fsm.checks.record for member in self.cluster.running()]
         wait_for(lambda: all(each.findings.checked >= index for each in records))
@@ -197,6 +202,7 @@ def test_a_cure_ends_the_finding(running, cure):
 @pytest.mark.parametrize("codes", [[Timed] * 3, [Digesting] * 3, [Users, Users, Wider]])
 def test_a_harmless_difference_is_judged_once_and_not_reported(running, codes):
     with running(*codes) as servers:
+        servers.wait_for_reports()
         assert servers.wait_until_judged(servers.call(b"ada")) == [0, 0, 0]
 
         def is_checked_once():
