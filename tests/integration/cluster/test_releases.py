@@ -224,8 +224,14 @@ def test_a_queued_demotion_does_not_take_the_last_vote_of_the_open_release():
         site.deploy(n2, "b")
         node.add_nonvoter(n2.id, n2.address).result(ANSWER)
         node.add_voter(n2.id, n2.address)
-        with pytest.raises(NotAppliedError, match="only voter that has the current state"):
-            node.demote_voter("n1").result(ANSWER)
+
+        def is_refused_for_the_state():
+            # While a stall makes n2 look unreachable, the reason is the quorum instead.
+            with pytest.raises(NotAppliedError) as refusal:
+                node.demote_voter("n1").result(ANSWER)
+            return "only voter that has the current state" in str(refusal.value)
+
+        wait_for(is_refused_for_the_state)
 
 
 def test_a_host_that_was_down_and_a_new_one_get_a_snapshot():
