@@ -167,7 +167,7 @@ from raft.types import (
     WriteTimes,
 )
 
-__version__ = "0.4.0"
+__version__ = "0.5.0.dev0"
 
 if TYPE_CHECKING:
     from raft.bootstrap import (

@@ -69,7 +69,7 @@ spec:
         - name: node
           # The image has RAFT_RELEASE from its build, so give each build a tag of its own. Set that
           # variable to "" for a large state, a SQLiteFSM, or a cluster with Go servers.
-          image: raft-threads:0.4.0  # the name in your registry
+          image: raft-threads:0.5.0  # the name in your registry
           env:
             - {name: RAFT_APP, value: "board:Board"}
             - name: HOST
