@@ -73,7 +73,7 @@ def accept_results(node: Raft) -> int:
     return barrier.index()
 
 
-def abort_sql(node: Raft, index: int) -> bool:
+def abort_sql(node: Raft, index: int, is_forced: bool = False) -> bool:
     """End the SQL command at `index` on all servers. Return False if one had completed it."""
     core, deadline = node._core, Deadline(node._core.runtime, _ENTRY_TIMEOUT)
     if core.leadership is None:
@@ -83,6 +83,14 @@ def abort_sql(node: Raft, index: int) -> bool:
     is_pending = core.state.applied_index < index <= core.state.commit_index
     if not is_pending or core.raft_log.entries(index, 1, 1)[0].type is not LogType.COMMAND:
         raise NotAppliedError(f"entry {index} is not a command that the leader has yet to complete")
+    if is_forced:
+        sql.forced_abort = index
+    elif absent := ", ".join(sql.find_absent(index)):
+        raise NotAppliedError(
+            f"the leader cannot reach {absent}, which may have completed and acknowledged entry"
+            f" {index}. Start any server that is down. Otherwise `raft abort {index} --yes` rolls"
+            " the command back, even if it was acknowledged"
+        )
     sql.abort_request = scanned = index
     while not deadline.is_over() and not core.main_exited.wait(_POLL_INTERVAL):
         is_applied = core.state.applied_index >= index

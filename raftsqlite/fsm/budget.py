@@ -93,7 +93,7 @@ class Budget:
         try:
             found = control.find_decision(index)
             if (is_over or found) and found <= {Action.PAUSE}:
-                self.stuck = index
+                control.is_over_budget, self.stuck = is_over, index
                 if control.await_decision is None:  # a recovery or a test, where nobody else counts
                     found = {Action.ABORT} if is_over else found
                 elif self._pauses or found:

@@ -10,8 +10,10 @@ import pytest
 
 from raft import LogType, RaftError
 from raft.cli.databases import open_as_snapshot
+from raft.cli.main import main
 from raft.cli.progress import StatusLine
 from raft.encoding.sql_control import Action, parse_control_entry
+from raft.endpoint import Endpoint
 from raft.engine.fsm.versions import parse_version_entry
 from raft.ipc.node_internals import abort_sql
 from raft.sessions import ExactlyOnce
@@ -352,6 +354,29 @@ def test_the_budget_and_an_operator_end_commands_while_a_voter_is_down(servers):
     servers.stop(servers["n3"])
     with pytest.raises(sqlite3.OperationalError, match="max_steps"):
         servers.sql(ENDLESS)
+
+
+@pytest.mark.slow
+def test_an_abort_needs_confirmation_if_an_absent_server_may_have_acknowledged_the_command(
+    servers, tmp_path, capsys
+):
+    servers.sql("select 1")
+    servers.deploy([USERS], [fast := servers.followers()[0]], apply=lambda *_: "done")
+    node, address = servers.leader().node, str(tmp_path / "s")
+    assert servers.sql(ENDLESS, fast) == "done"
+    servers.stop(fast)
+    control = node._core.features.sql
+    wait_for(lambda: any(each.failures for each in node.peers()), PATIENCE)
+    wait_for(lambda: control.budget.running == node.commit_index(), PATIENCE)
+
+    with Endpoint(node, address):
+        assert main(["abort", str(node.commit_index()), "--socket", address]) == 1
+        refusal = capsys.readouterr().err
+        assert f"{fast.id}, which may have completed and acknowledged" in refusal
+        assert not control.abort_request
+        assert main([*refusal.split("`")[1].split()[1:], "--socket", address]) == 0
+
+    assert servers.sql("select 1", servers.leader()) == [(1,)]
 
 
 @pytest.mark.slow

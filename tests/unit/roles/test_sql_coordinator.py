@@ -28,6 +28,7 @@ class Machine(Versioned, PersistentFSM):
     """Has the interface of a `SQLiteFSM`, and passes every rehearsal."""
 
     is_plain, failure, abort_request, has_tables = False, "", 0, True
+    forced_abort, is_over_budget = 0, True
 
     def __init__(self, version, **fields):
         super().__init__()
@@ -193,27 +194,33 @@ def test_the_rules_of_0_3_0_stay_until_every_voter_has_newer_ones():
 
 
 @pytest.mark.parametrize(
-    ("third", "is_down", "is_requested", "decision"),
+    ("third", "is_down", "cause", "decision"),
     [
-        ({"sqlite_version": 9}, False, False, None),
-        ({"sqlite_version": 9}, False, True, None),
-        ({"sqlite_version": 9}, True, False, None),
-        ({"sqlite_version": 9}, True, True, Action.ABORT),
-        ({"sqlite_version": 9, "stuck": 2}, False, False, Action.ABORT),
-        ({}, True, False, Action.ABORT),
-        ({"applied": 2}, True, True, Action.RESUME),
-        ({"stuck": 3}, False, False, Action.RESUME),
+        ({"sqlite_version": 9}, False, "budget", None),
+        ({"sqlite_version": 9}, False, "forced request", None),
+        ({"sqlite_version": 9}, True, "budget", None),
+        ({"sqlite_version": 9}, True, "forced request", Action.ABORT),
+        ({"sqlite_version": 9, "stuck": 2}, False, "budget", Action.ABORT),
+        ({}, True, "budget", Action.ABORT),
+        ({}, True, "request", None),
+        ({}, True, "request to an earlier leader", None),
+        ({"stuck": 2}, False, "request to an earlier leader", Action.ABORT),
+        ({"applied": 2}, True, "forced request", Action.RESUME),
+        ({"stuck": 3}, False, "budget", Action.RESUME),
     ],
 )
 def test_a_paused_command_is_aborted_only_if_no_server_may_have_completed_it(
-    third, is_down, is_requested, decision, monkeypatch
+    third, is_down, cause, decision, monkeypatch
 ):
     fields = {"rules": 2, "max_steps": 10**6, "applied": 1}
     led = lead(upgraded("n2", **fields), upgraded("n3", **fields | third | {"stuck": 0}), **fields)
     if is_down:
         led.silence("n3", seconds=0.05)
     monkeypatch.setattr(type(led.core), "sql_report", lambda _: Report(**fields, stuck=2))
-    led.core.features.sql.abort_request = 2 * is_requested
+    control = led.core.features.sql
+    control.is_over_budget = cause == "budget"
+    control.abort_request = 2 * cause.endswith("request")
+    control.forced_abort = 2 * cause.startswith("forced")
 
     led.restart(upgraded("n2", **fields, stuck=2))
     if not is_down:
@@ -222,6 +229,19 @@ def test_a_paused_command_is_aborted_only_if_no_server_may_have_completed_it(
 
     decisions = [each for each in appended(led) if each[0] in (Action.ABORT, Action.RESUME)]
     assert decisions == ([(decision, 2)] if decision else [])
+
+
+def test_a_request_that_no_server_has_seen_in_time_gets_a_decision(monkeypatch):
+    fields = {"rules": 2, "applied": 1}
+    led = lead(upgraded("n2", **fields), upgraded("n3", **fields), **fields)
+    monkeypatch.setattr(type(led.core), "sql_report", lambda _: Report(**fields))
+    led.core.features.sql.abort_request = 2
+    led.runtime.advance(0.3)
+
+    fields["applied"] = 2
+    led.runtime.advance(0.3)
+
+    assert appended(led)[-2:] == [(Action.PAUSE, 2), (Action.RESUME, 2)]
 
 
 @pytest.mark.parametrize("own", [0, 3, 999_999])

@@ -2,7 +2,8 @@
 
 Versions of SQLite count steps differently, so a server that exceeds the budget only pauses, and
 reports that. So does one that finds an operator's request. If any server has completed the command,
-its result may be acknowledged, and the others must resume. Otherwise the command is aborted.
+its result may be acknowledged, and the others must resume. Otherwise the command is aborted. The
+leader waits for an absent server that may have completed it, unless an operator overrides that.
 
 A server that was absent, or replays the log, may complete the command before it gets the abort.
 It stops at that entry, and the leader sends it a snapshot.
@@ -10,12 +11,13 @@ It stops at that entry, and the leader sends it a snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from raft.encoding.sql_control import PAUSING_RULES, Action, Report, SQLControl
 from raft.engine.core import Core
 from raft.engine.fsm import releases
 from raft.engine.roles.leadership.peers import Peers
+from raft.messages import RPCHeader
 from raft.runtime import Throttle
 from raft.types import NO_INDEX, Peer, ServerID
 
@@ -34,13 +36,11 @@ class SQLAborts:
         self._grace, self._grace_ends_at = _GRACE_TIMEOUTS * core.config.election_timeout, 0.0
         self._snapshot_throttle = Throttle(core.runtime, self._grace)
         self.finding = ""
+        control.find_absent = self._find_absent
 
     def on_tick(self, rules: int) -> None:
         """Append the entry that is due under the `rules` at the end of the log."""
-        core, own = self._core, self._core.sql_report()
-        headers = {
-            each.id: each for each in (core.leader_client.leader_header, *core.peer_headers())
-        }
+        core, own, headers = self._core, self._core.sql_report(), self._headers()
         reports = {p.id: Report.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
         reports[core.local_id], self.finding = own, ""
         if rules < PAUSING_RULES:  # no server waits, so all voters must be stuck
@@ -54,43 +54,59 @@ class SQLAborts:
             self._requested = requested
             self._append(Action.PAUSE, requested)
         completed = max(max(each.applied, each.stuck - 1) for each in reports.values())
-        if any(self._decided < each.stuck <= completed for each in reports.values()):
+        # A request that came too late needs a decision too, or it would pause every replay.
+        paused = [self._requested, *(each.stuck for each in reports.values())]
+        if any(self._decided < each <= completed for each in paused):
             self._decide(Action.RESUME, completed)
         if own.stuck > self._decided:
-            idle = {
-                i for i, h in headers.items() if not releases.Report.decode(h.release).can_apply()
-            }
-            self._abort_if_safe(own, [p for p in core.peers() if p.id not in idle], reports)
+            self._abort_if_safe(own)
 
-    def _abort_if_safe(
-        self, own: Report, peers: list[Peer], reports: dict[ServerID, Report]
-    ) -> None:
+    def _headers(self) -> dict[ServerID, RPCHeader]:
+        core = self._core
+        return {each.id: each for each in (core.leader_client.leader_header, *core.peer_headers())}
+
+    def _find_absent(self, index: int) -> list[ServerID]:
+        """Implement `SQLControl.find_absent`. Any thread may call this."""
+        return [peer.id for peer, _ in self._unpaused_peers(index) if peer.failures]
+
+    def _unpaused_peers(self, index: int) -> Iterator[tuple[Peer, Report]]:
+        """Yield the peers that may be running the command at `index`, or may have completed it."""
+        headers = self._headers()
+        for peer in self._core.peers():
+            if peer.failures and max(peer.match_index or NO_INDEX, self._start_index) < index:
+                continue  # only this leader could have sent it the command
+            if (header := headers.get(peer.id)) is None:
+                yield peer, Report()
+            elif releases.Report.decode(header.release).can_apply():
+                report = Report.decode(header.sql)
+                if report.stuck != index and not report.needs and report.rules >= PAUSING_RULES:
+                    yield peer, report
+
+    def _abort_if_safe(self, own: Report) -> None:
         index, now = own.stuck, self._core.runtime.monotonic()
         if self._awaited != index:
             self._awaited, self._grace_ends_at = index, now + self._grace
         is_late = now > self._grace_ends_at
-        awaited = [p.id for p in peers if self._may_complete(own, p, reports.get(p.id), is_late)]
+        peers = self._unpaused_peers(index)
+        awaited = [peer.id for peer, report in peers if self._must_wait(own, peer, report, is_late)]
         if not awaited:
             self._decide(Action.ABORT, index)
         elif is_late:
             self.finding = (
                 f"Entry {index} has paused, and waits for {', '.join(awaited)}, which may have"
                 " completed and acknowledged it. Start any that is down. Otherwise `raft abort"
-                f" {index}` rolls it back, even if it was acknowledged."
+                f" {index} --yes` rolls it back, even if it was acknowledged."
             )
 
-    def _may_complete(self, own: Report, peer: Peer, report: Report | None, is_late: bool) -> bool:
-        """Return True if a peer may have completed the paused command, or may be about to."""
-        index = own.stuck
-        if report and (report.stuck == index or report.needs or report.rules < PAUSING_RULES):
+    def _must_wait(self, own: Report, peer: Peer, report: Report, is_late: bool) -> bool:
+        """Return True if the abort must wait for a peer that has not paused the command."""
+        index, control = own.stuck, self._control
+        if peer.failures and control.forced_abort == index:
             return False
-        lacks_entry = (peer.match_index or NO_INDEX) < index
-        if self._requested == index:
-            return not (peer.failures or (is_late and lacks_entry))
-        if peer.failures and lacks_entry and index > self._start_index:
-            return False
-        counts_alike = report is not None and report.sqlite_version == own.sqlite_version
-        is_in_log = own.max_steps == 0 or own.max_steps >= self._control.budget_in_use() > 0
+        if not peer.failures and self._requested == index:
+            return not (is_late and (peer.match_index or NO_INDEX) < index)
+        counts_alike = control.is_over_budget and report.sqlite_version == own.sqlite_version
+        is_in_log = own.max_steps == 0 or own.max_steps >= control.budget_in_use() > 0
         return not (counts_alike and is_in_log and (peer.failures or is_late))
 
     def _decide(self, action: Action, index: int) -> None:
