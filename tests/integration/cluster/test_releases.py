@@ -6,6 +6,7 @@ import io
 import json
 import time
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -216,6 +217,47 @@ def test_of_three_releases_one_applies():
             n3.node.remove_server("n3").result(ANSWER)
         site.roll_out("c", [n3])
         site.await_states("standby", "active", "active")
+
+
+@pytest.mark.parametrize("trailing_logs", [0, 100])
+@pytest.mark.parametrize("leader", ["n1", "n2"])
+def test_one_host_does_not_switch_the_release_while_another_is_down(leader, trailing_logs):
+    with running(trailing_logs=trailing_logs) as site:
+        n1, n2, n3 = site
+        site.crash(n3)
+        site.write(n2)
+        site.cluster.stop(n1)
+        wait_for(lambda: not n2.node.leader_with_id()[1])
+        if leader == "n1":
+            slow = {"heartbeat_timeout": 8 * HEARTBEAT, "election_timeout": 8 * HEARTBEAT}
+            n2.node.reload_config(replace(n2.node.reloadable_config(), **slow))
+        else:
+            n1.config.heartbeat_timeout = n1.config.election_timeout = 8 * HEARTBEAT
+
+        site.roll_out("b", [n1])
+
+        site.await_states("standby", "active")
+        assert {code for _, code in site.acknowledged} == {"a"}
+        site.roll_out("b", [n2])
+        assert site.write() == "b"
+
+
+@pytest.mark.parametrize("way_out", ["a", "b"])
+def test_without_a_majority_commands_wait_for_one_or_for_the_sealed_release(way_out):
+    with running() as site:
+        n1, n2, n3 = site
+        site.roll_out("b", [n1])
+        site.roll_out("c", [n2])
+        site.deploy(n3, "d")
+
+        advice = "Deploy one release on 2 voters, or release a on one"
+        wait_for(lambda: any(advice in findings(each) for each in site))
+        site.await_states("sealed", "sealed", "sealed")
+        with pytest.raises(NotAppliedError, match="n1 runs release b; n2 runs release c"):
+            site.cluster.leader().node.apply(b"never").result(3 * ANSWER)
+
+        site.deploy(n3, way_out)
+        assert site.write() == way_out
 
 
 def test_a_queued_demotion_does_not_take_the_last_vote_of_the_open_release():
