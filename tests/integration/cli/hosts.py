@@ -59,6 +59,7 @@ class Hosts:
         self.config = QUICK
         self.variables = {}  # replace those of `log_in`
         self.make_fsm = lambda: ExactlyOnce(Ledger())
+        self.release = ""  # RAFT_RELEASE for the next start or command
         self._running = {}
 
     def form(self, count=3):
@@ -68,9 +69,14 @@ class Hosts:
         self.write()
         self.settle()
 
+    def check_out(self, commit):
+        """Change the name of the code, if the hosts use releases."""
+        self.release = self.release and commit
+
     def start(self, *names, members=None, **settings):
         for name in names:
-            config = replace(self.config, **settings)
+            config = replace(self.config, release=self.config.release or self.release)
+            config = replace(config, **settings)
             arguments = self.root / name, self.make_fsm(), name, members or self.members
             self.serve(name, open_node(*arguments, config=config))
 
@@ -85,6 +91,12 @@ class Hosts:
         for name in names:
             del self.nodes[name]
             self._running.pop(name).close()
+
+    def crash(self, *names):
+        """Stop servers without the seal and the snapshot of a clean stop."""
+        for name in names:
+            self.nodes[name]._lifecycle.begin_shutdown()
+        self.stop(*names)
 
     def socket(self, name):
         return f"unix://{self.root}/{name}.sock"
@@ -123,6 +135,7 @@ class Hosts:
             "RAFT_APP": f"{__name__}:Ledger",
             "RAFT_SOCKET": self.socket(name),
             "RAFT_TEST_SOCKET": self.socket(name),
+            "RAFT_RELEASE": self.release,
             "HOST": name,
             "FOLDER": str(self.root / name),
             "MEMBERS": ",".join(map("=".join, self.members.items())),
@@ -166,7 +179,7 @@ class Hosts:
 
 
 @pytest.fixture
-def hosts(tmp_path_factory, monkeypatch, capsys):
+def hosts(request, tmp_path_factory, monkeypatch, capsys):
     root = tmp_path_factory.mktemp("hosts")  # short enough for a socket's path
     monkeypatch.chdir(root)
     monkeypatch.syspath_prepend(root)
@@ -179,5 +192,7 @@ def hosts(tmp_path_factory, monkeypatch, capsys):
     ):
         monkeypatch.setattr(f"raft.{name}", math.inf)
     hosts = Hosts(root, monkeypatch, capsys)
+    if "unit_release" in request.fixturenames:
+        hosts.release = request.getfixturevalue("unit_release")
     yield hosts
     hosts.stop(*hosts.nodes)

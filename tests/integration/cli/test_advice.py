@@ -2,7 +2,8 @@
 
 Each test causes a problem in a cluster of a user's own state machine, takes the commands from the
 printed message, and runs each on the host that the message names. It ends with a healthy cluster
-that has every acknowledged write once, except those in a file that the message names.
+that has every acknowledged write once, except those in a file that the message names. Each runs
+both without and with RAFT_RELEASE.
 """
 
 import ast
@@ -65,7 +66,7 @@ def follows(**commands):
 
     def mark(test):
         test.commands = set(" ".join(commands.values()).split())
-        return pytest.mark.slow(test)
+        return pytest.mark.slow(pytest.mark.usefixtures("unit_release")(test))
 
     return mark
 
@@ -214,7 +215,8 @@ def start_own_node(hosts, name):
     folder = hosts.root / name
     folder.mkdir(exist_ok=True)
     store = SQLiteStore(folder / "raft.db")
-    config, transport = replace(QUICK, local_id=name), TCPTransport(hosts.members[name])
+    config = replace(QUICK, local_id=name, release=hosts.release)
+    transport = TCPTransport(hosts.members[name])
     node = Raft(config, hosts.make_fsm(), store, store, FileSnapshotStore(folder), transport)
     hosts.serve(name, node, store)
 
@@ -596,39 +598,9 @@ def repeat_lost_writes(hosts):
     path.rename(hosts.root / path.name)
 
 
-@follows()
-def test_lost_writes_are_repeated_once_by_the_loop_of_the_manual(hosts):
-    lost = lose_writes(hosts)
-    hosts.nodes["n2"].call(lost[1].encode(), PATIENCE, operation_id=lost[1])  # its client was first
-
-    repeat_lost_writes(hosts)
-
-    hosts.assert_healthy()
-
-
-@follows()
-def test_lost_writes_that_cannot_be_saved_are_kept_until_they_can(hosts):
-    obstacle = hosts.root / "n1" / "lost-entries.tmp"
-    lose_writes(hosts, obstacle.mkdir)
-
-    message(hosts, "n2", "cannot save them")
-    obstacle.rmdir()
-    repeat_lost_writes(hosts)
-
-    hosts.assert_healthy()
-
-
-@follows(describe_lost_writes="backup")
-def test_a_server_that_rejects_the_leader_is_backed_up_and_rebuilt(hosts):
-    hosts.config = replace(QUICK, trailing_logs=0)
-
-    def compact():
-        hosts.nodes["n1"].snapshot().result(PATIENCE)
-        wait_for(lambda: not hosts.nodes["n1"]._core.log_store.first_index(), PATIENCE)
-
-    lost = lose_writes(hosts, compact)
+def back_up_and_rebuild(hosts, lost):
+    """Follow the advice for n1 if its snapshot has the lost writes."""
     advice = message(hosts, "n1", "n1 does not follow")
-
     host, command = advice.find("backup")
     hosts.read(host, "may be stale", command)
     steps = (
@@ -644,6 +616,48 @@ def test_a_server_that_rejects_the_leader_is_backed_up_and_rebuilt(hosts):
     with open_backup(command.split()[-1]) as (_, reader):
         saved = reader.read().decode(errors="replace")
     assert all(f'"{row}"' in saved for row in lost)
+
+
+@follows()
+def test_lost_writes_are_repeated_once_by_the_loop_of_the_manual(hosts):
+    lost = lose_writes(hosts)
+    hosts.nodes["n2"].call(lost[1].encode(), PATIENCE, operation_id=lost[1])  # its client was first
+
+    repeat_lost_writes(hosts)
+    if hosts.release:  # n1 took a snapshot at its stop
+        back_up_and_rebuild(hosts, lost)
+
+    hosts.assert_healthy()
+
+
+@follows()
+def test_lost_writes_that_cannot_be_saved_are_kept_until_they_can(hosts):
+    obstacle = hosts.root / "n1" / "lost-entries.tmp"
+    lost = lose_writes(hosts, obstacle.mkdir)
+
+    message(hosts, "n2", "cannot save them")
+    obstacle.rmdir()
+    if hosts.release:  # n1 took a snapshot at its stop
+        back_up_and_rebuild(hosts, lost)
+        hosts.elsewhere = lost
+    else:
+        repeat_lost_writes(hosts)
+
+    hosts.assert_healthy()
+
+
+@follows(describe_lost_writes="backup")
+def test_a_server_that_rejects_the_leader_is_backed_up_and_rebuilt(hosts):
+    hosts.config = replace(QUICK, trailing_logs=0)
+
+    def compact():
+        hosts.nodes["n1"].snapshot().result(PATIENCE)
+        wait_for(lambda: not hosts.nodes["n1"]._core.log_store.first_index(), PATIENCE)
+
+    lost = lose_writes(hosts, compact)
+
+    back_up_and_rebuild(hosts, lost)
+
     hosts.elsewhere = lost
     hosts.assert_healthy()
 
@@ -854,9 +868,10 @@ class Doubling(Counting):
 
 
 def deploy(hosts, code, *names):
+    """Start other code under the same name, after a crash, so that it replays the log."""
     hosts.make_fsm = lambda: ExactlyOnce(code())
     for name in names:
-        hosts.stop(name)
+        hosts.crash(name)
         hosts.start(name)
         hosts.write()
 
@@ -929,6 +944,7 @@ def test_the_writes_between_a_change_and_its_rollback_are_kept(hosts):
 def test_a_transfer_retries_a_migration_after_the_data_was_corrected(hosts, monkeypatch):
     def deploy(*migrations):
         names = ["n1", "n2", "n3"]
+        hosts.check_out(f"schema-{len(migrations)}")
         hosts.make_fsm = lambda: ExactlyOnce(
             SQLiteFSM(hosts.root / names.pop(0), add_row, migrations=migrations)
         )
