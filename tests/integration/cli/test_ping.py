@@ -4,7 +4,7 @@ import pytest
 
 from raft import Config
 from raft.service.dev_node import open_dev_node
-from raftsqlite import sql_machine
+from raftsqlite import SQLiteFSM, sql_machine
 from tests.integration.cli.hosts import Ledger
 
 
@@ -38,6 +38,12 @@ def test_a_node_warns_if_it_ignores_the_variable(tmp_path, monkeypatch, caplog):
         assert "RAFT_RELEASE has no effect" in caplog.text
 
 
-def test_a_node_warns_of_releases_with_a_state_on_disk(tmp_path, caplog):
-    with open_dev_node(tmp_path, sql_machine(tmp_path), Config(release="a")):
-        assert "does not suit a state on disk" in caplog.text
+def test_a_node_says_what_releases_cost_with_a_state_on_disk(tmp_path, caplog):
+    with open_dev_node(tmp_path, SQLiteFSM(tmp_path, lambda *_: None), Config(release="a")):
+        assert "RAFT_RELEASE is costly for a SQLiteFSM" in caplog.text
+
+
+def test_plain_sql_ignores_the_name(tmp_path, caplog):
+    with open_dev_node(tmp_path, sql_machine(tmp_path), Config(release="a")) as node:
+        assert "release" not in node.stats()
+        assert "RAFT_RELEASE" not in caplog.text

@@ -28,6 +28,7 @@ from raft.errors import RemoteError
 from raft.futures import Future
 from raft.messages import RelayRequest, RPCHeader
 from raft.sessions import ExactlyOnce
+from raft.shared import SharedMachine
 from raft.testing import cluster as rig
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import (
@@ -320,6 +321,50 @@ def test_a_server_that_never_had_a_name_stands_by_until_releases_are_turned_off(
 def test_a_bad_name_is_refused(name):
     with pytest.raises(InvalidConfigError, match=r"git rev-parse|must be a string"):
         validate_config(Config("n1", release=name))
+
+
+# ---- servers without application code ----
+
+
+class OwnSharedMachine(SharedMachine):
+    """A subclass is application code."""
+
+
+@contextmanager
+def sharing(kind):
+    with Cluster(3, make_fsm=kind, configure=setting(release="a")) as cluster:
+        yield Site(cluster, lambda _: SharedMachine())
+
+
+def test_the_shared_parts_alone_ignore_the_name():
+    with sharing(SharedMachine) as site:
+        crash_into(site, "b")
+        wait_for(lambda: all(member.node.is_ready() for member in site))
+        site.await_states(None, None, None)
+
+
+@pytest.mark.parametrize("end", ["crash", "stop", "restart"])
+def test_the_shared_parts_alone_leave_the_releases_that_0_4_0_has_adopted(end):
+    with sharing(OwnSharedMachine) as site:
+        site.await_states("active", "active", "active")
+        if end == "crash":
+            site.crash(*site)
+        for member in site if end == "stop" else ():
+            site.cluster.stop(member)
+        for member in site:
+            member.stable.set(b"HadRelease", b"1")
+            site.deploy(member, f"name-of-{member.id}")
+            assert state_of(member) != "standby"
+        site.await_states(None, None, None)
+
+
+def test_a_server_that_has_lost_its_application_leaves_the_commands_to_their_release():
+    with sharing(OwnSharedMachine) as site:
+        site.await_states("active", "active", "active")
+        site.deploy(site.cluster["n1"], "b")
+        site.await_states("standby", "active", "active")
+        site.deploy(site.cluster["n2"], "b")
+        site.await_states(None, None, "pending")
 
 
 # ---- crashes ----
