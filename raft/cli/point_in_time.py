@@ -74,6 +74,7 @@ class _Source(NamedTuple):
     bases: dict[int, Callable[[], _Snapshot | None]]  # by last index; each opens its state
     is_folder: bool = False
     release: str | None = ""  # the one that is open at the end of the log; None if it is unknown
+    applied: int = NO_INDEX  # by the node
 
 
 def save_earlier_state(
@@ -113,6 +114,8 @@ def save_earlier_state(
             if options.source and not source.is_folder:
                 _check_history(machine, log)
                 _check_release(machine, source)
+            if machine.sql is not None:
+                machine.sql.completed_index = source.applied
             warnings += _replay(call, machine, log, end, line)
             line.text = "taking a snapshot"
             base = _take_snapshot(call, machine, store)
@@ -193,16 +196,15 @@ def _open_node(client: RaftClient, backup: str | None, opened: ExitStack) -> _So
     ask, stats = client._request_once, client.stats()
     cluster_id, state = stats.get("cluster_id", ""), stats.get("release_state", "pending")
     release = {"pending": "", "active": stats.get("release")}.get(state)
+    source = partial(_Source, release=release, applied=int(stats["applied_index"]))
     if backup:
         base = opened.enter_context(open_backup(opened.enter_context(pipes.open_source(backup))))
         if cluster_id and base[0].cluster_id not in ("", cluster_id):
             raise RaftError(_OTHER_HISTORY)
-        return _Source(
-            open_node_log(client), cluster_id, {base[0].index: lambda: base}, False, release
-        )
+        return source(open_node_log(client), cluster_id, {base[0].index: lambda: base})
     log = open_node_log(client)
     bases = {i: partial(open_stored_snapshot, ask, name) for i, name in ask("list_snapshots")}
-    return _Source(log, cluster_id, {NO_INDEX: lambda: None, **bases})
+    return source(log, cluster_id, {NO_INDEX: lambda: None, **bases})
 
 
 def _open_folder(folder: Path, opened: ExitStack) -> _Source:

@@ -95,7 +95,9 @@ class Budget:
             if (is_over or found) and found <= {Action.PAUSE}:
                 control.is_over_budget, self.stuck = is_over, index
                 if control.await_decision is None:  # a recovery or a test, where nobody else counts
-                    found = {Action.ABORT} if is_over else found
+                    if is_over:
+                        found = {Action.ABORT}
+                        control.undecided.add(index)
                 elif self._pauses or found:
                     control.await_decision(index)
                     found, self.stuck = control.find_decision(index), NO_INDEX
