@@ -92,7 +92,7 @@ def record_rules(folder: Path) -> None:
         _run_all(node, "log")
 
 
-def record_import(folder: Path) -> None:
+def record_import(folder: Path, *options: str) -> None:
     """Import a plain database, and change it with plain SQL before and after a backup."""
     with (
         tempfile.TemporaryDirectory() as temp,
@@ -104,7 +104,7 @@ def record_import(folder: Path) -> None:
                 f"{_MIGRATIONS[0]}; pragma user_version = 3; insert into notes values (5), (8);"
                 " insert into items (id, name) values (5, 'tea'), (8, 'salt')"
             )
-        assert not raft_command(["restore", f"{temp}/app.db", "--socket", f"{temp}/s"])
+        assert not raft_command(["restore", f"{temp}/app.db", *options, "--socket", f"{temp}/s"])
         execute_sql(node, "update items set name = ? where id = 8", ["rice"])
         save_backup(node, folder / "backup.raft")
         execute_sql(node, "insert into items (name) values (:name)", [{"name": 1.5}, {"name": "a"}])
@@ -112,7 +112,7 @@ def record_import(folder: Path) -> None:
 
 
 def _describe(folder: Path, kind: str, backup: Path | None = None) -> dict[str, Any]:
-    is_plain = kind == "imported"
+    is_plain = kind != "rules"
     fsm = sql_machine(folder) if is_plain else SQLiteFSM(folder, _apply, migrations=_MIGRATIONS)
     found: dict[str, Any] = {}
     with _leader(folder, fsm) as node:
@@ -133,7 +133,7 @@ def _describe(folder: Path, kind: str, backup: Path | None = None) -> dict[str, 
 def reopen(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     """Describe what nodes find in copies of a recorded folder, by the source of their state."""
     removed = {"database": [], "snapshot": ["state"]}
-    if folder.name != "imported":  # an import is not in the log
+    if folder.name == "rules":  # an import is not in the log
         removed["log"] = ["state", "snapshots"]
     with tempfile.TemporaryDirectory() as temp:
         for source, names in removed.items():
