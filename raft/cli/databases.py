@@ -15,7 +15,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from raft.backup import SQLITE_MAGIC, ProgressReader, open_backup, sync_backup_directory
 from raft.cli import arguments as types
 from raft.cli import pipes
 from raft.cli.admin import CommandResult, UsageError
@@ -27,6 +26,7 @@ from raft.errors import RaftError, SnapshotError
 from raft.ipc.backup_client import open_remote_state
 from raft.messages import SnapshotReader
 from raft.sessions import SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC, PrefixedStream, read_rows
+from raft.snapshots.archive import SQLITE_MAGIC, ProgressReader, open_backup, sync_backup_directory
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import with_checksum
 from raft.types import Configuration, SnapshotMeta, one_line

@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from raft.backup import SQLITE_MAGIC, resolve_trusted_symlinks, symlink_chain
 from raft.errors import RaftError
+from raft.snapshots.archive import SQLITE_MAGIC, resolve_trusted_symlinks, symlink_chain
 from raft.util.files import check_owner, sync
 from raftsqlite.dumps import START_BYTES, is_dump
 

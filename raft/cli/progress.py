@@ -9,8 +9,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from raft.backup import Progress
 from raft.runtime import THREADS
+from raft.snapshots.archive import Progress
 
 _REFRESH_INTERVAL = 1.0  # seconds between updates; a quicker command shows nothing
 _ERASE_LINE = "\r\x1b[K"

@@ -6,17 +6,17 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, cast
 
-from raft.backup import (
+from raft.compat.texts import is_unknown_method
+from raft.errors import NotAppliedError, RaftError
+from raft.logs import get_logger
+from raft.messages import SnapshotReader
+from raft.snapshots.archive import (
     PathOrFile,
     Progress,
     ProgressReader,
     open_backup,
     write_backup,
 )
-from raft.compat.texts import is_unknown_method
-from raft.errors import NotAppliedError, RaftError
-from raft.logs import get_logger
-from raft.messages import SnapshotReader
 from raft.snapshots.crc64 import CheckedReader
 from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
 from raft.types import SnapshotMeta

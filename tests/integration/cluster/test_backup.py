@@ -295,7 +295,7 @@ def test_a_share_that_cannot_make_names_durable_takes_backups(
     def refuse(_: object) -> None:
         raise OSError(errno.EINVAL, "Invalid argument")
 
-    monkeypatch.setattr("raft.backup.sync_directory", refuse)
+    monkeypatch.setattr("raft.snapshots.archive.sync_directory", refuse)
     with open_backup(backup) as (meta, reader):
         write_backup(meta, reader, backup.with_name("copy"))
 
