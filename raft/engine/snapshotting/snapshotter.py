@@ -9,11 +9,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from raft.engine.context import NodeContext
+from raft.engine.fsm.releases import Opening
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.state_machine import Capture, UnsettledError, release_view
 from raft.engine.inbox_messages import SnapshotTaken
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.log.size_index import MIB
+from raft.engine.snapshotting.kept_states import KeptStates
 from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.errors import (
     NotAppliedError,
@@ -53,6 +55,7 @@ class Snapshotter:
         log: RaftLog,
         snapshots: SnapshotStore,
         on_taken: Callable[[SnapshotTaken], None],
+        kept_states: KeptStates,
     ) -> None:
         self._world = world
         self._runtime, self._logger = world.runtime, world.logger
@@ -61,6 +64,7 @@ class Snapshotter:
         self._log = log
         self._snapshots = snapshots
         self._on_taken = on_taken
+        self.kept_states = kept_states
         self.persisting: object = None  # the thread that is inside `persist` or `release`
         self._persisted_at = float("-inf")  # when `persist` and `release` last finished
         # Wakes the snapshot thread without taking a lock (see `raft.util.lockfree`).
@@ -93,6 +97,12 @@ class Snapshotter:
         future = SnapshotFuture()
         future.add_done_callback(lambda done: on_done(done.exception()))
         self.request(future)
+
+    def on_release_opening(self, opening: Opening) -> None:
+        """Keep the state with which a release begins. Thread-safe."""
+        if opening.sealed_at or self._fsm.persistent is None:  # a state on disk is never replayed
+            self.kept_states.openings.append(opening)
+            self._wakeup.open()
 
     def has_requests(self) -> bool:
         """Return True if a snapshot request is queued. Thread-safe."""
@@ -139,6 +149,7 @@ class Snapshotter:
         checked_bytes = 0
         while True:
             request, stopped = self._wait(checked_bytes)
+            self.kept_states.catch_up()
             if stopped:
                 return
             if request is not None:
@@ -150,6 +161,7 @@ class Snapshotter:
     def _wait(self, checked_bytes: int) -> tuple[SnapshotFuture | None, bool]:
         at = self._next_check_time()
         while not self._stopped:
+            self.kept_states.catch_up()
             if self._requests:
                 try:
                     self._current = self._requests.popleft()

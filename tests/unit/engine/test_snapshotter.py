@@ -38,7 +38,13 @@ class SnapshotterHarness:
     def start(self):
         core = self.node.core
         self.snapshotter = Snapshotter(
-            core, self.node.host, core.fsm, core.raft_log, core.snapshots, self._take
+            core,
+            self.node.host,
+            core.fsm,
+            core.raft_log,
+            core.snapshots,
+            self._take,
+            core.snapshotter.kept_states,
         )
         core.threads.spawn("snapshots", self.snapshotter.run)
 

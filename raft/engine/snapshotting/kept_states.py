@@ -1,0 +1,130 @@
+"""Keeps the states that switches of releases replace, as backups that `raft restore` accepts.
+
+The next release's `restore` may drop data that it does not know, and snapshots are soon pruned.
+
+- `<index>-<release>.raft` is the last state of a release. The newest three are kept.
+- `disputed-<index>.raft` is this server's own state, if results have differed. A switch gives all
+  servers the state of one, which may be the wrong one. Only the operator deletes this file.
+- `start.raft` is the state with which the first release began, until the first switch. It is only
+  for the replay in `lifecycle/changed_code.py`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Protocol
+
+from raft.engine.fsm.releases import Opening, find_sealed_release, relabel
+from raft.engine.log.raft_log import RaftLog
+from raft.errors import RaftError
+from raft.interfaces import SnapshotStore
+from raft.logs import Logger
+from raft.messages import SnapshotReader
+from raft.types import SnapshotMeta
+
+_KEPT_SWITCHES = 3
+_SWITCH_NAME = re.compile(r"(\d+)-.+\.raft", re.ASCII)
+_START_NAME = "start.raft"
+
+
+class _Folder(Protocol):
+    """The `BackupFolder` of a `FileSnapshotStore`. Other stores keep no states."""
+
+    path: Path
+
+    def write(self, name: str, meta: SnapshotMeta, reader: SnapshotReader) -> None: ...
+
+    def open(self, name: str) -> AbstractContextManager[tuple[SnapshotMeta, SnapshotReader]]: ...
+
+
+class KeptStates:
+    """Copies snapshots to backups, during the startup and then on the snapshot thread."""
+
+    def __init__(
+        self,
+        snapshots: SnapshotStore,
+        log: RaftLog,
+        cluster_id: Callable[[], str | None],
+        logger: Logger,
+    ) -> None:
+        self._snapshots, self._log = snapshots, log
+        self._cluster_id, self._logger = cluster_id, logger
+        self.folder: _Folder | None = getattr(snapshots, "_backup_folder", None)
+        self.openings: deque[Opening] = deque()  # the FSM thread appends them
+        self._first_opening: Opening | None = None  # until it has a snapshot
+        self.paths = self._list()  # for the operator; any thread may read this and `failure`
+        self.failure = ""
+
+    def _find(self, pattern: str) -> list[Path]:
+        return [] if self.folder is None else sorted(self.folder.path.glob(pattern))
+
+    def _switches(self) -> list[Path]:
+        found = [path for path in self._find("*.raft") if _SWITCH_NAME.fullmatch(path.name)]
+        return sorted(found, key=lambda path: int(path.name.partition("-")[0]))
+
+    def _list(self) -> list[Path]:
+        return self._switches() + self._find("disputed-*.raft")
+
+    def latest_name(self) -> str:
+        """Return the name of the file with which the latest release began, if there is one."""
+        return next((path.name for path in self._find(_START_NAME) + self._switches()[-1:]), "")
+
+    def keep_disputed(self, meta: SnapshotMeta, entry: int) -> None:
+        """Keep this server's own state, once for each `entry` whose results have differed."""
+        if not self._find(name := f"disputed-{entry}.raft"):
+            self._keep(name, meta)
+
+    def catch_up(self) -> None:
+        """Keep the states of the releases that have ended. Call this before each snapshot."""
+        if self.folder is None:
+            self.openings.clear()
+        try:
+            while self.openings:
+                if (opening := self.openings.popleft()).sealed_at:
+                    self._keep_sealed(opening)
+                else:
+                    self._first_opening = opening
+            if (first := self._first_opening) is not None:
+                later = [each for each in self._snapshots.list() if each.index >= first.index]
+                if later:
+                    self._first_opening = None
+                    self._keep(_START_NAME, later[-1])
+        except (RaftError, OSError) as error:
+            self._report(error)
+
+    def _keep_sealed(self, opening: Opening) -> None:
+        sealed = opening.sealed or find_sealed_release(self._log, opening.sealed_at) or "unknown"
+        indexes = range(opening.sealed_at, opening.index)
+        meta = next((each for each in self._snapshots.list() if each.index in indexes), None)
+        # A server of the old release may lack the snapshot, but the new release began with it.
+        if sealed == opening.label or meta is None or self._find(f"{meta.index}-*.raft"):
+            return
+        self._first_opening = None
+        if self._keep(f"{meta.index}-{re.sub(r'[^A-Za-z0-9_.+-]', '_', sealed)}.raft", meta):
+            for path in self._switches()[:-_KEPT_SWITCHES] + self._find(_START_NAME):
+                path.unlink()
+            self.paths = self._list()
+
+    def _keep(self, name: str, snapshot: SnapshotMeta) -> bool:
+        if self.folder is None:
+            return False
+        try:
+            meta, reader = self._snapshots.open(snapshot.id)
+            with closing(reader):
+                meta = replace(meta, cluster_id=self._cluster_id() or "")
+                self.folder.write(name, *relabel(meta, reader, ""))
+        except (RaftError, OSError) as error:
+            self._report(error)
+            return False
+        self.paths, self.failure = self._list(), ""
+        self._logger.info("kept a state path=%s", self.folder.path / name)
+        return True
+
+    def _report(self, error: Exception) -> None:
+        self.failure = str(error)
+        self._logger.error("failed to keep the state from before a switch error=%s", error)
