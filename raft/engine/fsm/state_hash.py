@@ -92,20 +92,26 @@ class StateHasher:
         return sink.getvalue()
 
 
-class _LimitedSink(io.BytesIO):
-    def write(self, data: Any) -> int:
-        if self.tell() + len(data) > _MAX_STATE_BYTES:
-            raise OverflowError("the state is too large to compare")
-        return super().write(data)
+class MemorySink(io.BytesIO):
+    """Receives a snapshot that is only examined."""
 
     def id(self) -> str:
+        """Return a placeholder, because no store has this snapshot."""
         return "comparison"
 
     def close(self) -> None:
         """Keep the bytes."""
 
     def cancel(self) -> None:
+        """Discard the bytes."""
         super().close()
+
+
+class _LimitedSink(MemorySink):
+    def write(self, data: Any) -> int:
+        if self.tell() + len(data) > _MAX_STATE_BYTES:
+            raise OverflowError("the state is too large to compare")
+        return super().write(data)
 
 
 def _is_large(fsm: FSM) -> bool:

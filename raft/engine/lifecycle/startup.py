@@ -10,6 +10,7 @@ from raft.engine.disk_loss.incarnations import save_incarnation
 from raft.engine.fsm.faults import halted_at, record_halt, safe_repr
 from raft.engine.fsm.resuming import PersistentState
 from raft.engine.fsm.thread import Caller, call_directly
+from raft.engine.lifecycle.changed_code import check_changed_code
 from raft.engine.lifecycle.legacy_sessions import load_legacy_limit
 from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
 from raft.engine.state import (
@@ -104,6 +105,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
     core.commit_history.load(core.header.incarnation, settled, core.raft_log)
     core.halted_index = halted_at(core.stable)
+    check_changed_code(core, call, meta)
     _apply_committed(core, call)
     _check_sole_voter_version(core)
     core.publish_log()

@@ -83,3 +83,87 @@ def test_a_crash_before_the_copy_only_delays_it(hosts):
     hosts.start("n1")
 
     wait_for(Path(path).exists, PATIENCE)
+
+
+# ---- changed code under the old name ----
+
+
+class Forgetful(Ledger):
+    def snapshot(self):
+        return b"[]"
+
+
+class Fixed(Ledger):
+    def snapshot(self):
+        return b" " + super().snapshot()  # like a new field, this shows even without data
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("fix", [Fixed, Ledger], ids=["larger", "other file"])
+def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, count, fix):
+    form(hosts, count, Forgetful)
+    deploy(hosts, "b", Forgetful)
+    hosts.acknowledged[0] = None  # the log has it, but for release a
+    for _ in range(2):
+        hosts.write()
+        hosts.succeed("n1", "raft backup hourly.raft")
+    deploy(hosts, "b", Forgetful)
+
+    deploy(hosts, "b", fix)
+
+    assert rows_of(hosts) == [hosts.acknowledged[1:]] * count
+    hosts.crash("n1")
+    hosts.start("n1")
+    assert rows_of(hosts) == [hosts.acknowledged[1:]] * count
+
+
+def test_a_replay_that_changes_a_result_is_discarded(hosts, caplog):
+    class Counting(Ledger):
+        def apply(self, log):
+            super().apply(log)
+            return len(self.rows)
+
+    class Doubling(Fixed, Counting):
+        def apply(self, log):
+            super().apply(log)
+            return super().apply(log)
+
+    form(hosts, 1, Counting)
+    deploy(hosts, "b", Counting)
+    hosts.write()
+
+    deploy(hosts, "b", Doubling)
+
+    assert rows_of(hosts) == [hosts.acknowledged]
+    assert "its replay is discarded" in caplog.text
+
+
+def test_unchanged_code_replays_nothing_after_a_clean_stop(hosts):
+    applied = []
+
+    class Watched(Ledger):
+        def apply(self, log):
+            applied.append(log.index)
+
+    form(hosts, 1, Watched)
+    deploy(hosts, "a", Watched)
+    assert len(applied) == 1
+
+
+def test_a_snapshot_that_restore_has_refused_at_the_start_is_reported(hosts):
+    class Picky(Ledger):
+        def restore(self, reader):
+            super().restore(reader)
+            assert len(self.rows) < 2
+
+    form(hosts, 1, Picky)
+    hosts.succeed("n1", "raft snapshot")
+    hosts.write()
+    hosts.succeed("n1", "raft snapshot")
+    hosts.crash("n1")
+    hosts.start("n1")
+
+    hosts.read("n1", "restore() raised AssertionError")
+    deploy(hosts, "fixed")
+    assert "Nothing is wrong" in hosts.succeed("n1", "raft doctor")
+    assert rows_of(hosts) == [hosts.acknowledged]

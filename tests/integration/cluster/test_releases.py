@@ -479,6 +479,46 @@ def test_a_failing_restore_stops_the_first_host():
         site.roll_out("a", [n1])
 
 
+class CannotSave(Journal):
+    def snapshot(self):
+        raise TypeError("not JSON")
+
+
+class CannotReadItself(Journal):
+    def snapshot(self):
+        return b"version 2" + super().snapshot()
+
+
+class Appending(Journal):
+    def restore(self, reader):
+        self.rows += json.loads(reader.read())
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize(
+    ("kind", "reason"),
+    [(CannotSave, "not JSON"), (CannotReadItself, "its own snapshot"), (Appending, "replace it")],
+)
+def test_a_release_that_cannot_pass_the_state_on_stops_the_first_host(count, kind, reason):
+    with running(count) as site:
+        n1, *_ = site
+        for _ in range(2):  # the service restarts it
+            with pytest.raises(TooOldError, match=f"release b cannot take .*{reason}"):
+                site.deploy(n1, "b", kind)
+        site.roll_out("a", [n1])
+
+
+def test_the_open_release_starts_although_its_snapshot_is_broken():
+    with running(1) as site:
+        site.roll_out("a", kind=CannotSave)
+
+
+def test_the_rehearsal_leaves_no_trace_in_the_state():
+    lossy = type("Lossy", (Journal,), {"snapshot": lambda _: b"[]"})
+    with running(1) as site:
+        site.roll_out("b", kind=lossy)
+
+
 def test_the_old_release_reopens_if_restore_fails_only_at_the_switch():
     picky = type("Picky", (Picky,), {"limit": 2})
     with running() as site:
@@ -510,7 +550,7 @@ def test_a_slow_switch_is_given_up_only_without_progress(shows_progress, caplog)
 
     class Slow(Journal):
         def restore(self, reader):
-            if not self.watches:  # the rehearsal
+            if len(self.watches) < 2:  # the rehearsal
                 return self.watches.append(Future())
             restores.append(self)
             data = b"" if shows_progress else reader.read()

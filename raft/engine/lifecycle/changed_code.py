@@ -1,0 +1,191 @@
+"""The startup checks of a node that uses releases, once it has restored its newest snapshot.
+
+A new release is *rehearsed*, so that bad code stops a rollout on its first host.
+
+Changed code under the old name may fix a `snapshot` that forgot a part of the state. Every stop and
+backup has left such a snapshot, but the log may still have the commands. So the node replays them
+from its oldest state. It keeps the outcome only if that has more data and the same results, because
+a changed `apply` must not rewrite acknowledged writes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import zlib
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import replace
+from io import BytesIO
+from itertools import takewhile
+from pathlib import Path
+
+from raft.engine.core import Core
+from raft.engine.fsm.faults import safe_repr
+from raft.engine.fsm.releases import (
+    FENCE,
+    RELEASE_KEY,
+    SEALED,
+    find_sealed_release,
+    parse_release_entry,
+    relabel,
+)
+from raft.engine.fsm.state_hash import MemorySink
+from raft.engine.fsm.state_machine import release_view
+from raft.engine.fsm.streams import RestoreReader
+from raft.engine.fsm.thread import Caller
+from raft.engine.fsm.versions import read_versions
+from raft.engine.snapshotting.writer import copy_snapshot, persist
+from raft.errors import RaftError, SnapshotError
+from raft.interfaces import take_fsm_snapshot
+from raft.messages import SnapshotReader
+from raft.types import SnapshotMeta
+
+# The snapshots of equal states may differ in size, but do not grow this many times in a row.
+_MAX_GROWING_RESTORES = 10
+
+
+def check_changed_code(core: Core, call: Caller, newest: SnapshotMeta | None) -> None:
+    """Check the code against the restored snapshot, and record it for the next start.
+
+    Raises `UnreadableStateError` if the code fails its rehearsal.
+    """
+    release = core.features.release
+    if release.is_neutral or not release.is_used:
+        return
+    source = _hash_source(core.fsm_layers[-1])
+    if newest is not None and not newest.unsettled:
+        call(lambda: _check(core, newest, source))
+    if (record := f"{release.own} {source}".encode()) != release.record:
+        try:
+            core.stable.set(RELEASE_KEY, record)
+        except RaftError:  # a node must start on a full disk, but labels need some record
+            if not release.record:
+                raise
+
+
+def _hash_source(fsm: object) -> str:
+    with suppress(TypeError, OSError):
+        return str(zlib.crc32(Path(inspect.getfile(type(fsm))).read_bytes()))
+    return "unknown"
+
+
+def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
+    release, standby = core.features.release, core.fsm.standby()
+    label = release.label if standby is None else standby.label
+    writer = find_sealed_release(core.raft_log, newest.index) or label if label == SEALED else label
+    # The record of 0.4.0 has neither a name nor a hash.
+    last_name, is_known, last_source = release.record.decode().partition(" ")
+    has_same_name = (last_name if is_known else writer) == release.own
+    disputed = core.fsm.checks.record.findings.disputed
+    if not has_same_name and 0 < disputed <= newest.index:
+        core.snapshotter.kept_states.keep_disputed(newest, disputed)
+    is_in_memory = core.fsm.persistent is None and not core.config.no_snapshot_restore_on_start
+    if not (label and is_in_memory and core.fsm.restores.failure is standby):
+        return
+    if writer != release.own and not has_same_name:
+        _rehearse(core, newest, label)
+    elif writer == release.own and has_same_name and _is_changed(core, newest, last_source, source):
+        size = _rehearse(core, newest, label)
+        newest = _recover_from_log(core, newest, size) or newest
+    else:
+        return
+    if standby is None:  # this state is used, so it must be exactly what other servers restore
+        core.fsm.start_from(newest, read=True)
+
+
+def _is_changed(core: Core, newest: SnapshotMeta, last_source: str, source: str) -> bool:
+    """Return True if the machine's file has changed, or if it saves more than it has restored."""
+    try:
+        return len(_save(core)) > newest.size or last_source not in ("", source)
+    except SnapshotError:
+        return False  # the open release must be able to start, even if its `snapshot` is broken
+
+
+def _save(core: Core) -> bytes:
+    try:
+        view = core.features.add_version_header(take_fsm_snapshot(core.features.fsm))
+    except Exception as error:
+        raise SnapshotError(f"snapshot() raised {safe_repr(error)}") from error
+    try:
+        persist(view, sink := MemorySink())
+    finally:
+        release_view(view)
+    return sink.getvalue()
+
+
+def _load(core: Core, meta: SnapshotMeta, data: bytes) -> None:
+    reader = RestoreReader(core.runtime, BytesIO(data), replace(meta, size=len(data)), core.logger)
+    try:
+        with reader:
+            versions = read_versions(reader)
+            core.features.fsm.restore(reader)
+        core.features.use(versions)
+    except Exception as error:
+        raise SnapshotError(f"restore() raised {safe_repr(error)} on its own snapshot") from error
+
+
+def _rehearse(core: Core, newest: SnapshotMeta, label: str) -> int:
+    """Take a snapshot of the restored state, restore that, and return its size."""
+    try:
+        size = len(data := _save(core))
+        for _ in range(_MAX_GROWING_RESTORES):
+            _load(core, newest, data)
+            before, size = size, len(_save(core))
+            if size <= before:
+                return len(data)
+        raise SnapshotError("each restore() makes the state larger, but must replace it")
+    except SnapshotError as error:
+        raise core.features.release.unreadable(str(error), label, newest.index) from error
+
+
+def _recover_from_log(core: Core, newest: SnapshotMeta, size: int) -> SnapshotMeta | None:
+    """Replay the log up to `newest`. If that gives over `size` bytes, store a snapshot of it."""
+    for base, content in _earlier_states(core):
+        if not _can_replay(core, base.index, newest.index):
+            continue
+        try:
+            core.fsm.replay_from(*relabel(base, content, core.features.release.own), newest.index)
+            data = _save(core)
+        except Exception as error:  # noqa: BLE001 - the user's code; the snapshot is still there
+            core.logger.warning(
+                "the code has changed under its old name, and its replay is discarded from=%d"
+                " error=%s",
+                base.index,
+                safe_repr(error),
+            )
+            continue
+        if len(data) <= size:
+            return None
+        copy = core.fsm.checks.replay.keep_copy()
+        recovered = copy_snapshot(core.snapshots, replace(newest, size=len(data)), BytesIO(data))
+        core.logger.warning(
+            "recovered data that the snapshot lacked; other servers may recover more or less"
+            " (`raft help releases`) from=%d to=%d copy=%s",
+            base.index,
+            newest.index,
+            copy,
+        )
+        return recovered
+    return None
+
+
+def _earlier_states(core: Core) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
+    """Yield the state with which the release began, and then the snapshots, oldest first."""
+    kept = core.snapshotter.kept_states
+    if kept.folder is not None and (name := kept.latest_name()):
+        with suppress(SnapshotError), kept.folder.open(name) as opened:
+            yield opened
+    for meta in reversed(core.snapshots.list()):
+        with suppress(SnapshotError), closing(core.snapshots.open(meta.id)[1]) as content:
+            yield meta, content
+
+
+def _can_replay(core: Core, start: int, end: int) -> bool:
+    """Return True if the log has the entries after `start`, and this release has applied them."""
+    if start >= end or not core.raft_log.is_contiguous_with(start):
+        return False
+    own = core.features.release.own
+    with suppress(RaftError):
+        logs = takewhile(lambda log: log.index <= end, core.raft_log.scan_store(start + 1))
+        return all(i.extensions != FENCE and own in (parse_release_entry(i) or [own]) for i in logs)
+    return False
