@@ -41,6 +41,7 @@ MAX_COMPARED = WINDOW // 2  # entries; the rest of the ring allows for the age o
 _DISTANCES = (MAX_COMPARED, 4096, 512, 64, 16, 4, 1, 0)
 _REPORT = struct.Struct(f">8Q{len(_DISTANCES)}I")
 _MODULUS = (1 << 30) - 35  # a prime
+_RESTORE_GAP = 1 << 23  # half of the indexes that a user's restore skips
 
 
 class Report(NamedTuple):
@@ -128,10 +129,14 @@ class ResultChecks:
 
     # ---- on the FSM thread ----
 
-    def start_at(self, meta: SnapshotMeta) -> None:
-        """Continue after a snapshot. One from elsewhere replaces the state, and ends findings."""
+    def start_at(self, meta: SnapshotMeta, *, has_label: bool = False) -> None:
+        """Continue after a snapshot. One from elsewhere replaces the state, and ends findings.
+
+        Under releases only a user's restore ends them, because a switch may spread a wrong state.
+        """
         if meta.index > self.record.highest and not meta.unsettled:
-            self._clear(meta.index)
+            is_restore = meta.index - self.record.highest > _RESTORE_GAP
+            self._clear(meta.index, keeps_findings=has_label and not is_restore)
         start = meta.index
         while start > meta.index - MAX_COMPARED and self.record.mark(start):
             start -= 1
@@ -139,10 +144,10 @@ class ResultChecks:
         self._is_replaying = meta.index < self.record.highest
         self._start, self._applied, self._answer = start, meta.index, None
 
-    def _clear(self, index: int) -> None:
+    def _clear(self, index: int, *, keeps_findings: bool = False) -> None:
         self._start, self._is_replaying = index, False
         self.replay.reset()
-        self.record.clear(index)
+        self.record.clear(index, keeps_findings=keeps_findings)
 
     def on_applied(
         self, logs: Sequence[Log], marks: list[int], is_awaited: Sequence[object]

@@ -876,7 +876,7 @@ def deploy(hosts, code, *names):
         hosts.write()
 
 
-@follows(_describe="log", REPAIR_ADVICE="snapshot backup restore")
+@follows(_describe="log", REPAIR_ADVICE="backup restore")
 def test_the_state_of_the_only_correct_server_is_restored(hosts):
     codes = [Counting, Doubling, Doubling]
     hosts.make_fsm = lambda: ExactlyOnce(codes.pop(0)())
@@ -885,9 +885,14 @@ def test_the_state_of_the_only_correct_server_is_restored(hosts):
 
     advice = message(hosts, "n1", "had one result on n1, another on n2 and n3")
     assert "row 0" in advice.run("log")
-    advice.run("snapshot")
-    deploy(hosts, Counting, "n1", "n2", "n3")
-    message(hosts, "n1", "on n1 and n3, another on n2").run("backup", "restore")
+    advice.run("backup")
+    codes += [Counting] * 3
+    hosts.check_out("correct")
+    for name in ("n1", "n2", "n3"):
+        hosts.stop(name)
+        hosts.start(name)
+        hosts.succeed(name, "raft ping")
+    advice.run("restore")
 
     hosts.assert_healthy()
 

@@ -1,6 +1,7 @@
 """Test what a deployment keeps on disk, and what an operator can get back from there."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -98,6 +99,18 @@ class Fixed(Ledger):
         return b" " + super().snapshot()  # like a new field, this shows even without data
 
 
+class Counting(Ledger):
+    def apply(self, log):
+        super().apply(log)
+        return len(self.rows)
+
+
+class Doubling(Fixed, Counting):
+    def apply(self, log):
+        super().apply(log)
+        return super().apply(log)
+
+
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("fix", [Fixed, Ledger], ids=["larger", "other file"])
 def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, count, fix):
@@ -118,16 +131,6 @@ def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, co
 
 
 def test_a_replay_that_changes_a_result_is_discarded(hosts, caplog):
-    class Counting(Ledger):
-        def apply(self, log):
-            super().apply(log)
-            return len(self.rows)
-
-    class Doubling(Fixed, Counting):
-        def apply(self, log):
-            super().apply(log)
-            return super().apply(log)
-
     form(hosts, 1, Counting)
     deploy(hosts, "b", Counting)
     hosts.write()
@@ -167,3 +170,27 @@ def test_a_snapshot_that_restore_has_refused_at_the_start_is_reported(hosts):
     deploy(hosts, "fixed")
     assert "Nothing is wrong" in hosts.succeed("n1", "raft doctor")
     assert rows_of(hosts) == [hosts.acknowledged]
+
+
+# ---- different results ----
+
+
+@pytest.mark.parametrize("end", ["restore", "accept-results"])
+def test_a_finding_and_the_right_state_outlast_switches(hosts, end):
+    codes = [Counting, Counting, Doubling]
+    form(hosts, 3, lambda: codes.pop(0)())
+    hosts.read("n1", "had one result on n1 and n2, another on n3")
+    for release in "bc":
+        deploy(hosts, release, Counting)
+    assert rows_of(hosts) == [2 * hosts.acknowledged] * 3
+    finding = hosts.read("n1", "had one result on n1 and n2, another on n3")
+    path = hosts.root / "n1" / re.search(r"before-switch/\S+raft", finding)[0]
+    hosts.crash("n3")
+    hosts.read("n1", "had one result on n1 and n2")
+
+    hosts.succeed("n1", f"raft restore {path}" if end == "restore" else "raft accept-results")
+
+    hosts.start("n3")
+    hosts.succeed("n3", "raft ping")
+    assert "Nothing is wrong" in hosts.succeed("n1", "raft doctor")
+    assert rows_of(hosts) == [hosts.acknowledged * (1 if end == "restore" else 2)] * 3

@@ -56,7 +56,9 @@ class ResultComparison:
             return
         reports = {h.id: r for h in core.peer_headers() if (r := Report.decode(h.results))}
         reports[core.local_id] = own
-        entry, marks = _find_dispute(reports)
+        # A switch makes the states equal, whichever was right. So only the operator ends a finding.
+        is_lasting = core.features.release.is_used
+        entry, marks = _find_dispute(reports, is_lasting=is_lasting)
         self._publish(entry, marks)
         for peer in core.peers():
             if peer.failures:
@@ -64,7 +66,7 @@ class ResultComparison:
         if (situation := (entry, set(reports))) != self._situation:  # as during a deployment
             self._situation, self._pause = situation, _MIN_PAUSE
             self._next_check_at = min(self._next_check_at, now + _MIN_PAUSE)
-        if is_refused or own.applied < self._verdict:
+        if is_refused or own.applied < self._verdict or (entry and is_lasting):
             return
         if self._check:
             self._await_answers(now, reports, entry, set(marks))
@@ -124,7 +126,8 @@ class ResultComparison:
 
     def _publish(self, entry: int, marks: dict[ServerID, int]) -> None:
         core = self._core
-        before, core.result_finding = core.result_finding, _describe(entry, marks) if entry else ""
+        finding = _describe(entry, marks, core.features.release.is_used) if entry else ""
+        before, core.result_finding = core.result_finding, finding
         if entry and core.result_finding != before:
             core.logger.error("%s", core.result_finding)
             for server_id in [i for i in marks if marks[i] != marks.get(core.local_id)]:
@@ -132,23 +135,30 @@ class ResultComparison:
                 core.emit(ReplicaDivergedObservation(server_id, entry))
 
 
-def _find_dispute(reports: Reports) -> tuple[int, dict[ServerID, int]]:
+def _find_dispute(reports: Reports, *, is_lasting: bool) -> tuple[int, dict[ServerID, int]]:
     """Return the first entry on which servers still disagree, and their marks of it."""
     for entry in sorted({each.disputed for each in reports.values()} - {NO_INDEX}):
         marks = {i: each.disputed_mark for i, each in reports.items() if each.disputed == entry}
-        if any(differ(*pair) for pair in combinations(marks.values(), 2)):
+        if is_lasting or any(differ(*pair) for pair in combinations(marks.values(), 2)):
             return entry, marks
     return NO_INDEX, {}
 
 
-def _describe(entry: int, marks: dict[ServerID, int]) -> str:
+def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> str:
     groups: dict[int, list[ServerID]] = {}
     for server_id in sorted(marks):
         groups.setdefault(marks[server_id], []).append(server_id)
     servers = ", another on ".join(" and ".join(each) for each in groups.values())
+    if len(groups) == 1:
+        servers += ", another elsewhere"
+    after_switch = (
+        " If a deployment has come since, it has given all servers the state of one. Each host then"
+        f" has its own in before-switch/disputed-{entry}.raft, which lacks the later writes."
+    )
     return (
         f"Entry {entry} had one result on {servers}, so their states seem to differ. They run"
         f" different code, or `apply` is not deterministic: `raft log {entry}` shows the command."
-        f" {REPAIR_ADVICE} If only the results differ, as by a host name, give the state machine a"
-        " `digest` method. `raft accept-results` ends this finding, and changes no state."
+        f" {REPAIR_ADVICE}{after_switch if uses_releases else ''} If only the results differ, as by"
+        " a host name, give the state machine a `digest` method. `raft accept-results` ends this"
+        " finding, and changes no state."
     )
