@@ -83,14 +83,12 @@ class CorruptionRemedy(Enum):
 def has_other_voters(core: Core) -> bool:
     """Return True if another voter exists that may have the data that this node has lost.
 
-    If the configuration is lost too, check whether this node has ever recorded another voter's data
-    directory.
+    The latest configuration may be among the lost data. A record of a voter's data directory shows
+    that, if it is newer than every readable configuration. An older one is of a former voter.
     """
-    members = core.membership.latest
-    return (
-        members.has_other_voter(core.local_id)
-        if members.servers
-        else bool(core.incarnations.records)
+    members, index = core.membership.latest, core.membership.latest_index
+    return members.has_other_voter(core.local_id) or any(
+        record.since > index or not members.servers for record in core.incarnations.records
     )
 
 

@@ -21,7 +21,7 @@ from raft.testing.simulation.fault_limits import (
 )
 from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.operations import Action, Operations, add_voter, transfer_to
-from raft.types import Configuration, LogType, ServerID
+from raft.types import Configuration, ServerID
 
 _PROPAGATION_SECONDS = 4.0  # fault-free seconds until all servers know of a restart or a new leader
 _SETUP_TIMEOUT = 4.0  # seconds allowed for one setup step before the trial is abandoned
@@ -296,8 +296,6 @@ class DataLossTrials(FaultGroup):
         logs = victim.disk.content.logs
         if not logs or (is_longer and len(voters) > 2):
             return False
-        if len(voters) == 2 and logs[max(logs)].type is LogType.CONFIGURATION:
-            return False  # without that entry it may be a sole voter, which refuses to start
         if is_longer or pick(2):
             victim.disk.corrupt_entry(max(logs))
         elif victim.disk.content.snapshots:

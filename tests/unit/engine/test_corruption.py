@@ -4,6 +4,8 @@ import io
 
 import pytest
 
+from raft.codec import dumps, pack_incarnation_records
+from raft.engine.disk_loss.incarnations import INCARNATION_RECORDS_KEY
 from raft.engine.inbox_messages import LogCorrupted, SnapshotTaken
 from raft.engine.log.corruption import CORRUPTION_KEY
 from raft.engine.roles.candidate import Candidate
@@ -15,6 +17,7 @@ from raft.futures import Future
 from raft.messages import (
     AppendEntriesRequest,
     InstallSnapshotRequest,
+    Note,
     TimeoutNowRequest,
 )
 from raft.testing.fsm import RecordedSnapshot
@@ -128,6 +131,41 @@ def test_without_another_voter_the_node_does_not_start_and_keeps_everything(runt
         ScriptedNode(runtime=runtime, store=store)
 
     assert store.last_index() == len(logs)
+
+
+def store_with_second_voter(runtime):
+    """The store of a first server, which has added n2 in entry 2 and recorded its disk."""
+    store = ScriptedStore(runtime)
+    store.store_logs([configuration_entry(1, 1, servers("n1"))])
+    store.store_logs([configuration_entry(2, 1, servers("n1", "n2"))])
+    HardState(1).save(store)
+    store.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records([Note("n2", "disk", 2)])))
+    return store
+
+
+def test_a_node_waits_for_the_voter_that_its_corrupt_entry_has_added(runtime):
+    store = store_with_second_voter(runtime)
+    spoil(store, 2)
+
+    node = ScriptedNode(runtime=runtime, store=store)
+    node.start(Follower)
+    runtime.advance(30 * node.core.config.heartbeat_timeout)
+
+    assert node.core.state.role is RaftState.FOLLOWER
+    resent = (configuration_entry(2, 1, servers("n1", "n2")),)
+    assert node.deliver(AppendEntriesRequest(header("n2"), 2, 1, 1, resent, 0)).response.success
+    assert node.core.corruption.is_intact()
+
+
+def test_a_sole_voter_does_not_wait_for_a_former_voter_that_it_has_a_record_of(runtime):
+    store = store_with_second_voter(runtime)
+    store.store_logs([configuration_entry(3, 1, servers("n1")), *entries(4, terms=(1, 1))])
+    spoil(store, 4)
+
+    with pytest.raises(LogCorruptError, match="entry 4"):
+        ScriptedNode(runtime=runtime, store=store)
+
+    assert store.last_index() == 5
 
 
 def test_a_first_entry_that_is_spoiled_names_nobody_who_could_help():

@@ -89,7 +89,7 @@ BUGS = (
         "lost members keep a server from starting",
         "8be7f14: without entry 1, or its snapshots, it took itself for the only voter",
         "store_recovery.has_other_voters",
-        "bool(core.incarnations.records)",
+        "record.since > index or not members.servers",
         "False",
         caught_by="tests/unit/engine/test_corruption.py::test_a_server_that_has_lost_the_members_knows_by_its_notes_that_there_are_others",
     ),
