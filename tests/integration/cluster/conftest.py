@@ -23,7 +23,7 @@ _VIRTUAL_TIME = {
     *("call", "departures", "elections", "exactly_once", "failing_commands", "failing_disk"),
     *("forgetful_voters", "isolation", "lost_snapshots", "membership", "peers", "preferred_leader"),
     *("replication", "restart", "result_checks", "snapshots_of_users", "transfer", "user_restore"),
-    "releases",
+    *("releases", "standby_hosts"),
 }
 
 

@@ -1,0 +1,31 @@
+"""Test replication, readmission and restarts while servers stand by for another release."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft.errors import NotAppliedError
+from raft.testing.cluster import wait_for
+from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.test_forgetful_voters import has_vote, wipe
+from tests.integration.cluster.test_releases import running
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_leader_that_stands_by_readmits_the_only_host_of_the_open_release():
+    with running() as site:
+        cluster, (first, second, replaced) = site.cluster, site
+        wait_for(lambda: all(len(m.node._core.incarnations.records) == 2 for m in site))
+        site.crash(*site)
+        site.deploy(first, "b")
+        site.deploy(second, "b")
+        with pytest.raises(NotAppliedError, match="stands by"):
+            cluster.leader().node.remove_server(replaced.id).result(ANSWER)
+
+        wipe(cluster, replaced)
+        site.deploy(replaced, "a")
+
+        site.await_states("active", "active", "standby")
+        assert site.write() == "b"
+        assert has_vote(first, replaced)
