@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raft.engine.log import size_index
 from raft.errors import NotAppliedError
 from raft.testing.cluster import wait_for
 from tests.integration.cluster.helpers import ANSWER
@@ -29,3 +30,18 @@ def test_a_leader_that_stands_by_readmits_the_only_host_of_the_open_release():
         site.await_states("active", "active", "standby")
         assert site.write() == "b"
         assert has_vote(first, replaced)
+
+
+def test_a_host_that_stands_by_limits_the_size_of_its_log(monkeypatch):
+    monkeypatch.setattr(size_index, "MIB", 1000)
+    with running(trailing_logs=1000) as site:
+        standby = site.cluster.followers()[0]
+        site.roll_out("b", [standby])
+        leader = site.cluster.leader()
+        for _ in range(60):
+            site.acknowledged.append(leader.node.call(b"x" * 1000, ANSWER))
+        wait_for(lambda: standby.node.last_index() == leader.node.last_index())
+
+        leader.node.snapshot().result(ANSWER)
+
+        wait_for(lambda: standby.logs.last_index() - standby.logs.first_index() < 35)
