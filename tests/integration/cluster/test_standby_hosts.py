@@ -6,10 +6,11 @@ import pytest
 
 from raft.engine.log import size_index
 from raft.errors import NotAppliedError
+from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from tests.integration.cluster.helpers import ANSWER
 from tests.integration.cluster.test_forgetful_voters import has_vote, wipe
-from tests.integration.cluster.test_releases import running
+from tests.integration.cluster.test_releases import running, state_of
 
 pytestmark = pytest.mark.slow
 
@@ -45,3 +46,26 @@ def test_a_host_that_stands_by_limits_the_size_of_its_log(monkeypatch):
         leader.node.snapshot().result(ANSWER)
 
         wait_for(lambda: standby.logs.last_index() - standby.logs.first_index() < 35)
+
+
+def test_a_leader_replaces_the_unreadable_snapshot_that_a_standby_host_needs(tmp_path):
+    with running(trailing_logs=1000, snapshot_interval=3600) as site:
+        cluster, (*others, late) = site.cluster, site
+        site.crash(*site)
+        for member in others:
+            member.snapshots = FileSnapshotStore(tmp_path / member.id, retain=5)
+            site.deploy(member, "a")
+        site.write()
+        for member in others:
+            member.node.snapshot().result(ANSWER)
+        older = set(tmp_path.glob("*/snapshots/*/state.bin"))
+        for member in others:
+            site.deploy(member, "b")
+        site.await_states("active", "active")
+        site.write()
+        for state in set(tmp_path.glob("*/snapshots/*/state.bin")) - older:
+            state.write_bytes(bytes(state.stat().st_size))
+
+        site.deploy(late, "b")
+
+        cluster.wait_for(lambda: state_of(late) == "active")
