@@ -273,7 +273,9 @@ def _start_persistent_machine(
     """Start from a snapshot, and restore it only if the machine's own state is behind it."""
     if persistent.covers(meta.last):
         _start_from(core, call, meta, read=False)
-        return
+        # Sealed state on disk may be from another release, whose `restore` may have converted it.
+        if not (core.features.release.is_inherited and persistent.skip_upto == meta.index):
+            return
     mark_restore_started(core.stable, meta.last)
     persistent.before_restore()  # if this restore fails, an older snapshot must be restored too
     _start_from(core, call, meta, read=True)

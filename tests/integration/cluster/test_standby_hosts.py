@@ -6,11 +6,12 @@ import pytest
 
 from raft.engine.log import size_index
 from raft.errors import NotAppliedError
+from raft.persistent import PersistentFSM
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from tests.integration.cluster.helpers import ANSWER
 from tests.integration.cluster.test_forgetful_voters import has_vote, wipe
-from tests.integration.cluster.test_releases import running, state_of
+from tests.integration.cluster.test_releases import Journal, running, state_of, unwrapped
 
 pytestmark = pytest.mark.slow
 
@@ -69,3 +70,25 @@ def test_a_leader_replaces_the_unreadable_snapshot_that_a_standby_host_needs(tmp
         site.deploy(late, "b")
 
         cluster.wait_for(lambda: state_of(late) == "active")
+
+
+def test_sealed_state_on_disk_is_restored_by_the_release_that_takes_it_over():
+    """A release that was never opened may have converted the files, and dropped data."""
+    disk = {"rows": [], "position": None}
+
+    class OnDisk(Journal, PersistentFSM):
+        def load_position(self):
+            self.rows = disk["rows"]
+            return disk["position"]
+
+        def store_position(self, position):
+            disk.update(rows=self.rows, position=position)
+
+    with running(1, wrap=unwrapped, kind=OnDisk) as site:
+        (member,) = site
+        site.cluster.stop(member)
+        disk["rows"] = []
+
+        site.deploy(member, "a", kind=OnDisk)
+
+        assert member.node.query(b"", ANSWER) == site.acknowledged
