@@ -4,14 +4,29 @@ from __future__ import annotations
 
 from raft.engine.core import Core
 from raft.engine.disk_loss.lost_writes import describe_lost_writes
-from raft.types import RaftState
+from raft.types import Configuration, RaftState, ServerID, ServerSuffrage
+
+
+def is_staging(configuration: Configuration, server_id: ServerID) -> bool:
+    """Return True if a member has the suffrage that a wiped voter has during its readmission."""
+    server = configuration.server(server_id)
+    return server is not None and server.suffrage is ServerSuffrage.STAGING
+
+
+def _awaits_promotion(core: Core) -> bool:
+    """Return True if a leader has demoted this server in order to readmit it."""
+    known, own = core.incarnations, core.local_id
+    # A user may bootstrap a server as staging too, but leaders keep records only of voters.
+    was_voter = known.admission.is_refused or known.admission.record is not None
+    is_staged = was_voter and is_staging(core.membership.latest, own)
+    return is_staged or known.pending_readmission() == own
 
 
 def is_vote_ignored(core: Core) -> bool:
     """Return True if this server is meant to vote, but the leader does not count its disk."""
     admission, members, own = core.incarnations.admission, core.membership, core.local_id
     if not members.latest.has_vote(own):
-        return core.incarnations.pending_readmission() == own
+        return _awaits_promotion(core)
     is_uncommitted = admission.was_refused and not members.committed.has_vote(own)
     is_ignored = admission.is_refused or is_uncommitted or core.epochs.is_rolled_back
     return is_ignored and core.state.role is not RaftState.LEADER
@@ -22,10 +37,9 @@ def wants_vote(core: Core) -> bool:
 
     After a rollback or lost writes, other disks may be wrong too, so a person must decide.
     """
-    known = core.incarnations
     return (
         # If this server has led to commit its own demotion, the others know its new disk already.
-        (known.admission.is_refused or known.pending_readmission() == core.local_id)
+        (core.incarnations.admission.is_refused or _awaits_promotion(core))
         and not core.replication_lag.is_far_behind()
         and (core.fsm.restores.failure is None or bool(core.fsm.standby()))
         and not (core.epochs.is_rolled_back or any(describe_lost_writes(core)))

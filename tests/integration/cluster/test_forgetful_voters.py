@@ -275,3 +275,31 @@ def test_a_demoted_server_that_is_wiped_is_ready_and_gets_no_vote():
 
         cluster.wait_for(member.node.is_ready)
         stays_so(cluster, "it has no vote", 10 * HEARTBEAT, lambda: not has_vote(leader, member))
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_readmission_outlasts_snapshots_and_restarts_unless_a_person_demotes(is_cancelled):
+    with Cluster(3) as cluster:
+        leader, wiped, other = settled(cluster)
+        readmissions = leader.node._core.leadership.changes._readmissions
+        choose = readmissions.next_change
+        readmissions.next_change = lambda: choose() if has_vote(leader, wiped) else None
+        restart_on(cluster, wiped)
+        cluster.wait_for(lambda: not has_vote(leader, wiped))
+        if is_cancelled:
+            leader.node.demote_voter(wiped.id).result(ANSWER)
+        apply_count(leader, 1, b"after the demotion")
+        cluster.assert_same_state()
+        for each in (wiped, other, leader):
+            each.node.snapshot().result(ANSWER)
+            cluster.stop(each)
+
+        for each in (wiped, other, leader):
+            cluster.restart(each)
+
+        apply_count(cluster.leader(), 1, b"after the restart")
+        cluster.assert_same_state()
+        cluster.wait_for(wiped.node.is_ready)
+        stays_so(
+            cluster, "its role", 10 * HEARTBEAT, lambda: has_vote(wiped, wiped) != is_cancelled
+        )

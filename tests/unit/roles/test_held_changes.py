@@ -11,7 +11,7 @@ from raft.errors import (
     NotLeaderError,
 )
 from raft.testing.script import servers
-from raft.types import ChangeKind
+from raft.types import ChangeKind, ServerSuffrage
 from tests.unit.roles.fixtures import TERM, THREE, LeaderHarness
 
 ADD, ADD_NONVOTER = ChangeKind.ADD_VOTER, ChangeKind.ADD_NONVOTER
@@ -166,7 +166,7 @@ def test_a_wiped_voter_catches_up_without_a_vote_and_then_counts(catch_up):
 
     future = leader.change(ADD, "n3", "n3:1", timeout=0.5 * catch_up, catch_up=catch_up)
 
-    assert (future.done(), members(leader)) == (False, servers("n1", "n2", nonvoters=["n3"]))
+    assert (future.done(), members(leader).server("n3").suffrage) == (False, ServerSuffrage.STAGING)
     leader.store("n3")
     assert (future.result(0), members(leader), counts(leader, "n3")) == (None, THREE, True)
 

@@ -31,7 +31,15 @@ from raft.errors import (
 )
 from raft.futures import IndexFuture
 from raft.runtime import Deadline
-from raft.types import NO_INDEX, ChangeKind, Configuration, LogType, ServerID
+from raft.types import (
+    NO_INDEX,
+    ChangeKind,
+    Configuration,
+    LogType,
+    Server,
+    ServerID,
+    ServerSuffrage,
+)
 
 # A new server fails to catch up after this many rounds of replication that each took longer than an
 # election timeout.
@@ -266,7 +274,9 @@ class MembershipChanges:
             )
             if message.catch_up and message.kind is ChangeKind.DEMOTE_VOTER:
                 # A readmitted server catches up at the address in the request.
-                return next_configuration(changed, NO_INDEX, ChangeKind.ADD_NONVOTER, *target)
+                moved = next_configuration(changed, NO_INDEX, ChangeKind.ADD_NONVOTER, *target)
+                staged = Server(*target, ServerSuffrage.STAGING)
+                return Configuration([staged if i.id == staged.id else i for i in moved.servers])
             return changed
         except RaftError as error:
             message.fail(error)

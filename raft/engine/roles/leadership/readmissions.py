@@ -1,12 +1,14 @@
 """Gives a wiped voter its vote back, once it has caught up and asks (`disk_loss/own_vote.py`).
 
-The voter is demoted and then promoted, which is as safe as removing it and adding it again. The
-demotion's entry names it, so that another leader can finish the work.
+The voter is demoted and then promoted, which is as safe as removing it and adding it again. In
+between, its suffrage is `STAGING`, so that another leader can finish the work, even from a
+snapshot. The demotion's entry also names it, which is all that 0.4.0 writes and reads.
 """
 
 from __future__ import annotations
 
 from raft.engine.core import Core
+from raft.engine.disk_loss.own_vote import is_staging
 from raft.engine.inbox_messages import ChangeConfiguration
 from raft.engine.roles.leadership.peers import Peers
 from raft.futures import IndexFuture
@@ -32,6 +34,7 @@ class Readmissions:
             if counting < members.latest.quorum() or core.incarnations.is_distrusted(server.id):
                 continue
             is_demoted = server.id in self.demoted and not members.latest.has_vote(server.id)
+            is_demoted |= is_staging(members.latest, server.id)
             if server.id in self._peers.voters.excluded and disk not in self._readmitted:
                 self._readmitted.add(disk)
                 self.demoted.add(server.id)
