@@ -19,6 +19,7 @@ from raft.node import Raft
 _PROCESS_EXIT_GRACE = 1.0  # seconds that a disconnected client has to exit or to reconnect
 _CATCH_UP_TIMEOUT = 10.0  # seconds to wait for the node to apply the committed log
 _RETRY_DELAY = 0.2  # seconds before a failed farewell is sent again
+_NOTICE_TIMEOUTS = 4  # election timeouts for which a stop waits for its notice to be applied
 
 
 class DepartureReporter:
@@ -35,6 +36,14 @@ class DepartureReporter:
     def close(self) -> None:
         """Stop waiting for exits, and stop retrying."""
         self._closed.set()
+
+    def announce_stop(self) -> None:
+        """Tell the other servers that this node's clients may outlive its silence. Blocks."""
+        core = internals_of(self._node)
+        if core.features.shared_fsm and (notice := core.features.shared_fsm.stop_notice()):
+            with suppress(RaftError, TimeoutError):  # the stop may then be taken for a loss
+                if len(self._node.get_configuration().result().servers) > 1:
+                    self._node.call(notice, _NOTICE_TIMEOUTS * core.config.election_timeout)
 
     def report(self, process: PeerProcess, sessions: list[bytes]) -> None:
         """Send each machine's `farewell` for the sessions of a closed connection. Blocks.

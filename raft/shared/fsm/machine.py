@@ -47,6 +47,8 @@ from raft.shared.fsm.commands import (
     HitMovingWindow,
     RaiseVersion,
     ReleaseLeases,
+    RenewWorker,
+    SetKeys,
     StartRun,
     StartRuns,
     encode,
@@ -73,6 +75,9 @@ _ENCODED_HIT_NAME = dump_value("hit")
 _ENCODED_STARTS_NAME = dump_value("starts")
 # The bytes with which all commands of one kind begin.
 _START_HEAD, _STARTS_HEAD, _EXCHANGE_HEAD = map(head_of, (StartRun, StartRuns, ExchangeWork))
+_RENEW_HEAD = head_of(RenewWorker)
+# The key that a node sets at a clean stop, and its TTL in seconds, which covers a worker's lease.
+_STOP_NAMESPACE, _STOP_KEY, _STOP_TTL = "restarts", "latest", 15.0
 _MAX_HITS = 1_000_000  # limit per rate-limit command, because every server stores each hit
 _MAX_TICK_INTERVAL = 10 * 10**9  # maximum nanoseconds between log entries while a timer is pending
 
@@ -107,6 +112,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         self._reset_state(Keyspace(LogClock(), 0))
         self.has_application = fsm is not None
         self._has_shared_client = False  # True once a client of this node sends a shared command
+        self._has_worker_client = False  # likewise for a heartbeat; a standby's state is stale
         # Command prefixes of the enabled versions.
         self._enabled_prefixes: tuple[bytes, ...] = (V1_PREFIX,)
 
@@ -266,6 +272,8 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         self._has_shared_client = self._has_shared_client or command.startswith(
             SHARED_COMMAND_PREFIX
         )
+        if command.startswith(_RENEW_HEAD):
+            self._has_worker_client = True
         if command.startswith(_START_HEAD) and self.run_queries.has_idle_worker():
             with suppress(RaftError, TypeError, ValueError):  # `apply` reports a malformed command
                 start = StartRun(*_fields_of(command))
@@ -323,10 +331,29 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         Returns `b""` if no lease can be shortened. The command is a no-op on a version 1 server, so
         it is safe to append to any log.
         """
-        is_needed = any(
-            worker.due > worker.heard + MIN_OWNERSHIP_NS for worker in self.runs.workers_of(who)
-        )
+        workers = self.runs.workers_of(who)
+        if self._may_be_restarting(who) and not all(worker.home for worker in workers):
+            return b""
+        is_needed = any(worker.due > worker.heard + MIN_OWNERSHIP_NS for worker in workers)
         return encode(ReleaseLeases(who, UNREACHABLE_MARKER)) if is_needed else b""
+
+    def stop_notice(self) -> bytes:
+        """Return the command that lets workers keep their leases while their node restarts.
+
+        It sets an ordinary key, which every release can apply, and every later leader can read.
+        """
+        workers = list(self.runs.store.workers.values())
+        if self._has_worker_client or not all(worker.home for worker in workers):
+            return encode(SetKeys(_STOP_NAMESPACE, {_STOP_KEY: dump_value(None)}, _STOP_TTL, None))
+        return b""
+
+    def _may_be_restarting(self, who: bytes) -> bool:
+        """Return True for a server that has passed on no heartbeat since the last stop notice.
+
+        Any node's notice counts: if all nodes stop, the last ones have no quorum for their own.
+        """
+        notice, is_server = self.keyspace.find(_STOP_NAMESPACE, _STOP_KEY), b"/" not in who
+        return is_server and notice.version > self.runs.last_heartbeats.get(who, 0)
 
     def functions(self) -> dict[str, dict[str, Any]]:
         """Return the statistics for the metrics, in which a due time counts as a ready run.

@@ -96,6 +96,9 @@ class RunCommandHandler:
         # idle worker.
         self.pending_wakeups = 0
         self.finished_runs: list[RunRecord] = []  # runs that the current command has finished
+        # By server, the version of the last `RenewWorker` from one of its clients. Snapshots omit
+        # it, so no command may depend on it.
+        self.last_heartbeats: dict[bytes, int] = {}
 
     # ---- commands from clients ----
 
@@ -366,7 +369,10 @@ class RunCommandHandler:
         if number >= 0:
             raise ValueError("the number of a worker is below 0")
         session = self.keyspace.caller_session
-        for other in self.workers_of(session.partition(b"/")[0]) if node_process else ():
+        server = session.partition(b"/")[0]
+        if not node_process:
+            self.last_heartbeats[server] = self.keyspace.version
+        for other in self.workers_of(server) if node_process else ():
             if other.home not in (0, node_process):
                 self._shorten_lease(other)
         self._renew_lease(

@@ -23,6 +23,7 @@ class RunPool:
         self._thread_count = self._wanted_threads = 0
         self._owned: set[Attempt] = set()  # from the claim until the report has been applied
         self._reserved = 0  # by how many runs the commands in flight may increase `_owned`
+        self._reserved_at: dict[int, float] = {}  # when each of these began, by sending thread
         self._unstarted: deque[Attempt] = deque()
         self._idle: list[Gate] = []
         self._is_waking = False  # True until the idle thread that was woken last has looked around
@@ -34,6 +35,11 @@ class RunPool:
         """Return the numbers of the runs that this worker owns."""
         with self._lock:
             return [attempt.run.number for attempt in self._owned]
+
+    def has_reservation_before(self, time: float) -> bool:
+        """Return True if a command that began before a `THREADS.elapsed` time is unanswered."""
+        with self._lock:
+            return any(began < time for began in self._reserved_at.values())
 
     def resize(self, count: int, *, is_spare: bool = False) -> None:
         """Start threads until there are `count`, or let the surplus ones end when they are free."""
@@ -72,18 +78,21 @@ class RunPool:
             free = max(0, self._free_threads() + reported)
             count = free if most is None else min(free, most)
             self._reserved += count - reported
+            self._reserved_at[threading.get_ident()] = THREADS.elapsed()
             return count
 
     def cancel(self, reserved: int, reported: int) -> None:
         """End a reservation whose command has failed."""
         with self._lock:
             self._reserved -= reserved - reported
+            del self._reserved_at[threading.get_ident()]
             self._wake_one()
 
     def settle(self, reserved: int, reported: Sequence[Attempt], claimed: list[Attempt]) -> None:
         """End a reservation: release the runs that were reported, and begin the claimed ones."""
         with self._lock:
             self._reserved -= reserved - len(reported)
+            del self._reserved_at[threading.get_ident()]
             self._owned.difference_update(reported)
             self._owned.update(claimed)
             self._unstarted += claimed

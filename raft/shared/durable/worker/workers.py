@@ -8,7 +8,8 @@ neighbors, a worker executes only one *suspect* at a time: a run that may have c
 
 A worker's lease lasts 15 s. It shrinks to two seconds if the worker's host is unreachable for two
 seconds, its connection closed and its process cannot be observed, or the node that embedded it
-restarted. Locks are never shortened this way, because their owners rely on the full TTL.
+restarted. Locks are never shortened this way, because their owners rely on the full TTL. A node
+that stops cleanly announces it, so that its silence shortens no lease (`SharedFSM.stop_notice`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from typing import Any
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
-from raft.runtime import THREADS, Throttle, after_fork_in_child, start_thread
+from raft.runtime import THREADS, Deadline, Throttle, after_fork_in_child, start_thread
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, nanoseconds
 from raft.shared.durable.blocking import process_wait_handlers, wait_handler
@@ -253,6 +254,7 @@ class Worker:
                 if new := {name: found[name] for name in found.keys() - self.functions.keys()}:
                     self._examine(new)
                 self.functions = self.functions | found
+                self._wait_for_claims()
                 self._renew_lease()
                 self._check_version()
                 self._registered.set()
@@ -264,6 +266,15 @@ class Worker:
                 RemoveWorker(self._worker_id), within=_DEREGISTER_TIMEOUT
             )
         self._deregistered.set()
+
+    def _wait_for_claims(self) -> None:
+        """Wait for the claims in flight, whose responses a restart of the node may have delayed.
+
+        A heartbeat that overtook such a response would give the claimed run up.
+        """
+        began, deadline = THREADS.elapsed(), Deadline(THREADS, _WORKER_LEASE_TTL)
+        while self._pool.has_reservation_before(began) and not deadline.is_over():
+            self._deregistered.wait(_RETRY_DELAY)
 
     def _check_version(self) -> None:
         """Activate version 4 if all voters support it, and tell the courier whether to use it."""
