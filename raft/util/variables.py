@@ -5,6 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 QUOTES = ('"', "'")
+SERVICE_VARIABLES = (
+    "RAFT_APP",
+    "RAFT_AUTHORIZE",
+    "RAFT_CLIENTS",
+    "RAFT_CONFIG",
+    "RAFT_HEALTH",
+    "RAFT_LISTEN",
+    "RAFT_MAX_BACKUP_AGE",
+    "RAFT_METRICS",
+    "RAFT_PRIORITY",
+    "RAFT_RELEASE",
+    "RAFT_REMOVE_DEAD_AFTER",
+    "RAFT_SOCKET",
+    "RAFT_SQL_MAX_STEPS",
+    "RAFT_TLS",
+    "RAFT_WEB_TOKEN",
+)
+"""All RAFT_ variables that configure a node, a client or a command, as in the manual's table."""
 
 
 def unquote(text: str) -> str:
