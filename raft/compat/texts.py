@@ -36,6 +36,9 @@ FAILING_STEP = "\nThe failing step is '{}'."
 FAILING_STEP_PATTERN = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
 """Matches `FAILING_STEP`, and captures the step's position and name."""
 
+SNAPSHOT_FAILED = "The last snapshot of this server failed"
+"""The start of a finding that a standby server looks for in its leader's header."""
+
 
 def names_a_leader(rejection: str) -> bool:
     """Return True if a vote was rejected because the voter has a leader."""

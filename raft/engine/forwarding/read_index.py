@@ -52,7 +52,7 @@ class FollowerReads:
             self._fail_pending_reads()
 
     def wake(self) -> None:
-        """Retry the waiting reads now, because a leader has been found."""
+        """Retry the waiting reads now, because a leader has been found or the node stands by."""
         self._wakeup.open()
 
     def stop(self) -> None:
@@ -60,14 +60,17 @@ class FollowerReads:
         self._stopped = True
         self._wakeup.open()
 
-    def run(self) -> None:
-        """Run the read thread's main loop until `stop` is called."""
+    def run(self, on_idle: Callable[[], float | None] = lambda: None) -> None:
+        """Run the read thread's main loop until `stop` is called.
+
+        `on_idle` is called while no reader waits, and returns the seconds until it is due again.
+        """
         while not self._stopped:
             # Collect the readers before sending the request. The read index in the response is not
             # valid for readers that arrive after the request was sent.
             readers = drain(self._readers)
             if not readers:
-                self._wakeup.wait()
+                self._wakeup.wait(on_idle())
             elif not self._request_read_index(readers):
                 self._wakeup.wait(_RETRY_DELAY)
         self._fail_pending_reads()

@@ -25,6 +25,7 @@ def test_ping_fails_until_a_broken_snapshot_is_fixed_under_the_old_name(hosts):
     deploy(hosts, "b", "n2")
     hosts.read("n2", "deploy the fix there with RAFT_RELEASE=a")
     hosts.read("n2", "is not complete", "raft ping")
+    assert not hosts.nodes["n2"].is_ready()
 
     deploy(hosts, "a", "n3")
 

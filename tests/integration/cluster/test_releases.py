@@ -537,7 +537,9 @@ def test_the_old_release_reopens_if_its_snapshot_fails_and_tries_again():
     with running() as site:
         n1, n2, n3 = site
         n3.fsm.fsm.snapshot = lambda: 1 / 0
-        site.roll_out("b", [n1, n2])
+        site.roll_out("b", [n1])
+        site.deploy(n2, "b")
+        stays_so(site.cluster, "the rollout waits", 10 * HEARTBEAT, lambda: not n2.node.is_ready())
         wait_for(lambda: "switch to release b has failed" in findings(n3))
         assert site.write() == "a"
         del n3.fsm.fsm.snapshot
@@ -562,7 +564,8 @@ def test_a_slow_switch_is_given_up_only_without_progress(shows_progress, caplog)
     with running() as site:
         n1, n2, n3 = site
         site.acknowledged.append(n3.node.call(b"x" * 700_000))
-        site.roll_out("b", [n1, n2], kind=Slow)
+        site.roll_out("b", [n1], kind=Slow)
+        site.deploy(n2, "b", Slow)
         wait_for(lambda: state_of(n1) == "active", 30)
         assert ("made no progress" in caplog.text) is not shows_progress
         assert len(restores) == (2 if shows_progress else 4)

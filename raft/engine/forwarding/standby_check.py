@@ -1,0 +1,42 @@
+"""Asks the leader whether a server that stands by may call itself ready.
+
+A rollout replaces the next host as soon as this one is ready, and that host may be the last with
+the state. Only the leader knows how far the switch has come (`Deployments.reason_not_ready`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from raft.compat.texts import SNAPSHOT_FAILED
+from raft.config import Config
+from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.fsm.releases import Report
+from raft.errors import RaftError
+
+_POLL_FRACTION = 0.1  # of `heartbeat_timeout`
+
+
+class StandbyCheck:
+    """Polls on the read thread, which has no readers while the server stands by."""
+
+    def __init__(self, config: Config, leader: LeaderClient, report: Callable[[], Report]) -> None:
+        self._config, self._leader, self._report = config, leader, report
+        # The leader's latest objection, or None until it has answered. Any thread may read it.
+        self.objection: str | None = None if leader.supports_forwarding() else ""
+
+    def poll(self) -> float | None:
+        """Ask once, and return the seconds until the next time. None means "until woken"."""
+        report = self._report()
+        if report.state != "standby" or report.is_stopping:
+            self.objection = None
+            return None
+        with suppress(RaftError, OSError):
+            response = self._leader.read_index(report.encode())
+            if response.index and SNAPSHOT_FAILED in response.header.troubles:
+                # No switch can succeed. A leader of 0.4.0 never objects, but reports this.
+                self.objection = f"the last snapshot of {response.header.id} has failed"
+            elif response.index or response.reason:
+                self.objection = response.reason
+        return _POLL_FRACTION * self._config.heartbeat_timeout
