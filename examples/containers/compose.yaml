@@ -14,7 +14,7 @@ x-image: &image
 
 x-node: &node
   <<: *image
-  stop_grace_period: 30s
+  stop_grace_period: 6m  # a node may have to hand a large state over
   healthcheck:
     test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8080/readyz')"]
     interval: 10s

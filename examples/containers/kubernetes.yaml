@@ -49,7 +49,7 @@ spec:
     metadata:
       labels: {app: raft}
     spec:
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 360  # a node may have to hand a large state over
       enableServiceLinks: false  # they would add variables that begin with RAFT_
       automountServiceAccountToken: false
       securityContext:

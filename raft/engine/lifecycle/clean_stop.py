@@ -9,20 +9,24 @@ from raft.engine.fsm.releases import SEALED
 from raft.engine.inbox_messages import ReportChanged
 from raft.errors import RaftError
 from raft.futures import SnapshotFuture
-from raft.runtime import Deadline
 
 _POLL_INTERVAL = 0.02  # seconds
 _LEADER_TIMEOUTS = 4  # election timeouts to wait for a leader
+# Multiplies `shutdown_timeout` while the next release may need this server's sealed state. Giving
+# up is no better than being killed then, because the old code must run again either way.
+_SEALED_FACTOR = 30
 
 
-def ask_to_stop(core: Core) -> None:
-    """Wait until the leader has sealed the release, or has found that it need not."""
+def ask_to_stop(core: Core, began: float) -> None:
+    """Wait until the others have the sealed state, or the leader has found that they need none."""
     release, runtime = core.features.release, core.runtime
     release.is_stopping = True
     core.inbox.post(ReportChanged())
-    deadline = Deadline(runtime, core.config.shutdown_timeout)
-    answered_at = runtime.monotonic()
-    while not deadline.is_over():
+    answered_at = began
+    # The leader sends the sealed state. If its snapshot costs an election, it must stay for that.
+    may_be_sender = core.snapshotter.is_busy()
+    while _may_wait(core, began, began):
+        may_be_sender |= core.leader_client.is_local_leader()
         if not core.state.published().configuration.has_vote(core.local_id):
             return
         try:
@@ -31,8 +35,10 @@ def ask_to_stop(core: Core) -> None:
             answered_at = runtime.monotonic()
         except (RaftError, OSError):
             is_at_end = core.state.applied_index >= core.state.published().last_log.index
-            if release.label == SEALED and is_at_end:
+            if release.label == SEALED and is_at_end and not may_be_sender:
                 return
+            if release.label == SEALED and core.snapshotter.was_taking(answered_at):
+                answered_at = runtime.monotonic()
             if runtime.monotonic() > answered_at + _LEADER_TIMEOUTS * core.config.election_timeout:
                 break
         if core.main_exited.wait(_POLL_INTERVAL):
@@ -45,32 +51,40 @@ def ask_to_stop(core: Core) -> None:
         )
 
 
-def save_state(core: Core, future: SnapshotFuture) -> None:
+def _may_wait(core: Core, began: float, progress_at: float) -> bool:
+    """Return True until the stop, which `began` at that time, has waited long enough."""
+    release, timeout = core.features.release, core.config.shutdown_timeout
+    is_needed = release.label == SEALED and not (release.is_inherited or core.fsm.standby())
+    end = began + _SEALED_FACTOR * timeout if is_needed else began
+    return core.runtime.monotonic() < max(end, progress_at + timeout)
+
+
+def save_state(core: Core, future: SnapshotFuture, began: float) -> None:
     """Take a snapshot, which the next release restores: as its state, or else as a rehearsal."""
     release, snapshotter = core.features.release, core.snapshotter
     if not release.label or core.fsm.restores.failure is not None:
         return
-    _wait_for_snapshots(core)
+    _wait_for_snapshots(core, began)
     if release.label == SEALED:
         is_saved = core.state.published().last_snapshot.index >= release.since
     else:
         is_saved = core.fsm.persistent is not None
     if not is_saved:
         snapshotter.request(future)
-        _wait_for_snapshots(core)
+        _wait_for_snapshots(core, began)
         with suppress(TimeoutError):
             is_saved = future.exception(0) is None
     if is_saved:  # no replay will need a hash of the state, for which `snapshot` is called again
         core.fsm.checks.replay.has_acknowledged = False
-    elif snapshotter.failure:
-        core.logger.warning("failed to take a snapshot at the stop error=%s", snapshotter.failure)
+    elif error := "it outlasted shutdown_timeout" if snapshotter.is_busy() else snapshotter.failure:
+        core.logger.warning("failed to take a snapshot at the stop error=%s", error)
 
 
-def _wait_for_snapshots(core: Core) -> None:
-    """Wait for the snapshot thread, until it has written nothing for `shutdown_timeout`."""
+def _wait_for_snapshots(core: Core, began: float) -> None:
+    """Wait for the snapshot thread, until it has written nothing for too long."""
     snapshotter, written = core.snapshotter, -1
     while written != (written := snapshotter.written_bytes):
-        deadline = Deadline(core.runtime, core.config.shutdown_timeout)
-        while not deadline.is_over():
+        progress_at = core.runtime.monotonic()
+        while _may_wait(core, began, progress_at):
             if not snapshotter.is_busy() or core.main_exited.wait(_POLL_INTERVAL):
                 return

@@ -571,6 +571,34 @@ def test_a_slow_switch_is_given_up_only_without_progress(shows_progress, caplog)
         assert len(restores) == (2 if shows_progress else 4)
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_stop_waits_for_a_slow_snapshot_of_sealed_state_and_hands_it_over(count):
+    with running(count, shutdown_timeout=2 * HEARTBEAT) as site:
+        *others, last = site
+        for member, name in zip(others, "bc", strict=False):
+            site.roll_out(name, [member])
+        snapshot = last.fsm.fsm.snapshot
+        last.fsm.fsm.snapshot = lambda: time.sleep(20 * HEARTBEAT) or snapshot()
+
+        site.cluster.stop(last)
+
+        site.deploy(others[-1] if others else last, "b")
+        assert site.write() == "b"
+
+
+def test_a_stop_does_not_wait_long_for_a_voter_that_cannot_store_the_sealed_state():
+    with running() as site:
+        n1, n2, n3 = site
+        site.roll_out("b", [n1])
+        site.roll_out("c", [n2])
+        n1.snapshots.create = lambda *_, **__: 1 / 0
+
+        n3.node.shutdown().result(60 * HEARTBEAT)
+
+        del n1.snapshots.create
+        site.roll_out("c", [n3])
+
+
 def test_a_lower_version_of_the_machine_refuses_to_start():
     class Versioned(Journal, VersionedFSM):
         version, used = 1, 0
