@@ -16,6 +16,7 @@ ROLLBACK_CHANCE = 0.4
 CRASH_CHANCE = 0.2  # that a server is killed for its restart, and not stopped
 FAULT_CHANCE = 0.3  # of a kill or a partition after a step of a rolling deployment
 ADVICE = re.compile(r"Run (\S+) once more on one host")
+NO_MAJORITY = re.compile(r"Deploy one release on \d+ voters(?:, or release (\S+) on one)?")
 
 
 class ReleaseNemesis(Nemesis):
@@ -55,6 +56,8 @@ class ReleaseNemesis(Nemesis):
             if (leader := self._world.leader()) and _is_active(leader):
                 return True
             self._follow_advice()
+            if leader:
+                self._end_wait_for_majority(leader)
             return False
 
         self._world.wait_for("an open release", is_serving, HEAL_SECONDS)
@@ -89,6 +92,15 @@ class ReleaseNemesis(Nemesis):
             server.stop()
             self._start_with(server, self._chance.choice(names))
             self._pause.wait(self._longest)
+
+    def _end_wait_for_majority(self, leader: ServerProcess) -> None:
+        """If no release has a majority, take a step on one of the ways that the leader names."""
+        if found := NO_MAJORITY.search(leader.ask({"do": "explain"}).get("ok", "")):
+            release = self._chance.choice([self._deployed[-1], found[1] or self._deployed[-1]])
+            if others := [each for each in self._servers if each.release != release]:
+                self.counts["advice_followed"] += 1
+                (server := self._chance.choice(others)).stop()
+                self._start_with(server, release)
 
     def _next_release(self) -> str:
         is_rollback = len(self._deployed) > 1 and self._chance.random() < ROLLBACK_CHANCE
