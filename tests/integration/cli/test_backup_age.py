@@ -166,6 +166,7 @@ def test_doctor_complains_once_when_the_last_backup_exceeds_the_limit(hosts):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unit_release")
 def test_the_recipe_fetches_a_backup_from_a_host_that_is_up_and_keeps_48(hosts):
     hosts.form(1)
     (script,) = re.findall(r"```sh\n( +#!/bin/sh.*?)```", GUIDE.read_text(), re.DOTALL)
