@@ -35,7 +35,7 @@ from raft.engine.disk_loss.commit_history import CommitHistory
 from raft.engine.disk_loss.incarnations import load_incarnation
 from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.marks import RAISED, differ
-from raft.engine.fsm.releases import OtherReleaseError, parse_release_entry
+from raft.engine.fsm.releases import RELEASE_KEY, OtherReleaseError, parse_release_entry
 from raft.engine.fsm.state_machine import StateMachine, release_view
 from raft.engine.fsm.streams import RestoreReader
 from raft.engine.fsm.thread import Caller
@@ -43,7 +43,7 @@ from raft.engine.lifecycle.interception import NodeArguments, intercepted
 from raft.engine.lifecycle.recovery import apply_log, offline_machine
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.snapshotting.writer import persist, write_snapshot
-from raft.engine.state import load_cluster_id
+from raft.engine.state import load_cluster_id, read_value
 from raft.errors import RaftError, SnapshotError, StoreLockedError, describe_error
 from raft.interfaces import FSM, fsm_layers
 from raft.ipc.backup_client import open_stored_snapshot
@@ -75,6 +75,7 @@ class _Source(NamedTuple):
     is_folder: bool = False
     release: str | None = ""  # the one that is open at the end of the log; None if it is unknown
     applied: int = NO_INDEX  # by the node
+    record: bytes = b""  # the value of `RELEASE_KEY` in a folder
 
 
 def save_earlier_state(
@@ -103,7 +104,7 @@ def save_earlier_state(
             opened.callback(base[1].close)
         if base is None or base[0].index < end:
             store = FileSnapshotStore(scratch)
-            call, machine = opened.enter_context(offline_machine(config, fsm, store))
+            call, machine = opened.enter_context(offline_machine(config, fsm, store, source.record))
             # `_check_history` looks at earlier entries, and an entry that aborts SQL comes later.
             first = base[0].index - MAX_BATCH_ENTRIES if base else 1
             log = _copy_log(source.log, first, source.log.last if machine.sql else end, scratch)
@@ -230,7 +231,8 @@ def _open_folder(folder: Path, opened: ExitStack) -> _Source:
 
     bases = {meta.index: partial(snapshots.open, meta.id) for meta in reversed(settled)}
     committed, cluster_id = CommittedLog(first, last, read), load_cluster_id(stable) or ""
-    return _Source(committed, cluster_id, {NO_INDEX: lambda: None, **bases}, is_folder=True)
+    source = _Source(committed, cluster_id, {NO_INDEX: lambda: None, **bases}, is_folder=True)
+    return source._replace(record=read_value(stable, RELEASE_KEY, bytes, b""))
 
 
 def _find_end(source: _Source, before: int | datetime) -> tuple[int, list[str]]:
@@ -352,7 +354,8 @@ def _naming_the_release() -> Iterator[None]:
         raise RaftError(
             f"release {error.label} has applied the log from entry {error.index}. Run this with"
             f" that code, and RAFT_RELEASE={error.label}. If the replay crosses a deployment, first"
-            f" save the state with --before {error.index}, and continue from that file with --from"
+            f" save the state with the earlier code and --before {error.index}. Then pass that file"
+            " to --from, on a host whose node is running and has the rest of the log"
         ) from None
 
 

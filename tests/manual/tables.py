@@ -96,7 +96,7 @@ FOREIGN_VARIABLES = re.compile(
 )
 # Strings that are no variables: placeholders in `--help`, HTTP methods and the like.
 NOT_VARIABLES = re.compile(
-    r"BACKUP|COMMAND|FILE|LOCK|NAME|SOCKET|STEP|VALUE|OPTIONS|POST|UTC|OPERATOR_TOKEN"
+    r"NFKC|BACKUP|COMMAND|FILE|LOCK|NAME|SOCKET|STEP|VALUE|OPTIONS|POST|UTC|OPERATOR_TOKEN"
 )
 # Strings that are no metrics: files, loggers, Django's checks, and spans with their attributes.
 NOT_METRICS = re.compile(

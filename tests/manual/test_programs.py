@@ -42,7 +42,8 @@ PROGRAMS = {
     },
     "e2e/processes/test_web_guides.py": {"servers.md": ["# visits.py"], "asyncio.md": ["# api.py"]},
     "e2e/processes/test_web_servers.py": {"servers.md": ["# app.py", "# gunicorn.conf.py"]},
-    "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup", "recover_cluster"]},
+    "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup"]},
+    "integration/cli/test_recovery_guide.py": {"backup.md": ["recover_cluster"]},
     "integration/contrib/test_pytest.py": {
         "testing.md": ["# conftest.py", "# test_web.py", "# test_determinism.py"],
         "testing-shared.md": [

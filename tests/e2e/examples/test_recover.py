@@ -4,12 +4,14 @@ import json
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from examples.counter import Counter
 from examples.kv.tour import free_address
+from raft import Config
 from raft.folder import open_node
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -37,10 +39,11 @@ def members(tmp_path):
     return members
 
 
-def test_the_survivor_continues_alone_only_after_yes(tmp_path, members):
+def test_the_survivor_continues_alone_only_after_yes(tmp_path, members, unit_release):
+    start = partial(open_node, config=Config("any", release=unit_release))
     with ExitStack() as stack:
         nodes = [
-            stack.enter_context(open_node(tmp_path / name, Counter(), name, members))
+            stack.enter_context(start(tmp_path / name, Counter(), name, members))
             for name in members
         ]
         assert nodes[0].call(b"3", TIMEOUT) == 3
@@ -52,7 +55,7 @@ def test_the_survivor_continues_alone_only_after_yes(tmp_path, members):
     assert recovered.splitlines()[:3] == report.splitlines()[:3]
     assert "Recovered." in recovered
 
-    with open_node(tmp_path / "n1", Counter(), "n1", {"n1": members["n1"]}) as node:
+    with start(tmp_path / "n1", Counter(), "n1", {"n1": members["n1"]}) as node:
         assert node.call(b"4", TIMEOUT) == 7
 
 

@@ -119,6 +119,8 @@ TOPICS = {
     "old-releases": "[upgrading] ## Upgrading from 0.0.x\n",
     "change the secret": "[security] ### Change the secret\n",
     "change": "[security] ### Change the secret\n",
+    "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
+    "recovering in containers": "[backup] ### Recovering in containers\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "reverting a mistake": "[backup] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",

@@ -383,7 +383,7 @@ def test_recover_is_for_a_service_that_was_stopped(
 
         assert main(["recover", app.replace("make_node", "bind")]) == 1
 
-    assert capsys.readouterr().err.endswith(". Stop this service first\n")
+    assert ". Stop this service first. In a container, see" in capsys.readouterr().err
 
 
 @pytest.mark.slow

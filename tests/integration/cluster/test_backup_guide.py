@@ -1,4 +1,4 @@
-"""Run the programs in docs/backup.md exactly as printed."""
+"""Run the backup program in docs/backup.md exactly as printed."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import BinaryIO
 
 import pytest
 
-from raft import Log, Raft
+from raft import Config, Log, Raft
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.transport import InmemTransport
 
 GUIDE = Path(__file__).parents[3] / "docs" / "backup.md"
-ADDRESS = "10.0.0.1:7000"  # the page's; nothing dials it, because the transport is in memory
+ADDRESS = "10.0.0.1:7000"  # nothing dials it, because the transport is in memory
 
 
 class Shop:
@@ -42,28 +42,19 @@ def program(word: str) -> str:
     return found
 
 
-def start() -> Raft:
+def start(release: str) -> Raft:
     transport = InmemTransport(ADDRESS)
-    return open_node("data/n1", ExactlyOnce(Shop()), "n1", {"n1": ADDRESS}, transport=transport)
+    config = Config("n1", release=release)
+    return open_node(
+        "data/n1", ExactlyOnce(Shop()), "n1", {"n1": ADDRESS}, config=config, transport=transport
+    )
 
 
-def test_a_backup_is_saved_and_restored() -> None:
-    with start() as node:
+def test_a_backup_is_saved_and_restored(unit_release: str) -> None:
+    with start(unit_release) as node:
         assert node.call(b"buy", timeout=20) == 1
 
         exec(program("save_backup"), {"node": node})
 
         assert Path("monday.raft").exists()
         assert node.call(b"buy", timeout=20) == 2
-
-
-def test_a_recovered_server_is_a_new_cluster_with_the_old_state() -> None:
-    with start() as node:
-        assert node.call(b"buy", timeout=20) == 1
-        before = node.cluster_id()
-
-    exec(program("recover_cluster"), {"Shop": Shop})
-
-    with start() as node:
-        assert node.call(b"buy", timeout=20) == 2
-        assert node.cluster_id() != before
