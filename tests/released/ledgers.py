@@ -6,9 +6,15 @@ that made it, so a command that another release has applied again is easy to see
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
+import threading
 import uuid
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -16,10 +22,12 @@ import raft
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
 from raftsqlite import SQLiteFSM, execute_sql, reading, sql_machine
+from tests.e2e.processes.hosts import Host
 
 WITH_CODE, WITHOUT_CODE = ("own", "sqlite-with-apply"), ("sqlite", "shared")
 KINDS = (*WITH_CODE, *WITHOUT_CODE)
 TIMEOUT = 40.0  # seconds for a write, which may have to wait for a restart of all servers
+_WRITE_INTERVAL = 0.1  # seconds
 _TABLE = "create table if not exists ledger (row)"
 
 
@@ -81,3 +89,54 @@ def read(kind: str, cluster: raft.Raft | raft.RaftClient, folder: Path) -> list[
         return cluster.query(b"", TIMEOUT)
     with reading(folder) as db:
         return [row for (row,) in db.execute("select row from ledger order by rowid")]
+
+
+class Ledger:
+    """The rows that a cluster of processes has acknowledged, and the clients that write them."""
+
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
+        self.rows: list[str] = []
+        self._numbers = itertools.count()
+
+    def _write(self, client: raft.RaftClient) -> str:
+        self.rows.append(row := write(self.kind, client, f"order {next(self._numbers)}"))
+        return row
+
+    def write(self, *hosts: Host, rule: str) -> None:
+        """Write through each host. If the application has code, `rule` must apply the writes."""
+        for host in hosts:
+            with raft.RaftClient(host.address) as client:
+                row = self._write(client)
+            is_right = self.kind in WITHOUT_CODE or row.endswith(f" by {rule}")
+            assert is_right, f"{host.name} has acknowledged {row!r} under release {rule}"
+
+    @contextmanager
+    def writing(self, *hosts: Host) -> Iterator[None]:
+        """Keep writing through each host, and wait for it if it restarts. No write may fail."""
+        ended = threading.Event()
+
+        def keep_writing(host: Host) -> None:
+            with raft.RaftClient(host.address) as client:
+                while not ended.wait(_WRITE_INTERVAL):
+                    self._write(client)
+
+        with ThreadPoolExecutor(len(hosts)) as pool:
+            writers = [pool.submit(keep_writing, host) for host in hosts]
+            try:
+                yield
+            finally:
+                ended.set()
+        for writer in writers:
+            writer.result()
+
+    def check(self, *hosts: Host) -> None:
+        """Assert that each host has exactly the acknowledged rows, and all in the same order."""
+        expected, orders = Counter(self.rows), set()
+        for host in hosts:
+            folder = Path(host.environment["FOLDER"])
+            (rows,) = host.until(lambda c, f=folder: [read(self.kind, c, f)], "a read")
+            lost, extra = list(expected - Counter(rows)), list(Counter(rows) - expected)
+            assert lost == extra == [], f"{host.name} lacks {lost[:9]}, and has added {extra[:9]}"
+            orders.add(tuple(rows))
+        assert len(orders) == 1, "the servers have their rows in different orders"
