@@ -57,14 +57,15 @@ class ServerWitness(Witness):
         """Report an entry of the leader's term as committed once a quorum has stored it (§5.4.2).
 
         The leader may not know this yet. During a membership change, the entry must be on a quorum
-        of both configurations.
+        of both configurations. A replaced disk does not count, because the former one may return.
         """
         node = self._servers[leader_id].node
         if node is None or node._core.state.role is not RaftState.LEADER:
             return
         members = node._core.membership
+        disks = {i: s.disk for i, s in self._servers.items() if not s.disk.content.was_replaced}
         if node._core.state.term == term and all(
-            sum(self._servers[v.id].disk.has_durably(index, term) for v in each.voters())
+            sum(v.id in disks and disks[v.id].has_durably(index, term) for v in each.voters())
             >= each.quorum()
             for each in (members.latest, members.committed)
         ):
