@@ -17,7 +17,7 @@ MINUTES ?= 4
 JOBS ?= 4
 INPUTS ?= 100000
 COUNT ?= 1000
-# How many seeds `make simulate` runs: 300 are three hours of virtual time.
+# How many seeds `make simulate` and `make combine` run.
 SEEDS ?= 300
 # KEEP=1 leaves the cluster of `make demo` up.
 KEEP ?=
@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -53,6 +53,9 @@ coverage: $(VENV)/.installed-dev  ## run the tests and report what none of them 
 
 simulate: $(VENV)/.installed-dev  ## run SEEDS seeds of simulated clusters, and print their figures
 	$(RUN) -m raft.testing.simulation --count $(SEEDS) --jobs 2 --strict $(ARGS)
+
+combine: $(VENV)/.installed-dev  ## the same with several topics in each seed, and deployments amid faults
+	$(RUN) -m tests.faults.simulation.combined.run --count $(SEEDS) --jobs 2 $(ARGS)
 
 bugs: $(VENV)/.installed-dev  ## put known bugs in, one by one: does its test catch each?
 	$(RUN) -m tests.faults.simulation.bugs.run $(ARGS)

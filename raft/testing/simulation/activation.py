@@ -58,7 +58,7 @@ class ActivationTrials(ClientTrials):
         self._deployed = program
         self._overrides.clear()
         for server in self._cluster.live_servers():
-            if server.program != program:
+            if server.program._replace(code=0, release="") != program:
                 server.crash()
                 server.start()
 
@@ -137,11 +137,11 @@ class ActivationTrials(ClientTrials):
         voters = running = self._targets.voters(members[0])
         for _ in range(1 + self._scheduler.pick(_MAX_ROUNDS)):
             running = self._restart_some(voters, old, new)
-        blockers = [server for server in voters if server.program != new]
+        blockers = [server for server in voters if server.program.shared != new.shared]
         if not blockers and (wiped := self._wipe_one(voters, running)):
             blockers = [] if wiped.is_up() else [wiped]
             running = [server for server in running if server is not wiped]
-        if senders := [server for server in running if server.program == new]:
+        if senders := [server for server in running if server.program.shared == new.shared]:
             sender = self._pick_server(senders)
             if not blockers:
                 down = ", ".join(server.id for server in voters if server not in running)
@@ -162,7 +162,7 @@ class ActivationTrials(ClientTrials):
         for server in down:
             server.crash()
         for server in running:
-            if not server.is_up() or server.program == old or self._scheduler.pick(2):
+            if not server.is_up() or server.program.shared == old.shared or self._scheduler.pick(2):
                 self._install(server, new if rng.random() < _UPGRADE_PROBABILITY else old)
         self._expect_writes(running, "during a deployment")
         self._scheduler.sleep(_REPORT_SECONDS)

@@ -243,9 +243,12 @@ class DiskFaults(FaultGroup):
             server.disk.failures = 0
             server.disk.is_full = False
             if server.disk.content.was_replaced and not server.lost:
-                server.mark_lost("it came back empty")
+                self._repair_replaced_disk(server)
         if not can_elect_leader(self._cluster, list(self._cluster.servers.values())):
             self._undo_corruption()
+
+    def _repair_replaced_disk(self, server: SimServer) -> None:
+        server.mark_lost("it came back empty")
 
     def slow_disk(self) -> None:
         """Slow down all writes on one disk, by a factor of up to 1,000."""

@@ -28,6 +28,9 @@ FATAL_MARK = b"fatal"
 CODE_FACTOR = 1_000_000
 """A result is the number of commands so far, plus this multiple of `Program.code`."""
 
+Conversion = Callable[[int, list[Log]], list[Log]]
+"""Returns what the `restore` of a `Program.code` makes of the commands in a snapshot."""
+
 _CODE_PREFIX = b"code "  # of the extensions with which a state records who applied a command
 _READ_BYTES = 4096
 _DELAY_POLL_INTERVAL = 0.1  # seconds between checks of whether the injected delay has ended
@@ -47,12 +50,13 @@ class Program(NamedTuple):
     shared: int = 0  # newest version of `raft.shared`; 0 means that the FSM is not a `PartsFSM`
     code: int = 0  # stands for the behavior of `apply`; 0 in runs without releases
     release: str = ""  # `Config.release`
+    has_application: bool = True  # False if a `PartsFSM` stands for `raft.shared` alone
 
 
 def code_of(log: Log) -> int:
     """Return the `Program.code` that has applied a command of a state."""
     has_code = log.extensions.startswith(_CODE_PREFIX)
-    return int(log.extensions.removeprefix(_CODE_PREFIX)) if has_code else 0
+    return int(log.extensions.split()[1]) if has_code else 0
 
 
 def pack_state(mark: bytes, logs: Sequence[Log], padding_bytes: int = 0) -> bytes:
@@ -102,6 +106,7 @@ class MarkedFSM(RecordingFSM):
         self._is_durable = False  # if True, already applied commands may be replayed
         self.version_in_use = 0
         self.code = 0  # see `Program.code`
+        self.convert: Conversion = lambda _code, logs: logs
         self.padding_bytes = 0  # bytes of padding added to each snapshot
         self.delay = 0.0  # seconds per apply, snapshot and restore; infinity makes them hang
         self.sleep: Callable[[float], None] = lambda _: None
@@ -187,7 +192,7 @@ class MarkedFSM(RecordingFSM):
         self._on_mark(mark)
         for log in logs:
             self._on_restore(log)
-        self._logs = logs
+        self._logs = self.convert(self.code, logs)
         self.mark = mark
         self.restores += 1
 

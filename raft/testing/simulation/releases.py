@@ -199,7 +199,7 @@ class ReleaseTrials(FaultGroup):
             self._may_need_advice, self._advice = False, ("", now)
             self._scheduler.note(f"advice of {asked}: run r{code}")
             host = self._rng.choice(voters)
-            former = host.program
+            former = self._installed[host.id]
             self._install(host, _program(int(code)))
             if self._scheduler.pick(2):  # "it hands the state over when it is stopped"
                 self._scheduler.sleep(_ADVICE_SECONDS * self._rng.random())

@@ -27,7 +27,6 @@ from raft.testing.simulation.reads import TrialNotReachedError
 from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
-from raft.types import ServerSuffrage
 
 DEFAULT_FAULT_SECONDS = 36.0  # default duration of the fault phase, in virtual seconds
 TIMEOUT = 0.4  # heartbeat and election timeout, in seconds
@@ -159,17 +158,21 @@ def run_seed(
         # ids.
         scenario.has_operation_ids = seed // 2 // _EXACTLY_ONCE_SEED_PERIOD % 2 == 0
         scenario.cluster.session_lifetime = 10_000.0 if scenario.has_operation_ids else 600.0
-    was_gc_enabled = gc.isenabled()
+    with (
+        scaled_byte_limits() if about == "service" else nullcontext(),
+        fewer_heartbeats() if about == "releases" else nullcontext(),
+    ):
+        return run_scenario(scenario, replay_command(seed, nodes, seconds, about=about))
+
+
+def run_scenario(scenario: Scenario, command: str) -> Result:
+    """Run a scenario. If it fails, raise a `SeedFailedError` that names `command` for a replay."""
+    scheduler, was_gc_enabled = scenario.cluster.scheduler, gc.isenabled()
     gc.disable()  # finalizers would otherwise run at nondeterministic times
     try:
-        with (
-            scaled_byte_limits() if about == "service" else nullcontext(),
-            fewer_heartbeats() if about == "releases" else nullcontext(),
-        ):
-            scheduler.run(scenario.run, limit=_MAX_RUN_SECONDS)
+        scheduler.run(scenario.run, limit=_MAX_RUN_SECONDS)
     except Exception as error:
         notes = "\n".join(list(scheduler.trace.notes)[-_TRACE_EVENTS_SHOWN:])
-        command = replay_command(seed, nodes, seconds, about=about)
         raise SeedFailedError(
             f"{notes}\n{type(error).__name__}: {error}\nreplay it with: {command}",
             found_by(error),
@@ -199,15 +202,16 @@ class Scenario:
             # A separate RNG leaves other choices unchanged.
             self.cluster.lease_rng = random.Random(seed)
         self.oracle = self.cluster.oracle
-        self._nemesis = Nemesis(
-            self.cluster, about, is_forgetful=seed // 2 % _LEASE_SEED_PERIOD == 4
-        )
+        self._nemesis = self._make_nemesis(is_forgetful=seed // 2 % _LEASE_SEED_PERIOD == 4)
         if self._nemesis.releases is not None:
             self._nemesis.releases.write = self._probe
         self.has_operation_ids = False
         self._leader_hint: SimServer | None = None
         self._is_closing = False
         self._recovery = 0.0
+
+    def _make_nemesis(self, *, is_forgetful: bool) -> Nemesis:
+        return Nemesis(self.cluster, self._about, is_forgetful=is_forgetful)
 
     def run(self) -> None:
         """Start the cluster and clients, inject faults, heal, and check the final state."""
@@ -510,11 +514,7 @@ class Scenario:
         if leader.node is None:
             return []
         configuration = leader.node.get_configuration().result()
-        return [
-            self.cluster.servers[server.id]
-            for server in configuration.servers
-            if server.suffrage is not ServerSuffrage.STAGING
-        ]
+        return [self.cluster.servers[server.id] for server in configuration.servers]
 
     def _check_end(self) -> None:
         leader = self.cluster.leader()

@@ -1,0 +1,119 @@
+"""Deployments amid random faults, with hosts that are left behind, and on new disks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.fault_limits import can_tolerate_loss_of, would_detect_disk_loss
+from raft.testing.simulation.machine import Program
+from raft.testing.simulation.operations import Operations
+from raft.testing.simulation.releases import ReleaseTrials
+
+_MAX_STEP_SECONDS = 1.0  # between two steps of the operator, and between two random faults
+
+
+class Deployments(ReleaseTrials):
+    """Gives a release to the programs that the other topics choose, and deploys further ones."""
+
+    def __init__(
+        self,
+        cluster: SimCluster,
+        operations: Operations,
+        repair: Callable[[], None],
+        inject_fault: Callable[[], None],
+    ) -> None:
+        self._choose_features, is_persistent = cluster.choose_program, cluster.has_persistent_fsms
+        super().__init__(cluster, operations, repair)
+        cluster.has_persistent_fsms = is_persistent
+        self._inject_fault = inject_fault
+        if self._target.release:  # so that the first deployment can be a rollback
+            self._newest_code, self._target = 2, Program(code=2, release="r2")
+        self.weighted_faults += [(8, self.roll_out_amid_faults), (8, self.restart_in_mixed_cluster)]
+
+    def _choose_program(self, server: SimServer) -> Program:
+        installed = super()._choose_program(server)
+        features = self._choose_features(server)
+        return features._replace(code=installed.code, release=installed.release)
+
+    def _pause(self) -> None:
+        self._scheduler.sleep(_MAX_STEP_SECONDS * self._rng.random())
+
+    @contextmanager
+    def _random_faults(self) -> Iterator[None]:
+        """Inject random faults on another task, so that they also strike stops and starts."""
+        is_over = False
+
+        def inject() -> None:
+            self._pause()
+            while not is_over:
+                self._inject_fault()
+                self._pause()
+
+        self._stage, self._may_need_advice = "", True
+        task = self._driver_process.spawn("faults", inject)
+        yield
+        is_over = True
+        task.join()
+        self._repair()
+
+    def _restart(self, server: SimServer, program: Program) -> None:
+        if self._scheduler.pick(5):
+            self._stop(server)
+        self._install(server, program)
+        self._pause()
+
+    def roll_out_amid_faults(self) -> None:
+        """Restart host by host, without regard for the faults."""
+        servers = self._begin()
+        with self._random_faults():
+            for server in servers:
+                self._restart(server, self._target)
+        self._finish()
+
+    def restart_in_mixed_cluster(self) -> None:
+        """Interrupt a rollout, and restart some hosts with the code that they have.
+
+        One host may have a third release, which was abandoned.
+        """
+        servers, self._stage = self._begin(), ""
+        for server in servers[: self._rng.randint(1, len(servers))]:
+            self._restart(server, self._target)
+        if self._target.release and self._previous.release and self._scheduler.pick(2):
+            code = self._newest_code = self._newest_code + 1
+            self._restart(self._rng.choice(servers), Program(code=code, release=f"r{code}"))
+        with self._random_faults():
+            down = self._targets.random_servers(self._rng.randint(1, len(servers)))
+            for server in down:
+                self._stop(server)
+            for server in down:
+                server.start()
+                self._pause()
+            for server in servers:
+                if self._installed[server.id] != self._target:
+                    self._restart(server, self._target)
+        self._finish()
+
+    def roll_out_on_new_disks(self) -> None:
+        """Replace each host along with its disk, and wait only until it is ready."""
+        cluster = self._cluster
+        for server in self._begin():
+            self._stop(server)
+            if (
+                server in self._voters()
+                and not self._is_disturbed()
+                and can_tolerate_loss_of(cluster, server)
+                and would_detect_disk_loss(cluster, server)
+            ):
+                self._installed[server.id] = self._target
+                server.restart_with_data_loss()
+            else:
+                self._install(server, self._target)
+            self._expect(partial(self._is_ready, server), f"readiness of {server}")
+        self._finish()
+
+    def _is_ready(self, server: SimServer) -> bool:
+        is_needed = server in self._voters() or server.disk.content.was_replaced
+        return bool(server.lost) or not is_needed or (server.is_up() and server.node.is_ready())

@@ -1,0 +1,65 @@
+"""Simulate clusters with several topics for each seed. Exit with 1 if a seed fails.
+
+python -m tests.faults.simulation.combined.run --count 1000 --jobs 2
+python -m tests.faults.simulation.combined.run --first 17 --verbose
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+
+from raft.testing.simulation.campaign import _log_to_stdout, summary
+from raft.testing.simulation.scenario import Result, SeedFailedError
+from tests.faults.simulation.combined.scenario import COMMAND, draw_topics, run_seed
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the seeds that the command line selects, and return the exit status."""
+    parser = argparse.ArgumentParser(
+        COMMAND, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds")
+    parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
+    parser.add_argument("--verbose", action="store_true", help="print the log, with one job")
+    options = parser.parse_args(arguments)
+    _log_to_stdout(options.verbose)
+    seeds = range(options.first, options.first + options.count)
+    began, results, failed = time.monotonic(), [], []
+    for seed, outcome in zip(seeds, _run_seeds(seeds, options.jobs), strict=True):
+        topics = "+".join(draw_topics(seed))
+        if isinstance(outcome, Result):
+            results.append(outcome)
+            print(f"{outcome.line()} topics={topics}", flush=True)
+        else:
+            failed.append(seed)
+            print(f"FAILED seed={seed} topics={topics}\n{outcome}", flush=True)
+    print(summary(results, len(failed), time.monotonic() - began))
+    for seed in failed:
+        print(f"failed: {COMMAND} --first {seed}")
+    return 1 if failed else 0
+
+
+def _run_seeds(seeds: range, jobs: int) -> Iterator[Result | str]:
+    if jobs == 1:
+        yield from map(_try_seed, seeds)
+        return
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(jobs, context, _log_to_stdout, (False,)) as pool:
+        yield from pool.map(_try_seed, seeds)
+
+
+def _try_seed(seed: int) -> Result | str:
+    try:
+        return run_seed(seed)
+    except SeedFailedError as error:
+        return str(error)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

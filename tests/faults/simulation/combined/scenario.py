@@ -1,0 +1,199 @@
+"""One run that combines several topics of the simulation, which the seed draws.
+
+A run is short: it has one trial or a few faults of each topic, in random order, with random faults
+in between. Besides the topics of `raft.testing.simulation`, there are three more:
+
+- "leaving": servers without application code are upgraded, and leave releases.
+- "named": all servers have the same release, and nothing is deployed.
+- "readmit": no operator rebuilds a wiped voter.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from contextlib import nullcontext
+
+from raft.config import Config
+from raft.node import Raft
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.faults import (
+    DiskFaults,
+    Fault,
+    FaultGroup,
+    NetworkFaults,
+    ServerFaults,
+)
+from raft.testing.simulation.isolation import ResourceFaults
+from raft.testing.simulation.liveness import LivenessTrials
+from raft.testing.simulation.nemesis import Nemesis, Topic
+from raft.testing.simulation.operations import Operations
+from raft.testing.simulation.releases import fewer_heartbeats
+from raft.testing.simulation.runtime import Scheduler, SimulationError
+from raft.testing.simulation.scenario import Result, Scenario, WrongEndError, run_scenario
+from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
+from raft.testing.simulation.state_faults import StateFaults
+from tests.faults.simulation.combined.deployments import Deployments
+from tests.faults.simulation.combined.leaving import LeavingTrial
+from tests.faults.simulation.combined.readmission import UnattendedDisks
+from tests.faults.simulation.combined.release_checks import ReleaseChecks
+
+COMMAND = "python -m tests.faults.simulation.combined.run"
+# A seed draws from each row, by these weights. The topics of the first row exclude each other,
+# because each decides which version of the state machine a server runs.
+TOPICS = (
+    {"": 3, "persistent": 3, "elections": 2, "activation": 1, "service": 1},
+    {"": 6, "forgetting": 2, "reads": 1, "losing": 1},
+    {"": 3, "readmit": 2},
+    {"": 1, "named": 1, "leaving": 3, "releases": 9},
+)
+_CONFLICTS = (
+    {"losing", "persistent"},  # a state on disk that has the lost writes rightly halts its server
+    # These topics need an application's state machine, or send commands for one.
+    *({"leaving", topic} for topic in (*TOPICS[0], "reads", "losing")),
+)
+_CLUSTER_SIZES = (3, 5, 3, 2, 3, 1, 3, 3, 4, 3, 3)  # no other choice has a period of 11 seeds
+# These groups demand no service, so their faults can strike in the middle of a deployment.
+_PLAIN_GROUPS = ServerFaults, NetworkFaults, DiskFaults, Operations, StateFaults, ResourceFaults
+# The possible numbers of turns in a run. "" has the faults of every run. Other topics have one.
+_TURNS = {"": (0, 1), "persistent": (2, 3), "releases": (1, 1, 2)}
+_MAX_FAULT_INTERVAL = 0.5  # seconds
+_READINESS_SECONDS = 10.0
+
+
+def draw_topics(seed: int) -> list[str]:
+    """Return the topics of a seed, which are at least two."""
+    rng, topics = random.Random(f"topics {seed}"), []
+    while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
+        topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
+    return topics
+
+
+def run_seed(seed: int) -> Result:
+    """Run one seed and return its statistics, or raise `SeedFailedError`."""
+    topics = draw_topics(seed)
+    with fewer_heartbeats(), scaled_byte_limits() if "service" in topics else nullcontext():
+        return run_scenario(CombinedScenario(seed, topics), f"{COMMAND} --first {seed}")
+
+
+def _deck(groups: Iterable[FaultGroup]) -> list[Fault]:
+    return [fault for each in groups for n, fault in each.weighted_faults for _ in range(n)]
+
+
+class CombinedNemesis(Nemesis):
+    """Gives each topic its turn, and injects random faults between and during deployments."""
+
+    def __init__(self, cluster: SimCluster, topics: list[str], *, is_forgetful: bool) -> None:
+        self._topics = topics
+        self._decks: dict[str, list[Fault]] = {}
+        super().__init__(cluster, is_forgetful=is_forgetful)
+        self._plain_faults = _deck(i for i in self._groups if isinstance(i, _PLAIN_GROUPS))
+        self.counts |= {fault.__name__: 0 for deck in self._decks.values() for fault in deck}
+
+    def _add_topic(self, about: Topic, trials: LivenessTrials) -> None:
+        cluster = self._cluster
+        if "readmit" in self._topics:
+            disks = UnattendedDisks(cluster, self._operations, self.repair)
+            self._groups = tuple(disks if isinstance(i, DiskFaults) else i for i in self._groups)
+            self._decks["readmit"] = [disks.come_back_empty, disks.interrupt_readmission]
+        self._decks[""] = _deck(self._groups)
+        for topic in self._topics:
+            before = self._groups
+            if topic == "releases":
+                self._add_deployments()
+            elif topic == "leaving":
+                self._groups += (LeavingTrial(cluster, self._inject_plain_fault),)
+            elif topic == "named":
+                self._name_programs()
+            else:
+                super()._add_topic(topic, trials)
+            if deck := _deck(each for each in self._groups if each not in before):
+                self._decks[topic] = deck
+
+    def _add_deployments(self) -> None:
+        self.releases = deployments = Deployments(
+            self._cluster, self._operations, self._repair_groups, self._inject_plain_fault
+        )
+        if "readmit" in self._topics:
+            deployments.weighted_faults.append((8, deployments.roll_out_on_new_disks))
+        self._groups += (deployments,)
+        ReleaseChecks(self._cluster)
+
+    def _name_programs(self) -> None:
+        choose = self._cluster.choose_program
+        self._cluster.choose_program = lambda server: choose(server)._replace(release="r1")
+
+    def run_required_trials(self) -> None:
+        """Run nothing, because all trials of a topic would take too long for one seed."""
+
+    def run(self, until: float) -> None:
+        """Give each topic its turns, however long they take."""
+        rng = self._scheduler.rng
+        turns = [topic for topic in self._decks for _ in range(rng.choice(_TURNS.get(topic, [1])))]
+        rng.shuffle(turns)
+        self._cluster.wait_for(self._cluster.leader, _READINESS_SECONDS, "the first leader")
+        for topic in turns:
+            self._scheduler.sleep(_MAX_FAULT_INTERVAL * rng.random())
+            if topic == "releases":
+                self.end()  # an operator begins a deployment in a healthy cluster
+            self._inject_from(self._decks[topic])
+            self._scheduler.sleep(_MAX_FAULT_INTERVAL * rng.random())
+            if self._scheduler.pick(2):
+                self._inject_plain_fault()
+
+    def _inject_plain_fault(self) -> None:
+        self._inject_from(self._plain_faults)
+
+    def _inject_from(self, deck: list[Fault]) -> None:
+        if self._scheduler.pick(2) or self._are_all_lost():
+            self.repair()
+        if not self._are_all_lost():
+            self._inject(self._scheduler.rng.choice(deck))
+
+
+class CombinedScenario(Scenario):
+    """Has the clients of `--releases`, and also demands that no member complains in the end."""
+
+    def __init__(self, seed: int, topics: list[str]) -> None:
+        self._topics = topics
+        scheduler, nodes = Scheduler(seed), _CLUSTER_SIZES[seed % len(_CLUSTER_SIZES)]
+        super().__init__(scheduler, seed, nodes, 0.0, about="releases")
+        if "service" in topics:
+            self.cluster.configure = self._configure_small_limits
+        if {"activation", "leaving"} & set(topics) or scheduler.pick(2):
+            self.oracle.is_exactly_once = True
+            self.has_operation_ids = "leaving" not in topics  # its commands are not valid ids
+            self.cluster.session_lifetime = 10_000.0
+
+    def _configure_small_limits(self, config: Config) -> None:
+        self._configure(config)
+        scale_down(config)
+
+    def _make_nemesis(self, *, is_forgetful: bool) -> Nemesis:
+        if "reads" in self._topics:  # its trials stop clocks, which lease reads do not tolerate
+            self.cluster.lease_rng = None
+        return CombinedNemesis(self.cluster, self._topics, is_forgetful=is_forgetful)
+
+    def run(self) -> None:
+        """Run the scenario, and then the trial after which no invariant holds."""
+        super().run()
+        if "losing" in self._topics:
+            self._nemesis.lose_writes()
+
+    def _send(self, command: bytes, server: SimServer | None = None) -> bool:
+        prefix = b"\0raft.shared 1\n" if "leaving" in self._topics else b""
+        return super()._send(prefix + command, server)
+
+    def _check_end(self) -> None:
+        super()._check_end()
+        for server in self._members(self.cluster.leader()):
+            try:
+                self.cluster.wait_for(server.node.is_ready, _READINESS_SECONDS, f"a ready {server}")
+            except SimulationError as error:
+                raise WrongEndError(f"{error}: {server.call(Raft.explain, 1.0)[1]}") from error
+            core = server.node._core
+            if "leaving" in self._topics and core.features.release.label:
+                raise WrongEndError(f"{server} has not left releases: {self.cluster.describe()}")
+            found = core.fsm.checks.record.findings
+            if found.changed or found.disputed or core.result_finding:
+                raise WrongEndError(f"{server} reports different results: {found}")

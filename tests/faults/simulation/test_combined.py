@@ -1,0 +1,58 @@
+"""Test the simulation with combined topics, and that its checks can fail."""
+
+from itertools import product
+
+import pytest
+
+from raft.engine.roles.leadership.deployments import Deployments
+from raft.testing.simulation.scenario import SeedFailedError, run_scenario
+from tests.faults.simulation.combined import release_checks, run
+from tests.faults.simulation.combined.scenario import COMMAND, TOPICS, CombinedScenario, draw_topics
+
+
+def deploy_until_a_seed_fails():
+    for seed in range(20):
+        run_scenario(CombinedScenario(seed, ["releases"]), "")
+
+
+@pytest.mark.quick
+def test_each_seed_has_several_topics_and_all_meet_in_deployments():
+    drawn = [{"", *draw_topics(seed)} for seed in range(1000)]
+
+    missing = [i for i in product(*TOPICS[:2]) if not any({*i, "releases"} <= d for d in drawn)]
+
+    assert min(len(each - {""}) for each in drawn) == 2
+    assert missing == [("persistent", "losing")]
+
+
+def test_a_release_that_only_a_minority_runs_fails_the_run(monkeypatch):
+    def newest_release(self, voters):
+        return max(each.name for each in voters.values())
+
+    def open_newest(self, voters):
+        self._append(newest_release(self, voters))
+        return ""
+
+    monkeypatch.setattr(Deployments, "_majority_release", newest_release)
+    monkeypatch.setattr(Deployments, "_end_seal_if_due", open_newest)
+
+    with pytest.raises(SeedFailedError, match="minority: entry"):
+        deploy_until_a_seed_fails()
+
+
+def test_a_detail_that_is_erased_without_a_rollback_fails_the_run(monkeypatch):
+    erase = release_checks._erase_later_details
+    monkeypatch.setattr(release_checks, "_erase_later_details", lambda _, logs: erase(0, logs))
+
+    with pytest.raises(SeedFailedError, match="has lost the detail"):
+        deploy_until_a_seed_fails()
+
+
+@pytest.mark.quick
+def test_a_failed_seed_prints_the_command_that_repeats_it(monkeypatch, capsys):
+    monkeypatch.setattr(CombinedScenario, "run", lambda _: 1 / 0)
+    monkeypatch.setattr(run, "_log_to_stdout", lambda _: None)
+
+    assert run.main(["--first", "7", "--count", "2"]) == 1
+
+    assert capsys.readouterr().out.endswith(f"failed: {COMMAND} --first 8\n")
