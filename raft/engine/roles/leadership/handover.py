@@ -55,7 +55,7 @@ class CaretakerHandover:
 
     Such a *caretaker* is too old for the log or cannot restore a snapshot, but has entries that the
     other running voters lack, so none of them could be elected. It replicates its log, appends
-    nothing but its no-op, and transfers leadership as soon as a voter has caught up.
+    only its no-op and readmissions, and transfers leadership as soon as a voter has caught up.
 
     A header does not tell a failed state machine from a slow one. So the caretaker asks the voters
     in turn, by health and then by priority. Those that cannot lead refuse TimeoutNow.
