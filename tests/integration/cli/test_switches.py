@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -194,3 +195,44 @@ def test_a_finding_and_the_right_state_outlast_switches(hosts, end):
     hosts.succeed("n3", "raft ping")
     assert "Nothing is wrong" in hosts.succeed("n1", "raft doctor")
     assert rows_of(hosts) == [hosts.acknowledged * (1 if end == "restore" else 2)] * 3
+
+
+# ---- recovery ----
+
+
+class Unconfigured(Ledger):
+    def apply(self, log):
+        raise LookupError("settings are not configured")
+
+
+@pytest.mark.parametrize("insists", [False, True])
+def test_a_recovery_refuses_code_that_fails_a_completed_command(hosts, unit_release, insists):
+    hosts.form()
+    survivor = hosts.followers()[0]  # it has not acknowledged the write itself
+    record = hosts.nodes[survivor]._core.fsm.checks.record
+    wait_for(lambda: not record.has_unwritten(), PATIENCE)
+    hosts.crash(*hosts.nodes)
+    shutil.rmtree(hosts.root / survivor / "snapshots")  # one may have the write
+    hosts.variables["RAFT_APP"] = f"{__name__}:Unconfigured"
+
+    status, output = hosts.run(survivor, "raft recover --yes")
+
+    assert status == 1
+    assert re.search("settings are not configured.*succeeded on the node.*manage.py", output)
+    if insists:
+        Path(re.search(r"delete (\S+) and", output)[1]).unlink()
+    else:
+        hosts.variables.clear()
+    hosts.succeed(survivor, "raft recover --yes")
+    hosts.start(survivor)
+    assert rows_of(hosts) == [[] if insists else hosts.acknowledged]
+
+
+def test_a_recovery_warns_of_a_changed_result(hosts, caplog):
+    hosts.form(1)
+    hosts.crash("n1")
+    hosts.variables["RAFT_APP"] = f"{__name__}:Counting"
+
+    output = hosts.succeed("n1", "raft recover --yes")
+
+    assert "another result in the recovery" in output + caplog.text
