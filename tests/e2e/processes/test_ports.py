@@ -130,6 +130,7 @@ def test_programs_and_commands_use_the_port_by_their_environment(
         client.is_ready(0.5)
 
 
+@pytest.mark.usefixtures("unit_release")
 def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path, monkeypatch):
     authority = Authority.create(tmp_path / "ca", "test", 30)
     node, web, other = (authority.issue(name, 30) for name in ("n1", "web", "other"))

@@ -22,18 +22,20 @@ _APP = """
 import os
 
 from examples.counter import Counter
+from raft import Config
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 
 
 def make_node():
     members = dict(each.split("=") for each in os.environ["MEMBERS"].split(","))
-    return open_node(os.environ["FOLDER"], ExactlyOnce(Counter()), os.environ["HOST"], members)
+    fsm, config = ExactlyOnce(Counter()), Config(release=os.environ.get("RAFT_RELEASE", ""))
+    return open_node(os.environ["FOLDER"], fsm, os.environ["HOST"], members, config=config)
 """
 
 
 @pytest.fixture
-def services(tmp_path: Path) -> Iterator[dict[str, Host]]:
+def services(tmp_path: Path, unit_release: str) -> Iterator[dict[str, Host]]:
     (tmp_path / "app.py").write_text(_APP)
     services = {host.name: host for host in start_hosts(tmp_path, "app:make_node")}
     yield services
@@ -42,7 +44,9 @@ def services(tmp_path: Path) -> Iterator[dict[str, Host]]:
 
 
 @pytest.mark.timeout(180)
-def test_every_command_counts_once_while_all_servers_restart(services: dict[str, Host]) -> None:
+def test_every_command_counts_once_while_all_servers_restart(
+    services: dict[str, Host], unit_release: str
+) -> None:
     counted = dict.fromkeys(services, 0)
     failures: list[BaseException] = []
     is_over = threading.Event()
@@ -74,7 +78,7 @@ def test_every_command_counts_once_while_all_servers_restart(services: dict[str,
         wait_for_more()
         for service in services.values():  # a new version is rolled out
             assert service.end(signal.SIGTERM) == 0
-            service.start()
+            service.start(RAFT_RELEASE=unit_release and "v2")
             wait_for_more()
         with RaftClient(services["n1"].address) as client:
             leader = client.leader_with_id()[1]

@@ -92,7 +92,7 @@ def test_a_celery_task_that_runs_twice_counts_once(hosts: list[str], tmp_path: P
 
 
 @pytest.fixture
-def guide(tmp_path: Path) -> str:
+def guide(tmp_path: Path, unit_release: str) -> str:
     """Save the programs of the guide, with a free address on loopback, and return its text."""
     text = (ROOT / "docs" / "servers.md").read_text().replace("10.0.0.1:7000", free_address())
     for name, content in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
@@ -102,7 +102,7 @@ def guide(tmp_path: Path) -> str:
 
 @pytest.mark.timeout(120)
 def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
-    guide: str, tmp_path: Path
+    guide: str, tmp_path: Path, unit_release: str
 ) -> None:
     (peers,) = re.findall(r"```json\n(.*?)```", guide, re.DOTALL)
     (tmp_path / "peers.json").write_text(json.dumps(json.loads(peers)[:1]))  # only n1 exists
@@ -112,6 +112,7 @@ def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
 
         with RaftClient(host.address) as client:
             assert client.call(b"2", timeout=PATIENCE) == 2, said
+            assert client.stats().get("release", "") == unit_release
 
 
 DJANGO_URLS = """

@@ -32,6 +32,7 @@ def post(address: str, path: str) -> str:
         ("asyncio", "--host {0} --port {1}", {"/users/Ada": '"Welcome, Ada"'}),
     ],
 )
+@pytest.mark.usefixtures("unit_release")
 def test_the_application_counts_its_visits(tmp_path, page, where, more):
     text = (ROOT / f"docs/{page}.md").read_text()
     programs = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL)

@@ -30,6 +30,7 @@ def member(project, monkeypatch):
 
 @pytest.mark.parametrize("is_member", [True, False])
 @pytest.mark.parametrize("name", ["shop:Shop", ""])
+@pytest.mark.usefixtures("unit_release")
 def test_a_node_follows_the_line_of_the_manual(name, is_member, monkeypatch, request):
     if is_member:
         request.getfixturevalue("member")
@@ -104,7 +105,7 @@ def halt():
     return re.search(r"add `(\S+)` to RAFT_CONFIG", str(node.failure))[1]
 
 
-def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch):
+def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch, unit_release):
     page = (DOCS / "state-machines.md").read_text()
     steps = re.search("# When a node has halted(.*?)Deploy the fix", page, re.S)[1]
     setting = halt()
@@ -116,12 +117,14 @@ def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch):
         for command in re.findall(r"`raft (\w+)`", steps):
             assert main([command, "--socket", "n1.sock"]) == 0
     monkeypatch.setattr(Seat, "is_fixed", True)
+    monkeypatch.setenv("RAFT_RELEASE", unit_release and "fixed")
     monkeypatch.delenv("RAFT_CONFIG")
 
     with start_node(SEAT) as node:
         assert node.call(b"eve", ANSWER) == b"bob"
 
 
+@pytest.mark.usefixtures("unit_release")
 def test_a_recovery_follows_the_variable(member, monkeypatch):
     setting = halt()
     assert main(["recover", SEAT, "--yes"]) != 0

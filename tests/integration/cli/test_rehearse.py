@@ -37,6 +37,7 @@ def deploy(hosts):
             SQLiteFSM(hosts.root / i, lambda *_: None, migrations=migrations) for i in names
         )
         hosts.make_fsm = lambda: ExactlyOnce(next(machines))
+        hosts.check_out(f"schema-{len(migrations)}")
         if hosts.nodes:
             hosts.stop(*names)
             hosts.start(*names)
@@ -68,6 +69,7 @@ def test_migrations_run_on_a_copy_under_the_rules_of_a_node(hosts, deploy, name,
         assert (db.version, db["users"].count) == (1, 2)
 
 
+@pytest.mark.usefixtures("unit_release")
 def test_a_backup_or_a_plain_file_needs_no_node(hosts, deploy):
     deploy(USERS)
     hosts.succeed("n1", "raft backup old.raft")
@@ -83,6 +85,7 @@ def test_a_backup_or_a_plain_file_needs_no_node(hosts, deploy):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unit_release")
 def test_doctor_names_a_failed_migration_once_on_every_host(hosts, deploy):
     deploy(USERS, count=3)
     deploy(USERS, UNIQUE, count=3)

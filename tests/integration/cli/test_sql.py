@@ -235,6 +235,7 @@ def test_a_node_without_a_database_says_so(start, run):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unit_release")
 def test_followers_write_and_read_and_a_lone_host_reads_stale_data(hosts, start, run):
     start(count=3)
     one, other = hosts.followers()

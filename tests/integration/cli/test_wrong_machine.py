@@ -55,6 +55,7 @@ def send_stray_command(node):
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.usefixtures("unit_release")
 def test_the_default_does_not_open_the_folder_of_an_application(snapshot):
     sell(snapshot=snapshot)
 
@@ -64,6 +65,7 @@ def test_the_default_does_not_open_the_folder_of_an_application(snapshot):
     assert sold() == 50
 
 
+@pytest.mark.usefixtures("unit_release")
 def test_a_named_machine_may_be_wrapped_and_a_new_class_name_only_warns(caplog):
     sell()
 
@@ -151,6 +153,7 @@ def test_a_stray_command_stops_neither_a_restart_nor_snapshots_of_shared_data(ca
 
 @pytest.mark.parametrize("has_record", [True, False])
 @pytest.mark.parametrize("options", [[], ["--yes"]])
+@pytest.mark.usefixtures("unit_release")
 def test_recover_needs_the_name_of_the_application(has_record, options, capsys):
     sell()
     if not has_record:
@@ -204,9 +207,12 @@ def test_a_missing_wrapper_is_not_called_too_old():
     assert "too old" not in failure
 
 
+@pytest.mark.usefixtures("unit_release")
 def test_a_recovery_with_a_wrong_name_can_be_undone(capsys):
     Path("other.py").write_text(Path("shop.py").read_text().replace("+=", "-="))
-    sell()
+    with start_node("shop:Shop") as node:
+        node.call(b"50", ANSWER)
+        node._lifecycle.begin_shutdown()  # a clean stop of a release would leave nothing to replay
     assert main(["recover", "other:Shop", "--yes"]) == 0
     assert f"kept in {FOLDER.resolve()}/before-recovery-1" in capsys.readouterr().out
     assert sold() == -50
