@@ -85,8 +85,8 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
     if writer != release.own and not has_same_name:
         _rehearse(core, newest, label)
     elif writer == release.own and has_same_name and _is_changed(core, newest, last_source, source):
-        size = _rehearse(core, newest, label)
-        newest = _recover_from_log(core, newest, size) or newest
+        restored = _rehearse(core, newest, label)
+        newest = _recover_from_log(core, newest, restored) or newest
     else:
         return
     if standby is None:  # this state is used, so it must be exactly what other servers restore
@@ -124,22 +124,25 @@ def _load(core: Core, meta: SnapshotMeta, data: bytes) -> None:
         raise SnapshotError(f"restore() raised {safe_repr(error)} on its own snapshot") from error
 
 
-def _rehearse(core: Core, newest: SnapshotMeta, label: str) -> int:
-    """Take a snapshot of the restored state, restore that, and return its size."""
+def _rehearse(core: Core, newest: SnapshotMeta, label: str) -> bytes:
+    """Take a snapshot of the restored state, restore that, and return it."""
     try:
         size = len(data := _save(core))
         for _ in range(_MAX_GROWING_RESTORES):
             _load(core, newest, data)
             before, size = size, len(_save(core))
             if size <= before:
-                return len(data)
+                return data
         raise SnapshotError("each restore() makes the state larger, but must replace it")
     except SnapshotError as error:
         raise core.features.release.unreadable(str(error), label, newest.index) from error
 
 
-def _recover_from_log(core: Core, newest: SnapshotMeta, size: int) -> SnapshotMeta | None:
-    """Replay the log up to `newest`. If that gives over `size` bytes, store a snapshot of it."""
+def _recover_from_log(core: Core, newest: SnapshotMeta, restored: bytes) -> SnapshotMeta | None:
+    """Replay the log up to `newest`, and store a snapshot if that recovers anything.
+
+    `restored` is the snapshot that this code takes after restoring `newest`.
+    """
     for base, content in _earlier_states(core):
         if not _can_replay(core, base.index, newest.index):
             continue
@@ -147,26 +150,30 @@ def _recover_from_log(core: Core, newest: SnapshotMeta, size: int) -> SnapshotMe
             core.fsm.replay_from(*relabel(base, content, core.features.release.own), newest.index)
             data = _save(core)
         except Exception as error:  # noqa: BLE001 - the user's code; the snapshot is still there
-            core.logger.warning(
-                "the code has changed under its old name, and its replay is discarded from=%d"
-                " error=%s",
-                base.index,
-                safe_repr(error),
+            _report(
+                core,
+                "The code has changed under its old name, and its replay is discarded, because of"
+                f" {safe_repr(error)}. Data that `snapshot` forgot is only in the log",
             )
             continue
-        if len(data) <= size:
+        if len(data) <= newest.size or data == restored:
             return None
         copy = core.fsm.checks.replay.keep_copy()
         recovered = copy_snapshot(core.snapshots, replace(newest, size=len(data)), BytesIO(data))
-        core.logger.warning(
-            "recovered data that the snapshot lacked; other servers may recover more or less"
-            " (`raft help releases`) from=%d to=%d copy=%s",
-            base.index,
-            newest.index,
-            copy,
+        _report(
+            core,
+            "The code has changed under its old name, and this server has recovered data by"
+            f" replaying the log from entry {base.index + 1}. Other servers may recover more or"
+            f" less{copy and f'. The earlier snapshots are in {copy}'}",
         )
         return recovered
     return None
+
+
+def _report(core: Core, outcome: str) -> None:
+    finding = f"{outcome}. See `raft help fixing a broken release`. A restart ends this finding."
+    core.fsm.restores.startup_finding = finding
+    core.logger.warning("%s", finding)
 
 
 def _earlier_states(core: Core) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:

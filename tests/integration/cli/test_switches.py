@@ -131,7 +131,36 @@ def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, co
     assert rows_of(hosts) == [hosts.acknowledged[1:]] * count
 
 
-def test_a_replay_that_changes_a_result_is_discarded(hosts, caplog):
+def test_a_fixed_snapshot_recovers_a_field_that_has_shrunk_and_says_so(hosts):
+    class Stock(Forgetful):
+        left = 100
+
+        def apply(self, log):
+            self.left -= 1
+
+        def query(self, question):
+            return self.left
+
+    class SavedStock(Stock):
+        def snapshot(self):
+            return b"[%d]" % self.left
+
+        def restore(self, reader):
+            (self.left,) = json.load(reader) or [100]
+
+    form(hosts, 1, Stock)
+    deploy(hosts, "b", Stock)
+    hosts.write()
+
+    deploy(hosts, "b", SavedStock)
+
+    assert rows_of(hosts) == [99]
+    hosts.read("n1", "has recovered data by replaying the log from entry")
+    deploy(hosts, "fixed", SavedStock)
+    hosts.succeed("n1", "raft doctor")
+
+
+def test_a_replay_that_changes_a_result_is_discarded(hosts):
     form(hosts, 1, Counting)
     deploy(hosts, "b", Counting)
     hosts.write()
@@ -139,7 +168,7 @@ def test_a_replay_that_changes_a_result_is_discarded(hosts, caplog):
     deploy(hosts, "b", Doubling)
 
     assert rows_of(hosts) == [hosts.acknowledged]
-    assert "its replay is discarded" in caplog.text
+    hosts.read("n1", "its replay is discarded")
 
 
 def test_unchanged_code_replays_nothing_after_a_clean_stop(hosts):
