@@ -84,6 +84,8 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
         return
     if writer != release.own and not has_same_name:
         _rehearse(core, newest, label)
+        if core.membership.latest.has_other_voter(core.local_id):
+            core.snapshotter.kept_states.keep_own(newest)
     elif writer == release.own and has_same_name and _is_changed(core, newest, last_source, source):
         restored = _rehearse(core, newest, label)
         newest = _recover_from_log(core, newest, restored) or newest

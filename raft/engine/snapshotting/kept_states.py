@@ -3,8 +3,9 @@
 The next release's `restore` may drop data that it does not know, and snapshots are soon pruned.
 
 - `<index>-<release>.raft` is the last state of a release. The newest three are kept.
-- `disputed-<index>.raft` is this server's own state, if results have differed. A switch gives all
-  servers the state of one, which may be the wrong one. Only the operator deletes this file.
+- `own.raft` is this server's own state from before its last deployment. A switch gives all servers
+  the state of one, which may be the wrong one.
+- `disputed-<index>.raft` is the same if results have differed. Only the operator deletes it.
 - `start.raft` is the state with which the first release began, until the first switch. It is only
   for the replay in `lifecycle/changed_code.py`.
 """
@@ -29,7 +30,7 @@ from raft.types import SnapshotMeta
 
 _KEPT_SWITCHES = 3
 _SWITCH_NAME = re.compile(r"(\d+)-.+\.raft", re.ASCII)
-_START_NAME = "start.raft"
+_START_NAME, _OWN_NAME = "start.raft", "own.raft"
 
 
 class _Folder(Protocol):
@@ -73,6 +74,10 @@ class KeptStates:
     def latest_name(self) -> str:
         """Return the name of the file with which the latest release began, if there is one."""
         return next((path.name for path in self._find(_START_NAME) + self._switches()[-1:]), "")
+
+    def keep_own(self, meta: SnapshotMeta) -> None:
+        """Keep this server's own state, in case it differs although no result has shown that."""
+        self._keep(_OWN_NAME, meta)
 
     def keep_disputed(self, meta: SnapshotMeta, entry: int) -> None:
         """Keep this server's own state, once for each `entry` whose results have differed."""

@@ -226,6 +226,17 @@ def test_a_finding_and_the_right_state_outlast_switches(hosts, end):
     assert rows_of(hosts) == [hosts.acknowledged * (1 if end == "restore" else 2)] * 3
 
 
+def test_a_host_keeps_its_own_state_if_no_result_shows_a_difference(hosts):
+    form(hosts, 3)
+    hosts.nodes["n3"]._core.fsm_layers[-1].rows.clear()
+    deploy(hosts, "b")
+    assert rows_of(hosts) == [[]] * 3
+
+    hosts.succeed("n1", "raft restore n1/before-switch/own.raft")
+
+    assert rows_of(hosts) == [hosts.acknowledged] * 3
+
+
 # ---- recovery ----
 
 
