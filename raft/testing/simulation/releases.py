@@ -187,6 +187,8 @@ class ReleaseTrials(FaultGroup):
         if not self._may_need_advice:
             return False
         voters, now = self._voters(), self._scheduler.now
+        # Only a sole voter refuses to run. The others may not know that they were removed.
+        voters = [s for s in voters if s.refusal and not s.is_up()] or voters
         asked = self._cluster.leader() or voters[0]
         _, findings = asked.call(lambda node: node.explain(), _STOP_SECONDS)
         found = _ADVICE.search(f"{findings} {asked.refusal}")
