@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raft.engine.fsm.releases import RELEASE_KEY
 from raft.engine.log import size_index
 from raft.errors import NotAppliedError
 from raft.persistent import PersistentFSM
@@ -92,3 +93,21 @@ def test_sealed_state_on_disk_is_restored_by_the_release_that_takes_it_over():
         site.deploy(member, "a", kind=OnDisk)
 
         assert member.node.query(b"", ANSWER) == site.acknowledged
+
+
+def test_a_leader_that_never_had_a_name_sends_its_snapshot_to_a_host_that_stands_by():
+    """The log may still have the entries of a release, long after the cluster has left releases."""
+    with running(1, trailing_logs=1000) as site:
+        cluster, (first,) = site.cluster, site
+        site.roll_out("", code="a")
+        first.node.snapshot().result(ANSWER)
+        cluster.stop(first)
+        first.stable.set(RELEASE_KEY, b"")  # as on a server that has joined since
+        site.deploy(first, "", code="a")
+        newcomer = cluster.add()
+        site.deploy(newcomer, "", code="a")
+
+        cluster.leader().node.add_nonvoter(newcomer.id, newcomer.address).result(ANSWER)
+
+        wait_for(lambda: newcomer.node.applied_index() == first.node.last_index())
+        assert site.write(newcomer) == "a"
