@@ -121,7 +121,7 @@ TOPICS = {
     "change": "[security] ### Change the secret\n",
     "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
     "recovering in containers": "[backup] ### Recovering in containers\n",
-    "fixing a broken release": "[backup] ## Fixing a broken release\n",
+    "fixing a broken release": "[releases] ## Fixing a broken release\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "reverting a mistake": "[backup] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",
