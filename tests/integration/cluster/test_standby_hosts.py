@@ -111,3 +111,14 @@ def test_a_leader_that_never_had_a_name_sends_its_snapshot_to_a_host_that_stands
 
         wait_for(lambda: newcomer.node.applied_index() == first.node.last_index())
         assert site.write(newcomer) == "a"
+
+
+def test_a_host_that_lacks_sessions_says_so_although_its_snapshot_has_a_label():
+    with running() as site:
+        member = site.cluster.followers()[0]
+        member.make_fsm = lambda: Journal("a")
+
+        site.cluster.restart(member)
+
+        wait_for(lambda: "wrong state machine" in " ".join(member.node.explain()))
+        site.roll_out("a", [member])
