@@ -154,8 +154,8 @@ def _recover_from_log(core: Core, newest: SnapshotMeta, restored: bytes) -> Snap
         except Exception as error:  # noqa: BLE001 - the user's code; the snapshot is still there
             _report(
                 core,
-                "The code has changed under its old name, and its replay is discarded, because of"
-                f" {safe_repr(error)}. Data that `snapshot` forgot is only in the log",
+                "The code has changed under its old name, and its replay is discarded from entry"
+                f" {base.index + 1}: {safe_repr(error)}. Data that was forgotten is only in the log",
             )
             continue
         if len(data) <= newest.size or data == restored:
@@ -173,9 +173,11 @@ def _recover_from_log(core: Core, newest: SnapshotMeta, restored: bytes) -> Snap
 
 
 def _report(core: Core, outcome: str) -> None:
-    finding = f"{outcome}. See `raft help fixing a broken release`. A restart ends this finding."
-    core.fsm.restores.startup_finding = finding
-    core.logger.warning("%s", finding)
+    """Add to the finding, because a discarded replay matters even if a shorter one succeeds."""
+    advice = "See `raft help fixing a broken release`. A restart ends this finding."
+    earlier = core.fsm.restores.startup_finding.removesuffix(advice)
+    core.fsm.restores.startup_finding = f"{earlier}{outcome}. {advice}"
+    core.logger.warning("%s. %s", outcome, advice)
 
 
 def _earlier_states(core: Core) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:

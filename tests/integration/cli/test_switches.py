@@ -171,6 +171,19 @@ def test_a_replay_that_changes_a_result_is_discarded(hosts):
     hosts.read("n1", "its replay is discarded")
 
 
+def test_a_shorter_replay_does_not_hide_a_discarded_one(hosts):
+    broken = type("Broken", (Forgetful, Counting), {})
+    form(hosts, 1, broken)
+    for _ in range(2):
+        deploy(hosts, "b", broken)
+        hosts.write()  # the second one counts from a state that has forgotten the first
+
+    deploy(hosts, "b", type("Repaired", (Fixed, Counting), {}))
+
+    assert "its replay is discarded" in hosts.read("n1", "has recovered data")
+    assert rows_of(hosts) == [hosts.acknowledged[-1:]]
+
+
 def test_unchanged_code_replays_nothing_after_a_clean_stop(hosts):
     applied = []
 
