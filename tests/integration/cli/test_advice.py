@@ -28,6 +28,7 @@ from examples.kv.tour import free_address
 from raft import Configuration, ExactlyOnce, Raft, RaftClient, RaftError, Server
 from raft.backup import open_backup
 from raft.cli import recover
+from raft.errors import PeerUnreachableError
 from raft.shared import Shared, SharedMachine
 from raft.shared.inspection import list_schedules
 from raft.snapshots import FileSnapshotStore
@@ -573,11 +574,16 @@ def lose_writes(hosts, on_n1=lambda: None):
 
     wait_for(is_past_n1, PATIENCE)
     hosts.write()
-    # An early campaign of n1 would reveal the rollback, and leave the cluster without a leader.
+    # A campaign of n1 would reveal the rollback, and leave the cluster without a leader.
     hosts.start("n1", heartbeat_timeout=600, election_timeout=600)
     hosts.read("n1", "Acknowledged writes are lost", "raft status")
+    hosts.nodes["n1"]._core.transport.request_pre_vote = drop_request
     hosts.nodes["n1"].reload_config(hosts.nodes["n2"].reloadable_config())
     return lost
+
+
+def drop_request(*_):
+    raise PeerUnreachableError("the test has dropped this request")
 
 
 def read_manual(hosts, advice):
