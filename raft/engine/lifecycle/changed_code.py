@@ -155,7 +155,7 @@ def _recover_from_log(core: Core, newest: SnapshotMeta, restored: bytes) -> Snap
             _report(
                 core,
                 "The code has changed under its old name, and its replay is discarded from entry"
-                f" {base.index + 1}: {safe_repr(error)}. Data that was forgotten is only in the log",
+                f" {base.index + 1}: {safe_repr(error)}. Forgotten data is only in the log",
             )
             continue
         if len(data) <= newest.size or data == restored:
