@@ -118,6 +118,9 @@ def show_log(client: RaftClient, options: argparse.Namespace) -> CommandResult:
             for line in lines:
                 print(f"{log.index} {at or '-'} {outcome or '-':8} {one_line(line)}")
     sys.stdout.flush()  # so that the caller sees a closed pipe
+    if options.first is None and not client.leader_with_id()[1]:
+        warning = "no leader is known here, so the latest acknowledged commands may be missing"
+        print(f"raft: {warning}", file=sys.stderr)
     return CommandResult("")
 
 

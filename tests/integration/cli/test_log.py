@@ -366,3 +366,11 @@ def test_a_delete_without_where_is_found_and_undone_under_writes(hosts):
     for name in hosts.nodes:
         with reading(name) as db:
             assert db["t"].count == deleted.changes > 10
+
+
+def test_a_log_that_no_leader_has_confirmed_comes_with_a_warning(hosts):
+    hosts.form()
+    hosts.crash("n1", "n2", "n3")
+    hosts.start("n1")
+
+    assert "commands may be missing" in hosts.succeed("n1", "raft log --all --json")
