@@ -18,6 +18,7 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft import RaftClient
+from tests.amounts import amount
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, ManualHost, Section
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 
@@ -274,7 +275,7 @@ def lose_all_and_restore_a_backup(site):
     site.switch("g", *site.hosts)
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=amount(("own", "sqlite", "shared"), full=KINDS))
 def site(request):
     with tempfile.TemporaryDirectory() as folder:  # short enough for a socket's path
         site = Site(Path(folder), request.param)
