@@ -30,7 +30,7 @@ class RecoveryCheck:
         self, machine: StateMachine, stable: StableStore, snapshots: SnapshotStore
     ) -> None:
         path = getattr(snapshots, "_results_path", None)
-        self._record = ResultRecord(path, load_incarnation(stable, THREADS), _log)
+        self.record = ResultRecord(path, load_incarnation(stable, THREADS), _log)
         self._machine = machine
         self._marks: list[int] = []
         machine.on_marks = self._marks.extend
@@ -42,7 +42,7 @@ class RecoveryCheck:
         """Check the latest batch. Raise `CantRecoverError` if a completed command has raised."""
         first = self._machine.position.index + 1 - len(results)
         for index, (result, mark) in enumerate(zip(results, self._marks, strict=True), first):
-            recorded = self._record.mark(index)
+            recorded = self.record.mark(index)
             has_changed = bool(recorded) and differ(mark, recorded)
             if isinstance(result, Raised) and not isinstance(result.error, RaftError):
                 failure = f"{safe_repr(result.error)} at {error_location(result.error)}"
@@ -58,7 +58,7 @@ class RecoveryCheck:
         return CantRecoverError(
             f"entry {index} raised {failure}, but it had succeeded on the node, so nothing was"
             " recovered. Use the service's code, directory and variables, and with Django its"
-            f" manage.py. To recover without such writes, delete {self._record.path} and try again"
+            f" manage.py. To recover without such writes, delete {self.record.path} and try again"
         )
 
     def report(self) -> None:

@@ -100,6 +100,17 @@ def test_the_log_alone_shows_that_a_command_came_before_the_budget(hosts, monkey
     await_budget(hosts)
     hosts.crash("n1")
     shutil.rmtree("n1/state")
+    os.remove("n1/raft.results")
+
+    run(hosts, "recover --yes")
+
+    assert count_rows(hosts) == 2
+
+
+def test_the_recorded_results_show_that_a_command_has_completed(hosts, monkeypatch):
+    write_with_a_faster_sqlite(hosts, monkeypatch)
+    hosts.crash("n1")
+    shutil.rmtree("n1/state")
 
     run(hosts, "recover --yes")
 
@@ -111,6 +122,7 @@ def test_a_command_that_may_be_endless_is_named_and_can_be_kept(hosts, monkeypat
     index = hosts.nodes["n1"].last_index()
     hosts.crash("n1")
     shutil.rmtree("n1/state")
+    os.remove("n1/raft.results")
 
     run(hosts, "recover --yes")
     wait_for(lambda: f"run this again with max_steps=0 index={index}" in caplog.text)
