@@ -64,6 +64,7 @@ def check_changed_code(core: Core, call: Caller, newest: SnapshotMeta | None) ->
 
 
 def _hash_source(fsm: object) -> str:
+    """Hash the file of a machine's class. Snapshots prove no change, since they may vary anyway."""
     with suppress(TypeError, OSError):
         return str(zlib.crc32(Path(inspect.getfile(type(fsm))).read_bytes()))
     return "unknown"
@@ -82,11 +83,12 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
     is_in_memory = core.fsm.persistent is None and not core.config.no_snapshot_restore_on_start
     if not (label and is_in_memory and core.fsm.restores.failure is standby):
         return
+    is_edited = has_same_name and last_source not in ("", source)
     if writer != release.own and not has_same_name:
         _rehearse(core, newest, label)
         if core.membership.latest.has_other_voter(core.local_id):
             core.snapshotter.kept_states.keep_own(newest)
-    elif writer == release.own and has_same_name and _is_changed(core, newest, last_source, source):
+    elif writer == release.own and is_edited and _can_save(core):
         restored = _rehearse(core, newest, label)
         newest = _recover_from_log(core, newest, restored) or newest
     else:
@@ -95,12 +97,13 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
         core.fsm.start_from(newest, read=True)
 
 
-def _is_changed(core: Core, newest: SnapshotMeta, last_source: str, source: str) -> bool:
-    """Return True if the machine's file has changed, or if it saves more than it has restored."""
+def _can_save(core: Core) -> bool:
+    """Return False if `snapshot` is broken. The open release must be able to start even then."""
     try:
-        return len(_save(core)) > newest.size or last_source not in ("", source)
+        _save(core)
     except SnapshotError:
-        return False  # the open release must be able to start, even if its `snapshot` is broken
+        return False
+    return True
 
 
 def _save(core: Core) -> bytes:

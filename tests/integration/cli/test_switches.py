@@ -96,8 +96,7 @@ class Forgetful(Ledger):
 
 
 class Fixed(Ledger):
-    def snapshot(self):
-        return b" " + super().snapshot()  # like a new field, this shows even without data
+    __module__ = Ledger.__module__  # as if the file had changed
 
 
 class Counting(Ledger):
@@ -106,15 +105,16 @@ class Counting(Ledger):
         return len(self.rows)
 
 
-class Doubling(Fixed, Counting):
+class Doubling(Counting):
+    __module__ = Ledger.__module__
+
     def apply(self, log):
         super().apply(log)
         return super().apply(log)
 
 
 @pytest.mark.parametrize("count", [1, 3])
-@pytest.mark.parametrize("fix", [Fixed, Ledger], ids=["larger", "other file"])
-def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, count, fix):
+def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, count):
     form(hosts, count, Forgetful)
     deploy(hosts, "b", Forgetful)
     hosts.acknowledged[0] = None  # the log has it, but for release a
@@ -123,7 +123,7 @@ def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, co
         hosts.succeed("n1", "raft backup hourly.raft")
     deploy(hosts, "b", Forgetful)
 
-    deploy(hosts, "b", fix)
+    deploy(hosts, "b", Fixed)
 
     assert rows_of(hosts) == [hosts.acknowledged[1:]] * count
     hosts.crash("n1")
@@ -142,6 +142,8 @@ def test_a_fixed_snapshot_recovers_a_field_that_has_shrunk_and_says_so(hosts):
             return self.left
 
     class SavedStock(Stock):
+        __module__ = Ledger.__module__
+
         def snapshot(self):
             return b"[%d]" % self.left
 
@@ -178,21 +180,28 @@ def test_a_shorter_replay_does_not_hide_a_discarded_one(hosts):
         deploy(hosts, "b", broken)
         hosts.write()  # the second one counts from a state that has forgotten the first
 
-    deploy(hosts, "b", type("Repaired", (Fixed, Counting), {}))
+    deploy(hosts, "b", type("Repaired", (Counting,), {"__module__": Ledger.__module__}))
 
     assert "its replay is discarded" in hosts.read("n1", "has recovered data")
     assert rows_of(hosts) == [hosts.acknowledged[-1:]]
 
 
-def test_unchanged_code_replays_nothing_after_a_clean_stop(hosts):
-    applied = []
+def test_unchanged_code_replays_nothing_even_if_its_snapshots_vary(hosts):
+    applied, starts = [], []
 
     class Watched(Ledger):
         def apply(self, log):
             applied.append(log.index)
 
-    form(hosts, 1, Watched)
-    deploy(hosts, "a", Watched)
+        def snapshot(self):
+            return b" " * len(starts) + super().snapshot()
+
+    def start():
+        starts.append(Watched())
+        return starts[-1]
+
+    form(hosts, 1, start)
+    deploy(hosts, "a", start)
     assert len(applied) == 1
 
 

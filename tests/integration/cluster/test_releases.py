@@ -510,7 +510,7 @@ def test_a_release_that_cannot_pass_the_state_on_stops_the_first_host(count, kin
 
 def test_the_open_release_starts_although_its_snapshot_is_broken():
     with running(1) as site:
-        site.roll_out("a", kind=CannotSave)
+        site.roll_out("a", kind=type("Edited", (CannotSave,), {"__module__": rig.__name__}))
 
 
 def test_the_rehearsal_leaves_no_trace_in_the_state():
