@@ -1,4 +1,4 @@
-"""What servers have stored about each other and about their own past.
+"""Check the stored findings about results, readmission marks and SQL decisions.
 
 That is the file `raft.results` with the barriers that compare results, the mark of a readmission,
 and the leader's decisions on SQL commands that servers have paused.
