@@ -1,8 +1,13 @@
 """Describes an exception whose arguments or attributes are not all plain data.
 
 Enums, classes and nested exceptions are named, and other objects are replaced by their text. Each
-value becomes a list that begins with its kind. Rebuilding imports nothing, and runs no constructor
-of the application.
+value becomes a list that begins with its kind. A receiver that does not know the kind takes the
+second item, so a new kind puts its text there.
+
+Rebuilding imports nothing, and runs no constructor of the application. Of the classes that the
+sender names, it instantiates only exceptions. Rebuilding any object from its attributes would need
+no case for a framework, but would let the sender choose methods to run, such as `__del__`, and
+would send whatever a model or a request refers to.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from enum import Enum
-from typing import Any
+from typing import Any, cast
 
 from raft.encoding.values import dump_value
 from raft.errors import FSMError
@@ -18,6 +23,8 @@ from raft.errors import FSMError
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 # This class is written in Rust, and keeps its content out of `args` and `vars`.
 _PYDANTIC_ERROR = ["pydantic_core._pydantic_core", "ValidationError"]
+_DJANGO_ERROR = ["django.core.exceptions", "ValidationError"]
+_WERKZEUG_RESPONSE = ["werkzeug.wrappers.response", "Response"]
 
 
 def find_class(module: str, name: str) -> Any:
@@ -50,6 +57,16 @@ def text_of(value: object) -> str:
     return f"<{type(value).__name__}>"
 
 
+class _Text(str):
+    """Stands in for a subclass of `str`, such as the `ErrorDetail` of Django REST framework."""
+
+    __slots__ = ("__dict__", "_repr")
+    _repr: str
+
+    def __repr__(self) -> str:
+        return self._repr
+
+
 class Description:
     """Describes `error` as the plain data `tree`."""
 
@@ -66,9 +83,8 @@ class Description:
             for kind, cls in _SEQUENCES.items():
                 if isinstance(value, cls):
                     return [kind, *(self._describe(each, parents) for each in value)]
-            with suppress(ValueError):
-                dump_value(value)
-                return ["plain", value]
+            if _is_plain(value):
+                return self._describe_plain(value)
         self.is_needed = True
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
@@ -76,15 +92,85 @@ class Description:
             return self._describe_error(value, parents)
         if isinstance(value, Enum):
             return ["enum", _name(type(value)), value.name, self._describe(value.value, parents)]
+        # Reading a streamed response might never end.
+        if _is_instance(value, _WERKZEUG_RESPONSE) and value.is_sequence:
+            return ["response", text_of(value), value.get_data(), value.status, list(value.headers)]
         return ["class", _name(value)] if isinstance(value, type) else ["plain", text_of(value)]
+
+    def _describe_plain(self, value: Any) -> list[Any]:
+        if not isinstance(value, str) or not getattr(value, "__dict__", None):
+            return ["plain", value]
+        self.is_needed = True
+        fields = {
+            name: each if _is_plain(each) else text_of(each) for name, each in vars(value).items()
+        }
+        return ["text", value, text_of(repr(value)), fields]
 
     def _describe_error(self, error: Any, parents: tuple[int, ...]) -> list[Any]:
         name, args = _name(type(error)), error.args
         if name == _PYDANTIC_ERROR:
-            self.is_needed, args = True, (error.title, error.errors(include_url=False))
+            self.is_needed, args = True, (error.title, _pydantic_lines(error))
         head = ["error", name, text_of(error), self._describe(args, parents)]
         self._numbers[id(error)] = len(self._numbers)  # an attribute may refer to the error itself
-        return [*head, self._describe(vars(error), parents)]
+        return [*head, self._describe(vars(error) | _formatted_message(error), parents)]
+
+
+def _is_plain(value: object) -> bool:
+    with suppress(ValueError):
+        dump_value(value)
+        return True
+    return False
+
+
+def _is_instance(value: object, name: list[str]) -> bool:
+    return isinstance(value, find_class(*name) or ())
+
+
+def _formatted_message(error: Any) -> dict[str, Any]:
+    """Return replacements for the attributes of a Django error whose message would change.
+
+    Django computes `message % params` on each use. That gives another result once either has become
+    text. For example, a lazy plural is empty until it is formatted with its number.
+    """
+    if not _is_instance(error, _DJANGO_ERROR) or not getattr(error, "params", None):
+        return {}
+    message, params = error.message, error.params
+    try:
+        text = text_of(message % params)
+    except Exception:  # noqa: BLE001 - the template is wrong, and the caller will see that too
+        return {}
+    with suppress(Exception):  # `%d` rejects an object that has become text
+        if text_of(message) % _with_texts(params) == text:
+            return {}
+    if isinstance(params, dict):
+        return {"message": text.replace("%", "%%")}
+    return {"message": text, "params": None}
+
+
+def _with_texts(value: Any) -> Any:
+    """Return a copy of `value` in which text replaces everything but plain data."""
+    if isinstance(value, dict):
+        return {key: _with_texts(each) for key, each in value.items()}
+    for cls in _SEQUENCES.values():
+        if isinstance(value, cls):
+            return cls(map(_with_texts, value))
+    return value if _is_plain(value) else text_of(value)
+
+
+def _pydantic_lines(error: Any) -> list[dict[str, Any]]:
+    """Return the lines of a Pydantic error, without the input if the model hides it."""
+    lines: list[dict[str, Any]] = error.errors()
+    _, (_title, _lines, _input_type, is_hidden) = error.__reduce__()  # no attribute has the flag
+    for line in lines:
+        is_built_in = line.pop("url", None) is not None
+        if is_hidden:
+            del line["input"]
+            # A validator may have put the input into its exception, or into a context of its own.
+            for key, each in line.pop("ctx", {}).items():
+                if is_built_in or text_of(each) in line["msg"]:
+                    shown = text_of(each) if isinstance(each, BaseException) else each
+                    line.setdefault("ctx", {})[key] = shown
+    return lines
 
 
 def _name(cls: type) -> list[str]:
@@ -98,8 +184,8 @@ def rebuild(tree: list[Any], errors: list[Exception]) -> Any:
         return _SEQUENCES.get(kind, dict)([rebuild(each, errors) for each in rest])
     if kind == "error":
         name, text, args, fields = rest
-        cls, create = find_class(*name), _pydantic if name == _PYDANTIC_ERROR else create_error
-        error = create(cls, rebuild(args, errors))
+        cls, args = find_class(*name), rebuild(args, errors)
+        error = _pydantic(cls, args, text) if name == _PYDANTIC_ERROR else create_error(cls, args)
         errors.append(error := FSMError(f"{name[1]}: {text}") if error is None else error)
         vars(error).update(rebuild(fields, errors))
         try:
@@ -111,20 +197,33 @@ def rebuild(tree: list[Any], errors: list[Exception]) -> Any:
     if kind == "enum":
         members = getattr(find_class(*rest[0]), "__members__", {})
         return members.get(rest[1], rebuild(rest[2], errors))
+    if kind == "text":
+        string = _Text(rest[0])
+        string._repr = rest[1]
+        vars(string).update(rest[2])
+        return string
+    if kind == "response" and (response := find_class(*_WERKZEUG_RESPONSE)):
+        return response(*rest[1:])
     if kind == "class":
         return find_class(*rest[0]) or rest[0][1]
     return errors[rest[0]] if kind == "again" else rest[0]
 
 
-def _pydantic(cls: Any, args: list[Any]) -> Exception | None:
+def _pydantic(cls: Any, args: list[Any], text: str) -> Exception | None:
     if cls is None:
         return None
     title, lines = args
+    is_hidden = "input_value=" not in text
     for line in lines:
+        if is_hidden:
+            line.pop("input", None)  # a node of 0.4.0 sends it
         try:
             cls.from_exception_data(title, [line])
         except (KeyError, TypeError):  # a validator has raised a type of its own
             custom = find_class(_PYDANTIC_ERROR[0], "PydanticCustomError")
             line["type"] = custom(line["type"], line["msg"], line.get("ctx"))
-    error: Exception = cls.from_exception_data(title, lines)
-    return error
+    # Some messages depend on the kind of input: a "list" in Python is an "array" in JSON.
+    error = cls.from_exception_data(title, lines, "json", is_hidden)
+    if [each["msg"] for each in error.errors()] != [line["msg"] for line in lines]:
+        error = cls.from_exception_data(title, lines, "python", is_hidden)
+    return cast(Exception, error)

@@ -3,17 +3,21 @@
 import datetime
 import decimal
 import enum
+import json
+import pickle
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
+import flask
 import pydantic
 import pytest
 from django.core.exceptions import ValidationError
 from pydantic_core import PydanticCustomError
 
 from raft import ExactlyOnce, FSMError, Log, RaftClient
-from raft.encoding.results import Raised, decode_result, dump_answer
+from raft.encoding.exceptions import rebuild
+from raft.encoding.results import Raised, decode_answer, decode_result, dump_answer, dump_result
 from raft.encoding.values import dump_value
 from raft.endpoint import Endpoint
 from raft.ipc.admin import encode_result
@@ -122,6 +126,7 @@ ERRORS = {
     ),
     "fields": (lambda: throw(ValidationError({"a": ["x", "y"]})), lambda e: e.message_dict),
     "pydantic": (lambda: Order(count=0, name="a", size=""), lambda e: e.json()),
+    "json": (lambda: pydantic.TypeAdapter(list).validate_json("1"), lambda e: e.errors()),
     "decimal": (lambda: decimal.Decimal("x"), lambda e: e.args),
     "group": (lambda: throw(ExceptionGroup("all", [KeyError(1)])), lambda e: repr(e.exceptions)),
 }
@@ -149,3 +154,102 @@ def test_earlier_releases_get_the_same_stored_bytes_and_can_read_the_answer():
     stored = [2, __name__, "RefusedError", "tea is closed", None, {"__notes__": []}]
     assert list(fsm._rows())[-1] == ("answer", 1, 2, dump_value(stored))
     assert type(decode_result(dump_answer(Raised(RefusedError()))).error) is FSMError
+
+
+def sent(error):
+    return decode_answer(dump_answer(Raised(error))).error
+
+
+def test_a_django_error_keeps_its_template_if_that_gives_the_same_message():
+    error = sent(ValidationError("%(reason)s", params={"reason": SimpleNamespace()}))
+
+    assert (error.message, error.params) == ("%(reason)s", {"reason": "namespace()"})
+
+
+def test_a_wrong_template_in_a_nested_django_error_does_not_lose_the_outer_error():
+    error = KeyError("tea")
+    error.reason = ValidationError("%(missing)s", params={"other": 1})
+
+    assert sent(error).reason.message == "%(missing)s"
+
+
+def test_a_streamed_response_is_not_read():
+    chunks = iter([b"first"])
+    with pytest.raises(Exception, match="Unknown Error") as caught:
+        flask.abort(flask.Response(chunks, 409))
+
+    assert sent(caught.value).response == "<Response streamed [409 CONFLICT]>"
+    assert list(chunks) == [b"first"]
+
+
+class Message(str):
+    pass
+
+
+def test_a_string_keeps_its_attributes_but_the_receiver_does_not_create_its_class():
+    message = Message("late")
+    message.code, message.poll = 7, SimpleNamespace()
+
+    for error in (once := sent(KeyError(message)), sent(once), pickle.loads(pickle.dumps(once))):
+        (got,) = error.args
+        assert (got, got.code, got.poll) == ("late", 7, "namespace()")
+        assert not isinstance(got, Message)
+
+
+class Login(pydantic.BaseModel, hide_input_in_errors=True, extra="forbid"):
+    pin: int = 0
+    count: int = pydantic.Field(1, gt=0)
+    password: pydantic.SecretStr = pydantic.Field(min_length=20)
+    profile: str = ""
+    token: str = ""
+
+    @pydantic.field_validator("profile")
+    @classmethod
+    def parse(cls, value):
+        return json.loads(value)  # its error has the input in `doc`
+
+    @pydantic.field_validator("token")
+    @classmethod
+    def refuse(cls, value):
+        raise PydanticCustomError("expired", "is {days} days old", {"days": 3, "token": value})
+
+
+SECRET = "hunter2"
+
+
+def test_input_that_pydantic_hides_is_neither_sent_nor_logged(served, caplog):
+    data = dict.fromkeys(["pin", "password", "profile", "token"], SECRET)
+    served.fsm.outcome = lambda: Login(count=0, **data)
+    original = served.node.apply(b"x").exception(ANSWER)
+
+    for way in served.ways:
+        with pytest.raises(pydantic.ValidationError) as caught:
+            way()
+        error = caught.value
+        assert str(error) == str(original)
+        assert [line["ctx"] for line in error.errors()[1::3]] == [{"gt": 0}, {"days": 3}]
+        assert SECRET not in repr([error, error.json(), error.errors(), vars(error), caplog.text])
+    assert SECRET.encode() not in dump_answer(Raised(original)) + dump_result(Raised(original))
+
+
+@pytest.mark.parametrize(
+    "fail",
+    [
+        lambda: Login(**{"input_value=": SECRET}),
+        lambda: Order(count=pydantic.SecretStr(SECRET)),
+    ],
+    ids=["a key that looks like shown input", "a secret in a model that shows input"],
+)
+def test_hidden_input_is_not_sent_in_a_nested_error(fail):
+    with pytest.raises(pydantic.ValidationError) as caught:
+        fail()
+
+    assert SECRET.encode() not in dump_answer(Raised(ExceptionGroup("all", [caught.value])))
+
+
+def test_a_client_drops_hidden_input_that_an_earlier_node_has_sent():
+    line = {"type": "missing", "loc": ("pin",), "msg": "Field required", "input": SECRET}
+    name, args = ["pydantic_core._pydantic_core", "ValidationError"], ["plain", ["Login", [line]]]
+    error = rebuild(["error", name, "1 validation error for Login", args, ["dict"]], [])
+
+    assert SECRET not in str(error) + error.json()
