@@ -1,8 +1,12 @@
 """Notices a replay that changes a result which this server has acknowledged.
 
-A reworded result, or one with a duration, changes without harm. So a clean stop stores a hash of
-the state, and a replay that reaches the same state is not reported. Results that other servers
-have acknowledged are left to those, because this replay may have repaired a wrong state.
+A reworded result, or one with a duration, changes without harm. So a clean stop, or the exit of
+the interpreter, stores a hash of the state, and a replay that reaches the same state is not
+reported. Results that other servers have acknowledged are left to those, because this replay may
+have repaired a wrong state.
+
+After a crash there is no such hash. But a machine that keeps its data elsewhere, and skips the
+commands that it has, shows itself: it has the same state when it is built as after the replay.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from collections.abc import Callable
 
 from raft.engine.fsm.marks import RAISED, differ
 from raft.engine.fsm.result_record import ResultRecord
-from raft.engine.fsm.state_hash import StateHasher, are_comparable
+from raft.engine.fsm.state_hash import UNAVAILABLE, StateHasher, are_comparable
 from raft.logs import Logger
 from raft.types import NO_INDEX, Log, ServerID
 
@@ -30,6 +34,17 @@ class ReplayCheck:
         self.has_acknowledged = False
         self.suspects: list[int] = []  # the changed entries that have not been judged yet
         self._has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
+        self._initial_state: int | None = None
+
+    def before_first_use(self, start: int) -> None:
+        """Hash the new machine, if the replay after `start` will outrun the last stop's hash."""
+        if self._initial_state is None:
+            is_needed = self._record.last_acknowledged > max(start, self._record.findings.stopped)
+            self._initial_state = self._hasher.hash_unless_locked() if is_needed else UNAVAILABLE
+
+    def _has_initial_state(self) -> bool:
+        initial = self._initial_state or UNAVAILABLE
+        return are_comparable(initial, initial) and self._hasher.hash_and_wait(initial) == initial
 
     def compare(self, log: Log, mark: int, acknowledged: int) -> None:
         """Note the replay of an entry that this server has acknowledged."""
@@ -72,6 +87,13 @@ class ReplayCheck:
                     " whether the state has changed index=%d",
                     varied[0],
                 )
+        elif self.suspects and not self._is_confirmed and self._has_initial_state():
+            self._logger.warning(
+                "the replay has changed results, but not the state. That is harmless if the state"
+                " machine keeps its data elsewhere, and skips the commands that it has index=%d",
+                self.suspects[0],
+            )
+            self._excuse([i for i in self.suspects if not self._has_begun_to_raise(i)])
         if self._has_compared:
             found.results_vary = self._has_varied
         if self.suspects and not found.changed:
@@ -97,11 +119,11 @@ class ReplayCheck:
             return ""
 
     def on_stop(self, position: int) -> None:
-        """Store the hash of the state at a clean stop."""
+        """Store the hash of the state at a clean stop, or at the exit of the interpreter."""
         record, found = self._record, self._record.findings
         is_needed = self.has_acknowledged and record.path and not self.is_development
         if is_needed and position == record.highest and not found.changed:
-            found.stopped, found.stopped_state = position, self._hasher.hash_and_wait()
+            found.stopped, found.stopped_state = position, self._hasher.hash_unless_locked()
             record.save()
 
     def describe(self) -> str:

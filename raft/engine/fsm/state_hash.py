@@ -16,6 +16,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from raft.encoding.results import IMMUTABLE_TYPES
+from raft.engine.fsm.application_locks import is_locked
 from raft.engine.fsm.validation import is_comparable
 from raft.futures import AnyFuture
 from raft.interfaces import FSM, SnapshotStore, fsm_layers, take_fsm_snapshot
@@ -26,7 +27,7 @@ from raft.runtime import reraise_if_thread_exit
 UNAVAILABLE, PENDING, BUSY = range(3)
 _OF_DIGEST, _OF_SNAPSHOT = b"\1", b"\2"  # the highest byte of a hash
 _MAX_STATE_BYTES = 16 << 20  # in memory, or in a snapshot
-_DIGEST_TIMEOUT = 2.0  # seconds that a stop or a replay waits for the future of a `digest`
+DIGEST_TIMEOUT = 2.0  # seconds that a stop or a replay waits for the future of a `digest`
 _CODE_TYPES = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType)
 _STATELESS_MODULES = ("raft.node", "logging", "threading")
 
@@ -39,10 +40,12 @@ def are_comparable(one: int, other: int) -> bool:
 class StateHasher:
     """Hashes the state of one machine. FSM thread only."""
 
-    def __init__(self, fsm: FSM, snapshots: SnapshotStore) -> None:
+    def __init__(self, fsm: FSM, snapshots: SnapshotStore, *, keeps_state: bool = False) -> None:
+        """With `keeps_state`, no snapshot is taken for a stop, because it may dump a database."""
         self._digest = fsm.digest if is_comparable(fsm) else None
         *_, self._application = fsm_layers(fsm)
         self._snapshots = snapshots
+        self._keeps_state = keeps_state
         # A state machine may rely on one snapshot being released before it is asked for the next.
         self.is_taking_snapshot: Callable[[], bool] = lambda: False
 
@@ -74,10 +77,17 @@ class StateHasher:
 
     def hash_and_wait(self, like: int = UNAVAILABLE) -> int:
         """Return the hash of a state that a restart replays, which one on disk is not."""
+        is_costly = self._keeps_state and self._digest is None
         with suppress(TimeoutError):
-            if not isinstance(self._application, PersistentFSM):
-                return self.hash(like).result(_DIGEST_TIMEOUT)
+            if not (is_costly or isinstance(self._application, PersistentFSM)):
+                return self.hash(like).result(DIGEST_TIMEOUT)
         return UNAVAILABLE
+
+    def hash_unless_locked(self) -> int:
+        """Like `hash_and_wait`, for a start or stop, which may happen under the machine's lock."""
+        if is_locked(self._application, ("snapshot", "digest")):
+            return UNAVAILABLE
+        return self.hash_and_wait()
 
     def _snapshot_bytes(self) -> bytes:
         fsm, sink = self._application, _LimitedSink()

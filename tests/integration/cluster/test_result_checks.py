@@ -2,6 +2,8 @@
 
 import itertools
 import json
+import subprocess
+import sys
 from concurrent.futures import Future
 from contextlib import contextmanager
 
@@ -340,3 +342,77 @@ def test_a_machine_that_skips_replayed_commands_by_itself_is_not_reported(runnin
         servers.deploy("n1", Skipping, crash=crash)
 
         assert not servers.finding()
+
+
+def test_a_machine_that_answers_that_it_has_a_command_is_not_reported_after_a_crash(running):
+    on_disk = set()
+
+    class Idempotent(Users):
+        def apply(self, log):
+            is_new = log.index not in on_disk
+            on_disk.add(log.index)
+            return is_new
+
+        def snapshot(self):
+            return repr(sorted(on_disk)).encode()
+
+    with running(Idempotent) as servers:
+        servers.call(b"ada")
+        servers.deploy("n1", Idempotent, crash=True)
+
+        assert not servers.finding()
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_replay_that_ignores_an_acknowledged_command_is_reported_after_a_crash(
+    running, has_snapshot
+):
+    class Ignoring(Users):
+        def apply(self, log):
+            return super().apply(log) if log.data.islower() else False
+
+    with running(Users) as servers:
+        servers.call(b"ada")
+        if has_snapshot:
+            servers.cluster["n1"].node.snapshot().result(ANSWER)
+        servers.call(b"Bob")
+        servers.deploy("n1", Ignoring, crash=True)
+
+        assert "Since a restart" in servers.finding()
+
+
+EXITING = """
+import atexit, os, sys, time
+from raft import open_node
+from raft.transport import InmemTransport
+
+class Timed:
+    total = 0
+
+    def apply(self, log):
+        self.total += 1
+        return time.monotonic_ns()
+
+    def snapshot(self):
+        return b"%d" % self.total
+
+    def restore(self, reader):
+        self.total = int(reader.read())
+
+pid = os.getpid()
+atexit.register(lambda: os.getpid() == pid and print(node.state().name))
+node = open_node("data", Timed(), "n1", {"n1": "n1:1"}, transport=InmemTransport("n1:1"))
+node.call(b"x", 60)
+print(*(each for each in node.explain() if "result" in each), end="", flush=True)
+if not os.fork():
+    sys.exit()
+os.wait()
+"""
+
+
+def test_an_exit_without_shutdown_excuses_varying_results_and_leaves_the_node_running(tmp_path):
+    command = [sys.executable, "-W", "ignore", "-c", EXITING]
+
+    for _ in range(2):
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=ANSWER)
+        assert (done.stdout, b"result" in done.stderr) == (b"LEADER\n", False), done.stderr
