@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
+from raft.config import Config
 from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import save_incarnation
+from raft.engine.fsm.application_locks import holds_lock
 from raft.engine.fsm.faults import halted_at, record_halt, safe_repr
 from raft.engine.fsm.resuming import PersistentState
-from raft.engine.fsm.thread import Caller, call_directly
+from raft.engine.fsm.thread import (
+    Caller,
+    FSMThread,
+    call_directly,
+    on_this_thread,
+    with_callers_context,
+)
 from raft.engine.lifecycle.changed_code import check_changed_code
 from raft.engine.lifecycle.legacy_sessions import load_legacy_limit
 from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
@@ -36,7 +45,7 @@ from raft.errors import (
     SnapshotError,
     TooOldError,
 )
-from raft.interfaces import LogStore, SnapshotStore, WithLostSnapshots
+from raft.interfaces import FSM, LogStore, SnapshotStore, WithLostSnapshots, fsm_layers
 from raft.logs import get_logger
 from raft.types import (
     EMPTY_CONFIGURATION,
@@ -49,10 +58,20 @@ from raft.types import (
 _log = get_logger(__name__)
 
 
+def choose_caller(config: Config, fsm: FSM, thread: FSMThread) -> Caller:
+    """Return the `Caller` for a startup: the FSM thread, unless that could only wait for us."""
+    methods = ["use_version", "load_position", "restore", "store_configuration"]
+    if config.restore_committed_logs:
+        methods += ["apply", "apply_batch"]
+    is_holder = any(holds_lock(layer, methods) for layer in fsm_layers(fsm))
+    return on_this_thread() if is_holder else thread.call
+
+
 def load_state(core: Core, call: Caller = call_directly) -> None:
     """Load a new node's state from its stores. Runs on the thread that constructs the node.
 
-    Whatever reaches the state machine goes through `call`.
+    Whatever reaches the state machine goes through `call`. Committed commands do not see the
+    caller's context, because they must have the same effect as on a running node.
 
     Raises:
         IncompatibleLogStoreError: the log store does not support `restore_committed_logs`.
@@ -70,7 +89,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     core.publish_cluster_id(load_cluster_id(core.stable))
     for record in (core.incarnations, core.epochs, core.feature_records, core.last_backup):
         record.load()
-    meta, lost = _restore_newest(core, call)
+    meta, lost = _restore_newest(core, with_callers_context(call))
     if meta is not None:
         last = meta.last
         core.raft_log.set_snapshot_boundary(last)
@@ -105,7 +124,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
     core.commit_history.load(core.header.incarnation, settled, core.raft_log)
     core.halted_index = halted_at(core.stable)
-    check_changed_code(core, call, meta)
+    check_changed_code(core, with_callers_context(call), meta)
     _apply_committed(core, call)
     _check_sole_voter_version(core)
     core.publish_log()
@@ -264,7 +283,26 @@ def _restore_newest(core: Core, call: Caller) -> tuple[SnapshotMeta | None, Entr
 
 
 def _start_from(core: Core, call: Caller, meta: SnapshotMeta, *, read: bool) -> None:
-    call(partial(core.fsm.start_from, meta, read=read))
+    """Start from a snapshot. If `restore` raises on the FSM thread, try the current one."""
+    start, finding = (
+        partial(core.fsm.start_from, meta, read=read),
+        core.fsm.restores.startup_finding,
+    )
+    try:
+        call(start)
+    except (RaftError, OSError):  # those come from the store
+        raise
+    except Exception as error:
+        with suppress(Exception):  # the first error is the one that a running node would get
+            on_this_thread()(start)  # it may need a `threading.local`, or an event loop
+            core.fsm.restores.startup_finding = finding
+            core.logger.warning(
+                "restore() has worked only on the thread that opens the node, so it may fail on a"
+                " snapshot from the leader error=%s",
+                safe_repr(error),
+            )
+            return
+        raise
 
 
 def _start_persistent_machine(

@@ -1,14 +1,19 @@
 """Test that the startup and a recovery call the state machine as normal service does."""
 
 import decimal
+import signal
 import subprocess
 import sys
 import threading
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cached_property
 
 import pytest
 
-from raft import Config, Configuration, Raft, Server, VersionedFSM, recover_cluster
+from raft import Config, Configuration, ExactlyOnce, Raft, Server, VersionedFSM, recover_cluster
 from raft.snapshots import FileSnapshotStore
+from raft.testing.cluster import wait_for
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import ANSWER
@@ -41,7 +46,7 @@ class Witness(VersionedFSM):
 
 
 @pytest.mark.parametrize("is_recovery", [False, True])
-def test_all_methods_run_on_one_thread_without_the_callers_context(tmp_path, is_recovery):
+def test_all_methods_run_on_one_thread_without_the_callers_rounding(tmp_path, is_recovery):
     config, fsm = Config("n1", restore_committed_logs=True), Witness()
     with SQLiteStore(tmp_path / "raft.db") as store, decimal.localcontext(prec=3):
         stores = store, store, FileSnapshotStore(tmp_path)
@@ -60,7 +65,145 @@ def test_all_methods_run_on_one_thread_without_the_callers_context(tmp_path, is_
                 node.snapshot().result(ANSWER)
 
     assert fsm.methods == {"use_version", "restore", "apply", "snapshot"}
-    assert [(thread.name, digits) for thread, digits in fsm.conditions] == [("raft-n1-fsm", 28)]
+    expected = threading.current_thread().name if is_recovery else "raft-n1-fsm"
+    assert [(thread.name, digits) for thread, digits in fsm.conditions] == [(expected, 28)]
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Return a function that starts a node whose stores have a snapshot and later commands."""
+    with SQLiteStore(tmp_path / "raft.db") as store:
+        stores = store, store, FileSnapshotStore(tmp_path)
+
+        def start(fsm, **settings):
+            return Raft(Config("n1", **settings), fsm, *stores, InmemTransport("n1:1"))
+
+        with start(Witness(), restore_committed_logs=True) as node:
+            node.bootstrap_cluster(MEMBERS).result(ANSWER)
+            node.call(b"x", ANSWER)
+            node.snapshot().result(ANSWER)
+            node.call(b"y", ANSWER)
+            node.call(b"z", ANSWER)
+        start.stores = stores
+        yield start
+
+
+def test_only_restore_sees_the_callers_variables_and_what_it_sets_stays(start):
+    tenant, connection, seen = ContextVar("tenant"), ContextVar("connection"), set()
+
+    class Machine(Witness):
+        def restore(self, reader):
+            connection.set(f"to {tenant.get()}")
+
+        def apply(self, log):
+            seen.add((tenant.get(None), connection.get()))
+
+    tenant.set("ada")
+    with start(Machine(), restore_committed_logs=True) as node:
+        node.call(b"x", ANSWER)
+
+    assert seen == {(None, "to ada")}
+
+
+LOCK = threading.RLock()
+
+
+def guarded(method):
+    def wrapper(*arguments):
+        with LOCK:
+            return method(*arguments)
+
+    return wrapper
+
+
+class Table:
+    __slots__ = ("changed",)
+
+    def __init__(self):
+        self.changed = threading.Condition(LOCK)
+
+    @contextmanager
+    def writing(self):
+        with self.changed:
+            yield
+
+
+class Decorated(Witness):
+    restore = guarded(Witness.restore)
+
+
+class Nested(Witness):
+    _table = Table()
+    table = property(lambda self: self._table)
+
+    def restore(self, reader):
+        with self.table.writing():
+            super().restore(reader)
+
+
+@pytest.mark.parametrize("machine", [Decorated, Nested])
+def test_a_node_starts_under_the_lock_that_restore_takes(start, machine):
+    with LOCK:
+        node = start(ExactlyOnce(fsm := machine()))
+
+    with node:
+        assert "restore" in fsm.methods
+
+
+def test_a_lock_that_restore_does_not_take_leaves_the_machine_on_its_thread(start):
+    class Lazy(Witness):
+        @cached_property  # which has a lock of its own in Python 3.11
+        def node(self):
+            with LOCK:
+                return start(self)
+
+    with (fsm := Lazy()).node as node:
+        node.call(b"x", ANSWER)
+
+    assert [thread.name for thread, _ in fsm.conditions] == ["raft-n1-fsm"]
+
+
+def test_a_stop_under_a_plain_lock_does_not_wait_for_a_snapshot(start, caplog):
+    class Guarded(Witness):
+        lock = threading.Lock()
+
+        def snapshot(self):
+            with self.lock:
+                return b""
+
+    node = start(fsm := Guarded())
+    node.call(b"x", ANSWER)
+    with fsm.lock:
+        node.shutdown().result(ANSWER)
+
+    assert "did not exit in time" not in caplog.text
+
+
+def test_a_long_wait_for_restore_logs_where_it_stands(start, caplog, monkeypatch):
+    class Stuck(Witness):
+        def restore(self, reader):
+            wait_for(lambda: "still waiting for the state machine" in caplog.text)
+
+    monkeypatch.setattr("raft.engine.fsm.thread._FIRST_WARNING_DELAY", 0.01)
+    with start(Stuck()):
+        assert "in restore\n    wait_for(lambda" in caplog.text
+
+
+def test_ctrl_c_in_a_recovery_script_is_never_the_result_of_a_command(start):
+    class Interrupted(Witness):
+        def apply(self, log):
+            signal.raise_signal(signal.SIGINT)
+
+    logs, *_ = start.stores
+    last = logs.last_index()
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            recover_cluster(Config("n1", fsm_halt_on=()), Interrupted(), *start.stores, MEMBERS)
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+    assert logs.last_index() == last
 
 
 SHOP = """
