@@ -127,7 +127,9 @@ class Queue(Protocol, Generic[T]):
 
 def is_unbounded_queue(value: object) -> bool:
     """Return True for a queue of the standard library whose `put` never waits."""
-    return isinstance(value, SimpleQueue) or (isinstance(value, queue.Queue) and value.maxsize <= 0)
+    # Under gevent, `Queue` inherits from `SimpleQueue`, and an unbounded one has the size None.
+    is_queue = isinstance(value, SimpleQueue | queue.SimpleQueue | queue.Queue)
+    return is_queue and (getattr(value, "maxsize", None) or 0) <= 0
 
 
 class Task(Protocol):

@@ -113,6 +113,20 @@ FAULTS = [
 ]
 
 
+class GreenQueue(queue.SimpleQueue):
+    """Like `queue.Queue` under gevent: a kind of `SimpleQueue`, which may have a size."""
+
+    def __init__(self, maxsize=None):
+        self.maxsize = maxsize
+
+
+def test_a_queue_of_gevent_is_accepted_only_if_it_is_unbounded(monkeypatch):
+    monkeypatch.setattr(queue, "Queue", GreenQueue)
+    validate_config(Config("n1", notify_ch=queue.Queue()))
+    with pytest.raises(InvalidConfigError, match="without a maxsize"):
+        validate_config(Config("n1", notify_ch=queue.Queue(1)))
+
+
 @pytest.mark.parametrize(("change", "message"), FAULTS)
 def test_each_fault_is_named(change, message):
     with pytest.raises(InvalidConfigError, match=message):
@@ -183,6 +197,31 @@ def test_timeouts_above_a_minute_are_doubted():
     (said,) = config_warnings(Config(local_id="n1", election_timeout=5000))
 
     assert "election_timeout is 5000 seconds" in said
+
+
+@pytest.mark.parametrize(
+    "name",
+    "latest shop:latest origin/main HEAD None v$N v-${SHA} v$(date) v%VERSION% v{{sha}} v{sha}".split(),
+)
+def test_a_release_that_cannot_change_is_accepted_with_a_warning(name):
+    config = Config("n1", release=name)
+    validate_config(config)
+
+    (warning,) = config_warnings(config)
+
+    assert repr(name) in warning
+
+
+@pytest.mark.parametrize("name", ["", "3f2c1ab09d44", "main-3f2c1ab", "1.2.dev3", "a%2Fb%2F7"])
+def test_an_ordinary_release_gets_no_warning(name):
+    assert config_warnings(Config("n1", release=name)) == []
+
+
+@pytest.mark.parametrize("name", ["$SHA", "${SHA}", "$(git rev-parse HEAD)", "%V%", "{{ sha }}"])
+def test_a_release_that_is_only_an_unexpanded_variable_is_refused(name):
+    """Released servers could not read such a name in the log."""
+    with pytest.raises(InvalidConfigError, match="unexpanded variables"):
+        validate_config(Config("n1", release=name))
 
 
 def test_reloadable_settings_can_be_laid_over_a_configuration():
