@@ -109,7 +109,7 @@ class Description:
     def _describe_error(self, error: Any, parents: tuple[int, ...]) -> list[Any]:
         name, args = _name(type(error)), error.args
         if name == _PYDANTIC_ERROR:
-            self.is_needed, args = True, (error.title, _pydantic_lines(error))
+            self.is_needed, args = True, (error.title, pydantic_lines(error))
         head = ["error", name, text_of(error), self._describe(args, parents)]
         self._numbers[id(error)] = len(self._numbers)  # an attribute may refer to the error itself
         return [*head, self._describe(vars(error) | _formatted_message(error), parents)]
@@ -157,7 +157,7 @@ def _with_texts(value: Any) -> Any:
     return value if _is_plain(value) else text_of(value)
 
 
-def _pydantic_lines(error: Any) -> list[dict[str, Any]]:
+def pydantic_lines(error: Any) -> list[dict[str, Any]]:
     """Return the lines of a Pydantic error, without the input if the model hides it."""
     lines: list[dict[str, Any]] = error.errors()
     _, (_title, _lines, _input_type, is_hidden) = error.__reduce__()  # no attribute has the flag

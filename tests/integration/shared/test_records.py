@@ -20,6 +20,7 @@ from decimal import Decimal
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
+from typing import Annotated
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -559,3 +560,14 @@ def test_an_argument_may_contain_itself():
     _, (items,), _ = replay_changes(make, lambda items: items.append(1))
 
     assert (items[0] is items, items[1]) == (True, 1)
+
+
+def test_input_that_pydantic_hides_is_not_recorded():
+    class Login(pydantic.BaseModel, hide_input_in_errors=True):
+        profile: Annotated[str, pydantic.AfterValidator(json.loads)]  # its error has the input
+
+    with pytest.raises(pydantic.ValidationError) as caught:
+        Login(profile="hunter2")
+
+    assert b"hunter2" not in pack_step_error(caught.value)
+    assert str(replayed(caught.value)) == str(caught.value)

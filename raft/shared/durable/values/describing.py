@@ -17,6 +17,7 @@ from pathlib import PurePath
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from raft.encoding.exceptions import pydantic_lines
 from raft.encoding.values import dump_value, load_value
 from raft.shared.client.validation import pack
 from raft.shared.durable.values.data_objects import (
@@ -236,15 +237,11 @@ class Describer:
 
     def _describe_validation_errors(self, error: Any) -> Any:
         """Describe the lines of pydantic's error, which keeps them outside Python."""
-        hides_input = "input_value=" not in str(error)
-        describe_input = self.describe_hidden if hides_input else self.describe
-        lines = [
-            {
-                key: describe_input(each) if key == "input" else self.describe(each)
-                for key, each in line.items()
-            }
-            for line in error.errors(include_url=False)
-        ]
+        lines, hides_input = [], False
+        for shown, whole in zip(pydantic_lines(error), error.errors(), strict=True):
+            lines.append({key: self.describe(each) for key, each in shown.items()})
+            if hides_input := "input" not in shown:
+                lines[-1]["input"] = self.describe_hidden(whole["input"])
         return [lines, hides_input]
 
     def describe_hidden(self, value: object) -> Any:
