@@ -14,7 +14,7 @@ from typing import BinaryIO, NamedTuple
 
 from raft.errors import SnapshotError
 from raft.persistent import Position
-from raftsqlite.dumps import START_BYTES, RefusalError, is_dump, load_dump
+from raftsqlite.dumps import START_BYTES, RefusalError, advise_shell, is_dump, load_dump
 from raftsqlite.fsm import checks, schema
 from raftsqlite.fsm.handles import BUSY_TIMEOUT, Handle
 from raftsqlite.fsm.schema import quote
@@ -53,20 +53,24 @@ class Settings(NamedTuple):
 def make_state(
     source: Path | BinaryIO, path: Path, settings: Settings, progress: Callable[[int, int], None]
 ) -> list[str]:
-    """Copy a plain database or a dump to the new file `path`, and return warnings about its schema.
+    """Copy a plain database or a dump to the new file `path`, and return any warnings.
 
     `source` is only read, and may be in use. Raises `SnapshotError` if it cannot be a state.
     """
     name = source if isinstance(source, Path) else "the input"
     staged = path.with_name(f"{path.name}.staged")
+    warnings: list[str] = []
+    dump_advice = ""
     try:
         with ExitStack() as stack:
             stack.callback(staged.unlink, missing_ok=True)
             file = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
-            if not isinstance(source, Path) or is_dump(file.read(START_BYTES)):
-                load_dump(file, source := staged, progress)
+            file.seek(0)
+            if is_dump(start := file.read(START_BYTES)) or not isinstance(source, Path):
+                dump_advice = advise_shell(start, str(name) if name is source else "FILE")
+                warnings += load_dump(file, source := staged, progress)
             database = stack.enter_context(_open_unchanged(source))
-            warnings = _check_schema(database.cursor(), settings)
+            warnings += _check_schema(database.cursor(), settings)
             if database.execute("SELECT 1 FROM sqlite_master WHERE sql LIKE '%check%'").fetchall():
                 writable = stack.enter_context(closing(sqlite3.connect(staged)))
                 if source != staged:
@@ -81,9 +85,11 @@ def make_state(
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         if code == sqlite3.SQLITE_INTERRUPT:  # SQLite has swallowed the exception of a signal
             raise KeyboardInterrupt from None
-        advice = (
-            _REMOVE_ADVICE if _UNKNOWN.search(str(error)) else _ADVICE.get(code, _DEFAULT_ADVICE)
-        )
+        advice = _ADVICE.get(code, _DEFAULT_ADVICE)
+        if _UNKNOWN.search(str(error)):  # the shell would skip that object, or all its rows
+            advice = _REMOVE_ADVICE
+        elif dump_advice and code != sqlite3.SQLITE_FULL:
+            advice = dump_advice
         reason = error if isinstance(error, RefusalError) else f"{error}. {advice}"
         raise SnapshotError(f"cannot import {name}, and nothing was changed: {reason}") from error
     return warnings

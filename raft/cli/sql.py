@@ -21,11 +21,13 @@ import raftsqlite
 from raft.cli import arguments as types
 from raft.cli.admin import CommandResult, UsageError
 from raft.cli.output import dump_json, escape_formulas
+from raft.cli.progress import StatusLine
 from raft.client import RaftClient
 from raft.errors import CommandTooLargeError, NotLeaderError, RaftError, StoreError
 from raft.types import one_line
+from raftsqlite.dumps import LineEnds
 from raftsqlite.fsm.authorizer import is_ignored
-from raftsqlite.fsm.scripts import parse_pragma
+from raftsqlite.fsm.scripts import parse_pragma, split_script
 from raftsqlite.plain import Statement, Value, execute_sql, find_verb, parse_statements
 
 _SAMPLE_ROWS = 200  # the first rows of a table, which determine the widths of its columns
@@ -104,10 +106,18 @@ def _read_script(options: argparse.Namespace) -> str:
     if data.startswith(b"SQLite format 3\0"):
         raise RaftError("the input is a database, not SQL. Import it with `raft restore FILE`")
     try:
-        return data.decode("utf-16" if is_utf16 else "utf-8-sig")
+        script = data.decode("utf-16" if is_utf16 else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise RaftError(f"line {line} of the SQL is not UTF-8. Save the file as UTF-8") from None
+    if "\0" in script:
+        raise RaftError("the SQL contains a null character. Save the file as UTF-8")
+    line_ends = LineEnds()
+    for statement in split_script(script):
+        line_ends.observe(statement)
+    for warning in line_ends.warnings():
+        StatusLine().warn(warning)
+    return line_ends.convert(script)
 
 
 def _run(

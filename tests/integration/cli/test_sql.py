@@ -121,6 +121,19 @@ def test_a_dump_is_read_from_a_file_or_from_standard_input(
     assert run("\"select count(*) n from t where v like 'é%'\" --json") == '{"n": 2}\n'
 
 
+@pytest.mark.parametrize("source", ["--file script.sql", ""])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+def test_the_line_ends_of_a_script_do_not_change_its_texts(
+    hosts, table, run, monkeypatch, source, line_end
+):
+    script = "insert into t (v) values ('a\nb\r\nc');\n".replace("\n", line_end).encode()
+    (hosts.root / "script.sql").write_bytes(script)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(script)))
+
+    assert ("Windows line ends" in run(source)) == (line_end == "\r\n")
+    assert json.loads(run("'select v from t' --json")) == {"v": "a\nb\r\nc"}
+
+
 @pytest.mark.parametrize(
     ("arguments", "status", "told"),
     [
