@@ -6,7 +6,9 @@ A type returns what was typed, unchanged, or refuses it. The parser adds the arg
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import NoReturn
@@ -17,6 +19,12 @@ from raft.types import check_name
 _EXIT_USAGE = 2
 _MAX_SECONDS = 1e9  # about 30 years; a much longer timeout overflows the system's timers
 _MAX_PATH_LENGTH = 4096
+# `fromisoformat` alone would read 14.30 as 14:00:00.3, 14-05 as 14:00 in the zone -05, and a zone
+# after a date as a time of day.
+_TIME = re.compile(
+    r"\d{4}-?(\d\d-?\d\d|W\d\d-?\d?)"
+    r"([^\d+-]\d\d(?!-\d\d$)(:?\d\d(:?\d\d([.,]\d+)?)?)? ?(Z|[+-]\d\d(:?[0-5]\d){0,2})?)?"
+)
 
 
 class _Omitted(str):
@@ -120,12 +128,21 @@ log_index = whole_number(1, 2**64)
 
 def index_or_time(text: str) -> int | datetime:
     """Accept a log index, or an ISO 8601 time. A time without a zone is local."""
-    try:
-        return log_index(text) if text.isdecimal() else datetime.fromisoformat(text).astimezone()
-    except (ValueError, OverflowError):
-        raise argparse.ArgumentTypeError(
-            f"expected an index, or a time such as 2026-03-01T14:05:00+01:00, not {text!r:.100}"
-        ) from None
+    if text.isdecimal():
+        return log_index(text)
+    with suppress(ValueError, OverflowError):
+        if _TIME.fullmatch(text):
+            typed = datetime.fromisoformat(text)
+            first, second = (typed.replace(fold=fold).astimezone() for fold in (0, 1))
+            if first == second:
+                return first
+            raise argparse.ArgumentTypeError(
+                f"the local clock skips or repeats {text}. Add the zone, as in"
+                f" {first.isoformat()} or {second.isoformat()}"
+            )
+    raise argparse.ArgumentTypeError(
+        f"expected an index, or a time such as 2026-03-01T14:05:00+01:00, not {text!r:.100}"
+    )
 
 
 def seconds(text: str) -> float:

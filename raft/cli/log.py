@@ -101,15 +101,20 @@ def format_time(log: Log) -> str:
     return time_of(log).astimezone().isoformat(timespec="microseconds") if log.appended_at else ""
 
 
+def describe_entry(log: Log) -> list[str]:
+    """Return the lines of a command, or the kind of any other entry. Nothing is escaped."""
+    if labels := parse_release_entry(log):
+        opened = f"release {labels[0]} opens" if labels[0] else "releases end"
+        return [f"(release {labels[1]} is sealed)" if labels[0] == SEALED else f"({opened})"]
+    kind = _kind_of(log)
+    return _describe_command(log.data) if kind == "command" else [f"({kind})"]
+
+
 def show_log(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Show the latest commands or a range of the log, with their times and outcomes."""
     for log, recorded in _select(open_node_log(client), options):
-        kind, at = _kind_of(log), format_time(log)
+        kind, at, lines = _kind_of(log), format_time(log), describe_entry(log)
         outcome = _OUTCOMES.get(recorded, "returned") if kind == "command" else None
-        lines = _describe_command(log.data) if outcome else [f"({kind})"]
-        if labels := parse_release_entry(log):
-            opened = f"release {labels[0]} opens" if labels[0] else "releases end"
-            lines = [f"(release {labels[1]} is sealed)" if labels[0] == SEALED else f"({opened})"]
         if options.json:
             head = {"index": log.index, "term": log.term, "type": kind, "time": at or None}
             exact = {"data": text_or_bytes(log.data), "extensions": text_or_bytes(log.extensions)}

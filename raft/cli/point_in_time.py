@@ -80,8 +80,11 @@ class _Source(NamedTuple):
 
 def save_earlier_state(
     options: argparse.Namespace, file: PathOrFile, line: StatusLine
-) -> tuple[int, list[str]]:
-    """Write the state before `options.before`. Return its last index, and any warnings."""
+) -> tuple[int, dict[int, Log], list[str]]:
+    """Write the state before `options.before`.
+
+    Return its last index, that entry and the next by index if the log has them, and any warnings.
+    """
     is_folder = options.source and os.path.isdir(options.source)
     with ExitStack() as opened:
         connect = cache(lambda: opened.enter_context(options.connect()))
@@ -102,6 +105,7 @@ def save_earlier_state(
         base = _open_base(source, end)
         if base is not None:
             opened.callback(base[1].close)
+        around = {entry.index: entry for entry, _ in source.log.entries(end, end + 1)}
         if base is None or base[0].index < end:
             store = FileSnapshotStore(scratch)
             call, machine = opened.enter_context(offline_machine(config, fsm, store, source.record))
@@ -124,7 +128,7 @@ def save_earlier_state(
         meta, reader = as_backup(*base, source.cluster_id)
         progress = line.track("saving the backup", "saving the backup", "syncing the backup")
         write_backup(meta, ProgressReader(reader, meta.size, progress), file)
-    return end, warnings
+    return end, around, warnings
 
 
 # ---- the application ----

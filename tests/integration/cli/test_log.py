@@ -1,10 +1,13 @@
 """`raft log` and `raft backup --before`: finding a mistake, and going back to before it."""
 
+import argparse
 import json
+import os
 import re
 import sqlite3
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -15,6 +18,7 @@ import pytest
 
 from raft import ExactlyOnce, PersistentFSM, Raft, RaftClient, RaftError, VersionedFSM, open_node
 from raft.cli import point_in_time
+from raft.cli.arguments import index_or_time
 from raft.cli.log import CommittedLog
 from raft.ipc import admin, node_internals
 from raft.shared import Shared, SharedMachine
@@ -170,6 +174,88 @@ def test_an_index_or_a_time_of_the_log_gives_the_state_before(hosts, column, aft
     assert node._core.snapshots.list() == snapshots
     assert node.stats()["last_backup_seconds"] == "never"
     assert restored(hosts) == hosts.acknowledged[:-1]
+
+
+@pytest.fixture
+def in_berlin():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("in_berlin")
+def test_a_backup_shows_the_entries_around_its_cut_in_one_zone(hosts, node):
+    last = write(hosts)
+    node.call(b"\x1b[2J\n" + b"x" * 200)
+    kept, omitted = (line.split()[1] for line in run(hosts, f"log {last} {last + 1}").splitlines())
+    typed = datetime.fromisoformat(omitted).astimezone(UTC).isoformat()
+
+    assert run(hosts, f"backup x.raft --before {typed}").splitlines()[1:] == [
+        f"last included: {last} {kept} row 1",
+        f"cut at {datetime.fromisoformat(omitted).isoformat()}",
+        rf"first omitted: {last + 1} {omitted} \x1b[2J\n{'x' * 95}...",
+    ]
+    assert json.loads(run(hosts, f"backup x.raft --before {last + 1} --json")) == {
+        "index": last,
+        "warnings": [],
+        "last_included": {"index": last, "time": kept, "text": "row 1"},
+        "first_omitted": {"index": last + 1, "time": omitted, "text": f"\x1b[2J\n{'x' * 95}..."},
+    }
+    assert "not in this log" in run(hosts, "backup x.raft --before 2999-01-01")
+
+
+@pytest.mark.parametrize("option", ["", "--quiet"])
+def test_the_cut_of_a_streamed_backup_goes_to_standard_error(hosts, node, option):
+    last, stdout = write(hosts), os.dup(1)
+    with open("x.raft", "wb") as file:
+        os.dup2(file.fileno(), 1)
+        try:
+            output = run(hosts, f"backup - --before {last} {option}")
+        finally:
+            os.dup2(stdout, 1)
+            os.close(stdout)
+
+    assert (output.startswith("raft: "), "first omitted" in output) == (not option, not option)
+    assert restored(hosts) == hosts.acknowledged[:-1]
+
+
+@pytest.mark.usefixtures("in_berlin")
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("2026-03-01", "2026-03-01T00:00:00+01:00"),
+        ("2026-03-01 14", "2026-03-01T14:00:00+01:00"),
+        ("2026-03-01 14:05:09 -0500", "2026-03-01T20:05:09+01:00"),
+        ("2026-03-01T14:05-05", "2026-03-01T20:05:00+01:00"),
+        ("20260701T140509Z", "2026-07-01T16:05:09+02:00"),
+        ("2026-10-25T02:30+01:00", "2026-10-25T02:30:00+01:00"),
+    ],
+)
+def test_a_time_is_converted_to_the_local_zone(text, expected):
+    assert index_or_time(text).isoformat() == expected
+
+
+@pytest.mark.usefixtures("in_berlin")
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("2026-10-25T02:30", r"repeats .*02:30:00\+02:00 or .*02:30:00\+01:00"),
+        ("2026-03-29T02:30", "skips"),
+        ("2026-03-01+01:00", "expected"),
+        ("2026-03-01T14.30", "expected"),
+        ("2026-03-01T14-05", "expected"),
+        ("2026-03-01T14:05.5", "expected"),
+        ("2026-03-01 02:05:09.123456 PM+01:00", "expected"),
+        ("2026-02-30", "expected"),
+        ("4.711", "expected"),
+        ("0", "expected"),
+    ],
+)
+def test_a_time_that_could_be_misread_is_refused(text, words):
+    with pytest.raises(argparse.ArgumentTypeError, match=words):
+        index_or_time(text)
 
 
 def test_a_time_that_the_clock_passed_twice_is_refused():
