@@ -43,6 +43,13 @@ def test_the_pragma_among_statements_or_in_an_own_command_leaves_the_setting(sta
     assert machine.run("pragma foreign_keys") == [(1,)]
 
 
+@pytest.mark.parametrize("later", ["select 1", ON])
+def test_a_migration_that_switches_foreign_keys_off_lasts_until_one_switches_them_on(start, later):
+    machine = start(FAMILY, OFF, later)
+    machine.run("delete from parent")
+    assert machine.run("select * from child") == ([] if later == ON else [(1,)])
+
+
 def test_the_rules_of_0_3_0_have_no_setting(start):
     machine = start(FAMILY, has_new_rules=False)
     machine.control.start_rules(machine.log(), 1)
