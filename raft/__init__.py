@@ -31,6 +31,7 @@ All other modules are internal. docs/architecture.md describes them; begin with 
 from raft.util import process_one as _process_one  # noqa: F401 - must run before slow imports
 
 # isort: split
+import os as _os
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -166,6 +167,7 @@ from raft.types import (
     SnapshotMeta,
     WriteTimes,
 )
+from raft.util.imports import wait_for_imports as _wait_for_imports
 
 __version__ = "0.5.0.dev0"
 
@@ -202,6 +204,21 @@ _LAZY_MODULES = _ENGINE_MODULES | {
 }
 # Programs for 0.3.0 could use these after `import raft` alone; `shared` only under `raft serve`.
 _LAZY_SUBMODULES = ("bootstrap", "engine", "node", "sessions", "shared", "snapshots")
+
+# Hooks run in reverse order, so this one waits before `logging` takes a lock that imports need.
+_os.register_at_fork(before=_wait_for_imports)
+
+
+def _declare_lazy_imports() -> None:
+    """Name the lazy modules for freezers such as Nuitka, which skip `if TYPE_CHECKING` blocks."""
+    import raft.bootstrap
+    import raft.client
+    import raft.folder
+    import raft.node
+    import raft.sessions
+    import raft.snapshots
+    import raft.transport  # noqa: F401
+
 
 if not TYPE_CHECKING:  # type checkers would otherwise accept any name
 
