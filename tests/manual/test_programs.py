@@ -41,7 +41,16 @@ PROGRAMS = {
         "servers.md": ["# shop.py", "# web.py", "# views.py", "# tasks.py", "# node.py"],
     },
     "e2e/processes/test_web_guides.py": {"servers.md": ["# visits.py"], "asyncio.md": ["# api.py"]},
-    "e2e/processes/test_web_servers.py": {"servers.md": ["# app.py", "# gunicorn.conf.py"]},
+    "e2e/processes/test_web_servers.py": {
+        "servers.md": [
+            "# embedded.py",
+            "# app.py",
+            "# wsgi.py",
+            "# mysite/wsgi.py",
+            "# sales/views.py",
+            "# sales/management/commands/add_server.py",
+        ]
+    },
     "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup"]},
     "integration/cli/test_recovery_guide.py": {"backup.md": ["recover_cluster"]},
     "integration/contrib/test_pytest.py": {

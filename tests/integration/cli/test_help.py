@@ -114,6 +114,7 @@ def test_help_topics_named_in_messages_exist():
 
 
 TOPICS = {
+    "embedded": "[servers] ## An embedded node inside the web server",
     "containers": "[install] ## Containers and Kubernetes\n",
     "transports": "[security] # Security and certificates\n",
     "old-releases": "[upgrading] ## Upgrading from 0.0.x\n",
