@@ -97,11 +97,14 @@ class LockFile:
                     raise
             if waited > _LOCK_WARNING_DELAY and not has_warned:
                 has_warned = True
+                owner = self._read_owner()
                 _log.warning(
-                    "waiting for another process to close the store path=%s owner=%s seconds=%g",
+                    "waiting for another process to close the store path=%s owner=%s seconds=%g."
+                    " That is normal while the old process of a restart exits. Otherwise: %s",
                     store_path,
-                    self._read_owner(),
+                    owner,
                     timeout,
+                    _advise_on_owner(owner),
                 )
             time.sleep(_LOCK_RETRY_DELAY)  # poll, because `flock` has no timeout
 
@@ -175,7 +178,7 @@ def _file_identity(path: str) -> tuple[int, int] | None:
 
 
 _LOCK_RETRY_DELAY = 0.02  # seconds between attempts to acquire the lock file
-_LOCK_WARNING_DELAY = 0.5  # seconds of waiting for the lock file before a warning is logged
+_LOCK_WARNING_DELAY = 1.0  # seconds of waiting for the lock file before a warning is logged
 # Environment variables that the Flask and Django reloaders set in their child process.
 _RELOADER_ENV_VARS = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")
 _NOT_WRITABLE_ERRNOS = (errno.EROFS, errno.EACCES, errno.EPERM)
@@ -185,6 +188,16 @@ def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLocke
     """Build the error for a store that is already open. `waited` is the time waited, in seconds."""
     by = f" by {owner}" if owner else ""
     after = f" (waited {waited:g} s)" if waited else ""
+    hint = "" if waited else " To wait for an old process to exit, pass lock_timeout=30."
+    return StoreLockedError(
+        f"{store_path} is already locked{by}{after}: {_advise_on_owner(owner)}.{hint} To bootstrap"
+        " or recover the store, stop its node first. To copy or inspect a live store, call"
+        " backup(path) on the SQLiteStore that has it open"
+    )
+
+
+def _advise_on_owner(owner: str) -> str:
+    """Return why a store that `owner` has open cannot be opened, and what to do instead."""
     hint = ""
     if owner == f"process {os.getpid()}":
         hint = " It is open in this process: close the other SQLiteStore first."
@@ -194,14 +207,11 @@ def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLocke
             " open the store in the child alone, where WERKZEUG_RUN_MAIN or RUN_MAIN is 'true', or"
             " switch the reloader off (use_reloader=False, --noreload)."
         )
-    elif not waited:
-        hint = " To wait for an old process to exit during a restart, pass lock_timeout=30."
-    return StoreLockedError(
-        f"{store_path} is already locked{by}{after}: only one node can use a store.{hint} To"
-        " bootstrap or recover it, stop its node first. Use raft.client.RaftClient in the other"
-        " processes on this host, or run the web server with one process (gunicorn: --workers 1"
-        " --threads 8). To copy or inspect a live store, call backup(path) on the SQLiteStore that"
-        " has it open"
+    return (
+        f"only one node can use a store.{hint} Open the node in one process (gunicorn: --workers 1"
+        " --threads 8), and use raft.RaftClient() in the others, such as admin commands. They reach"
+        ' a node inside your program once it calls raft.endpoint.Endpoint(node, "data/raft.sock").'
+        " See `raft help embedded`"
     )
 
 

@@ -73,6 +73,20 @@ def test_a_store_that_stays_open_is_refused_in_time(path, holder):
     assert 0.2 <= time.monotonic() - began < 5
 
 
+def test_a_process_that_goes_on_waiting_is_told_the_cause_and_the_cure(path, holder):
+    waiter = "import sys, raftsqlite; raftsqlite.SQLiteStore(sys.argv[1], lock_timeout=2).close()"
+
+    with subprocess.Popen(
+        [sys.executable, "-c", waiter, path], stderr=subprocess.PIPE, text=True
+    ) as second:
+        warning = second.stderr.readline()  # nothing has configured logging
+        second.kill()
+
+    assert warning.startswith("waiting for another process")
+    assert f"owner=process {holder.pid}" in warning
+    assert all(cure in warning for cure in ("--workers 1", "RaftClient", "Endpoint"))
+
+
 def test_a_reloader_s_child_is_told_of_reloaders(path):
     with SQLiteStore(path):
         found = subprocess.run(
