@@ -160,6 +160,21 @@ def test_a_transform_in_a_command_does_not_cascade(start):
     assert machine.run("select w from t join child on id = child.t") == [(1,)]
 
 
+def test_each_convert_of_a_command_calls_its_own_function(machine):
+    def multiply_by(factor):
+        def multiply(value):
+            return value * factor
+
+        return multiply
+
+    def convert_twice(db):
+        db["t"].convert("v", multiply_by(2)).convert("v", multiply_by(5))
+
+    machine.batch(insert(1), convert_twice)
+
+    assert machine.values() == [10]
+
+
 @pytest.mark.parametrize(
     "write",
     [
