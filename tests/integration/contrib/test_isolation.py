@@ -267,6 +267,100 @@ def test_clock(expiring):
     assert status == 0, output
 
 
+def test_the_start_of_a_node_escapes_any_patch_of_the_libraries(project):
+    tests = """
+import pkgutil, pytest, raft
+from unittest import mock
+
+@pytest.mark.parametrize("target", [
+    "queue.Queue", "sqlite3.connect", "fcntl.flock", "os.fsync", "io.open", "socket.socket.listen",
+    "pathlib.Path.mkdir", "raft.Raft.wait_for_leader", "raftsqlite.SQLiteStore.__init__",
+])
+def test_patched(target):
+    with mock.patch(target, side_effect=TypeError) as patch:
+        assert raft.RaftClient().query(b"") == 0
+        assert pkgutil.resolve_name(target) is patch
+"""
+    files = {"conftest.py": PLUGIN, "test_a.py": tests}
+
+    assert project.run(["pytest"], files, RAFT_APP="shop:Shop")[0] == 0
+
+
+REMEMBERING_SHOP = f"""{SHOP}
+def remembered(folder):
+    global current
+    current = Shop()
+    return current
+
+import raft
+
+class OnDisk(Shop, raft.PersistentFSM):
+    def __init__(self):
+        global current
+        current = self
+
+    def load_position(self):
+        self.is_open = True
+
+    def store_position(self, position): ...
+
+def with_currency():
+    import os
+    return os.environ["CURRENCY"] and Shop()
+"""
+
+
+def test_a_machine_has_the_data_of_wider_fixtures_before_the_first_call(project):
+    tests = """
+import pytest, raft, shop
+
+client = raft.RaftClient()
+ten = pytest.fixture(scope="module")(lambda: client.call(b"10"))
+hundred = pytest.fixture(scope="module")(lambda: client.call(b"100"))
+
+@pytest.mark.parametrize("wider", ["ten", "hundred"])
+def test_a_fixture_that_the_test_requests_itself(request, wider):
+    request.getfixturevalue(wider)
+    assert client.call(b"1") == {"ten": 11, "hundred": 111}[wider]
+
+@pytest.mark.parametrize("number", range(2))
+def test_seeded(number):
+    assert shop.current.sold == 110
+    shop.current.sold = 5
+    assert client.call(b"1") == 6
+"""
+    files = {"shop.py": REMEMBERING_SHOP, "conftest.py": PLUGIN, "test_a.py": tests}
+
+    assert project.run(["pytest"], files, RAFT_APP="shop:remembered")[0] == 0
+
+
+def test_a_persistent_machine_is_open_before_the_first_call(project):
+    tests = """
+import shop
+
+def test_it():
+    assert shop.current.is_open
+"""
+    files = {"shop.py": REMEMBERING_SHOP, "conftest.py": PLUGIN, "test_a.py": tests}
+
+    assert project.run(["pytest"], files, RAFT_APP="shop:OnDisk")[0] == 0
+
+
+def test_a_machine_that_cannot_be_built_before_the_test_is_built_on_first_use(project):
+    tests = """
+import raft
+
+def test_without_a_node(): ...
+
+def test_with_a_variable(monkeypatch):
+    monkeypatch.setenv("CURRENCY", "EUR")
+    assert raft.RaftClient().call(b"1") == 1
+"""
+    files = {"shop.py": REMEMBERING_SHOP, "conftest.py": PLUGIN, "test_a.py": tests}
+
+    assert project.run(["pytest"], files, RAFT_APP="shop:with_currency")[0] == 0
+
+
 @pytest.mark.parametrize("autouse", [False, True])
 def test_a_wide_fixture_that_comes_too_late_is_refused(project, autouse):
     tests = f"""
