@@ -1,7 +1,8 @@
 """Class decorators that keep pickles from earlier releases loadable.
 
 Custom stores may have pickled the library's data classes. A pickled dataclass with slots holds its
-values in field order, so fields that were added later are filled with their defaults.
+values in field order if it is frozen, and otherwise by name. Fields that were added later are
+filled with their defaults.
 """
 
 from __future__ import annotations
@@ -16,15 +17,19 @@ C = TypeVar("C", bound=type)
 
 
 def accepts_older_pickles(cls: C) -> C:
-    """Let a frozen dataclass with slots load older pickles that lack its newest fields."""
+    """Let a dataclass with slots load older pickles that lack its newest fields."""
 
     def set_state(self: Any, state: Sequence[Any]) -> None:
-        for number, field in enumerate(fields(self)):
-            default = (
-                field.default_factory() if field.default_factory is not MISSING else field.default
-            )
-            value = state[number] if number < len(state) else default
-            object.__setattr__(self, field.name, value)
+        if self.__dataclass_params__.frozen:
+            values = dict(zip((field.name for field in fields(self)), state, strict=False))
+        else:  # the `__dict__` of a subclass, and the slots
+            values = (state[0] or {}) | state[1]
+        for field in fields(self):
+            if field.name not in values:
+                make = field.default_factory
+                values[field.name] = field.default if make is MISSING else make()
+        for name, value in values.items():
+            object.__setattr__(self, name, value)
 
     setattr(cls, "__setstate__", set_state)  # noqa: B010 - mypy rejects direct assignment here
     return cls

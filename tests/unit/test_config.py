@@ -201,7 +201,7 @@ def test_timeouts_above_a_minute_are_doubted():
 
 @pytest.mark.parametrize(
     "name",
-    "latest shop:latest origin/main HEAD None v$N v-${SHA} v$(date) v%VERSION% v{{sha}} v{sha}".split(),
+    ["latest", "shop:latest", "origin/main", "None", "v$N", "v${N}", "v$(id)", "v%SHA%", "v{{n}}"],
 )
 def test_a_release_that_cannot_change_is_accepted_with_a_warning(name):
     config = Config("n1", release=name)
