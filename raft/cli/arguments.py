@@ -15,6 +15,7 @@ from typing import NoReturn
 
 from raft.cli.output import print_error
 from raft.types import check_name
+from raft.util.durations import parse_duration
 
 _EXIT_USAGE = 2
 _MAX_SECONDS = 1e9  # about 30 years; a much longer timeout overflows the system's timers
@@ -146,10 +147,10 @@ def index_or_time(text: str) -> int | datetime:
 
 
 def seconds(text: str) -> float:
-    """Accept a timeout in seconds. `inf` means that there is practically none."""
+    """Accept a timeout such as 2, 2s or 500ms. `inf` means that there is practically none."""
     try:
-        if float(text) >= 0:
-            return min(float(text), _MAX_SECONDS)
+        if (duration := parse_duration(text)) >= 0:
+            return min(duration, _MAX_SECONDS)
     except ValueError:
         pass
     raise argparse.ArgumentTypeError(f"expected 0 or more seconds, not {text!r:.100}")

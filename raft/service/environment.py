@@ -24,6 +24,7 @@ from raft.transport import TCPTransport, TLSTransport
 from raft.transport.listening import split_address
 from raft.transport.secret import is_blank
 from raft.types import ServerAddress, ServerID, check_name
+from raft.util.durations import parse_duration
 from raft.util.variables import QUOTES, read_variable, split_list
 
 _log = get_logger(__name__)
@@ -260,8 +261,8 @@ def read_seconds(environment: Mapping[str, str], name: str) -> float | None:
     if not text:
         return None
     with suppress(ValueError):
-        if 0 < float(text) < math.inf:
-            return float(text)
+        if 0 < (seconds := parse_duration(text)) < math.inf:
+            return seconds
     raise InvalidConfigError(
         f"{name} must be a number of seconds, as in 86400 for a day, not {text!r}. Unset it to"
         " have no limit"

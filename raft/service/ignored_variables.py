@@ -12,7 +12,7 @@ from pathlib import Path
 from raft.config import Config
 from raft.errors import InvalidConfigError
 from raft.node import Raft
-from raft.service.config_variable import read_config
+from raft.service.config_variable import names_a_field, read_config
 from raft.transport.network import NetworkTransport
 from raft.transport.tcp import TCPStreamLayer
 from raft.transport.tls import TLSStreamLayer
@@ -47,6 +47,8 @@ def find_ignored_variables(node: Raft, environment: Mapping[str, str]) -> list[s
 
 
 def _follows_variable(config: Config, environment: Mapping[str, str]) -> bool:
+    if not names_a_field(read_variable(environment, "RAFT_CONFIG")):
+        return False
     try:
         return all(getattr(config, name) == i for name, i in read_config(environment).items())
     except InvalidConfigError:  # a released application may have its own use for RAFT_CONFIG

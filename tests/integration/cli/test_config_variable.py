@@ -12,6 +12,7 @@ from raft.cli.application import start_node
 from raft.cli.main import main
 from raft.contrib.django import environment
 from raft.endpoint import Endpoint
+from raft.logs import flush
 from raft.service.config_variable import read_config
 from tests.integration.cluster.helpers import ANSWER
 
@@ -48,6 +49,19 @@ def test_a_node_follows_the_line_of_the_manual(name, is_member, monkeypatch, req
     ("value", "message"),
     [
         ("heartbeat=2", "one of .*heartbeat_timeout"),
+        ("hearbeat_timeout=2", "one of"),
+        ("HEARTBEAT-TIMEOUT=2", "one of"),
+        ("prioirty=2", "one of"),
+        ("retries=3 trailing_logs=5", "one of"),
+        ("trailing_logs 5", "expected name=value"),
+        ("trailing_logs:5", "expected name=value"),
+        ("trailing_logs=2s", "a whole number"),
+        ("snapshot_interval=5m", "2s or 500ms"),
+        ("snapshot_interval=1m30s", "2s or 500ms"),
+        ("snapshot_interval=500 ms", "expected name=value"),
+        ("snapshot_interval=infs", "2s or 500ms"),
+        ("snapshot_interval=inf", "too long"),
+        ("snapshot_interval=-1s", "too low"),
         ("local_id=n2", "one of"),
         ("fsm_halt_on", "expected name=value"),
         ("fsm_halt_on=OSError", "only an empty value"),
@@ -80,6 +94,42 @@ def test_a_django_setting_may_be_a_string_a_list_or_a_dict(value, monkeypatch):
     environment.export_settings()
 
     assert read_config(os.environ) == {"priority": 1, "fsm_halt_on": ()}
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("2", 2), ("2s", 2), ("0.5s", 0.5), ("70ms", 0.07)])
+def test_a_duration_may_have_a_unit(text, seconds, monkeypatch):
+    monkeypatch.setenv("RAFT_CONFIG", f"commit_timeout={text}")
+
+    with start_node("shop:Shop") as node, Endpoint(node, "n1.sock"):
+        assert main(["config", "set", f"snapshot_interval={text}", "--socket", "n1.sock"]) == 0
+        assert node._core.config.commit_timeout == node._core.config.snapshot_interval == seconds
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "raft.toml",
+        "/etc/priority/metrics.toml",
+        "production",
+        "APPLY_TIMEOUT=5 RETRIES=3",
+        "connection_timeout=5 command_timeout=1 timeout=3 snapshot_dir=snapshot",
+        '{"password": "hunter2"}',
+    ],
+)
+def test_the_applications_own_variable_is_ignored_with_a_warning(value, caplog):
+    assert read_config({"RAFT_CONFIG": value}, priority=2) == {"priority": 2}
+
+    assert flush(ANSWER)
+    assert "RAFT_CONFIG is ignored" in caplog.text
+    assert value not in caplog.text
+
+
+def test_a_node_warns_of_a_release_that_cannot_change(monkeypatch, caplog):
+    monkeypatch.setenv("RAFT_RELEASE", "latest")
+
+    with start_node("shop:Shop"):
+        assert flush(ANSWER)
+        assert "release is 'latest'" in caplog.text
 
 
 class Seat:

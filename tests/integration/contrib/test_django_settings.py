@@ -11,9 +11,10 @@ from unittest import mock
 import pytest
 
 from examples.kv.tour import free_address
-from raft import InvalidConfigError, RaftClient
+from raft import Config, InvalidConfigError, RaftClient
 from raft.contrib.django import environment
-from raft.service.config_variable import read_release
+from raft.logs import flush
+from raft.service.config_variable import read_config
 from tests.e2e.processes.hosts import PATIENCE, Host
 from tests.integration.cli.conftest import SHOP
 from tests.manual.tables import VARIABLES
@@ -37,9 +38,10 @@ def exported(variables=(), **settings):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_each_variable_can_be_a_setting_that_the_environment_overrides(name):
-    assert exported(**{name: "a"}) == {name: "a"}, "add it to SERVICE_VARIABLES"
-    assert exported({name: ""}, **{name: "a"}) == {name: "a"}
-    assert exported({name: "b"}, **{name: "a"}) == {name: "b"}
+    text = "priority=1"
+    assert exported(**{name: text}) == {name: text}, "add it to SERVICE_VARIABLES"
+    assert exported({name: ""}, **{name: text}) == {name: text}
+    assert exported({name: "b"}, **{name: text}) == {name: "b"}
 
 
 @pytest.mark.parametrize(
@@ -59,12 +61,38 @@ def test_a_setting_may_be_a_python_value(name, value, text):
     assert exported(**{name: value}).get(name) == text
 
 
-@pytest.mark.parametrize("value", [True, lambda: "v1"])
-def test_a_node_refuses_a_value_that_is_no_name_of_a_release(value):
-    variables = exported(RAFT_RELEASE=value)
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("RAFT_CONFIG", {"APPLY_TIMEOUT": 5, "QUEUE": "the priority queue"}),
+        ("RAFT_CONFIG", [("retries", 3)]),
+        ("RAFT_CONFIG", Path("raft.toml")),
+        ("RAFT_CONFIG", Config("n1")),
+        ("RAFT_RELEASE", True),
+        ("RAFT_RELEASE", lambda: "v1"),
+        ("RAFT_TLS", {"verify": False}),
+        ("RAFT_LISTEN", ("127.0.0.1", 7000)),
+        ("RAFT_METRICS", True),
+        ("RAFT_CLIENTS", 5),
+        ("RAFT_WEB_TOKEN", b"\0"),
+    ],
+)
+def test_a_setting_of_another_form_is_ignored_with_a_warning(name, value, monkeypatch, caplog):
+    assert exported(**{name: value}) == {}
+    monkeypatch.setitem(vars(environment), "settings", SimpleNamespace(**{name: value}))
 
-    with pytest.raises(InvalidConfigError, match="RAFT_RELEASE"):
-        read_release(variables)
+    environment.warn_of_ignored_settings()
+
+    assert flush(PATIENCE)
+    assert [f"the setting {name} is ignored" in each for each in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("value", [{"trailing_log": 5}, {"priority": "high"}, ["trailing_logs"]])
+def test_a_node_refuses_a_mistake_in_a_field_of_config(value):
+    variables = exported(RAFT_CONFIG=value)
+
+    with pytest.raises(InvalidConfigError, match="RAFT_CONFIG"):
+        read_config(variables)
 
 
 def test_the_applications_own_settings_stay_out_of_the_environment():

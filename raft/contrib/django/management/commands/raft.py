@@ -14,6 +14,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import module_has_submodule
 
 from raft.cli.main import main
+from raft.contrib.django.environment import warn_of_ignored_settings
 
 _DJANGO_OPTION = re.compile(
     r"--(settings|pythonpath)=(?!-).*|(-v=?|--verbosity=)[0-3]"
@@ -69,6 +70,8 @@ class Command(BaseCommand):
         arguments = _drop_django_options(argv[2:])
         if "--no-color" in argv and "watch" in arguments and "lock" not in arguments:
             os.environ["NO_COLOR"] = "1"  # no other command has colors
+        if apps.ready and "serve" in arguments and "lock" not in arguments:
+            warn_of_ignored_settings()
         shows = argv.count("--traceback") > arguments.count("--traceback")
         sys.exit(main(arguments, prepare_worker=_register_durable_functions, show_traceback=shows))
 
