@@ -64,7 +64,8 @@ def test_the_node_ends_with_its_supervisor(folder, supervisor, stop, status):
 
 
 def test_members_from_the_applications_env_file_are_refused(folder, request):
-    variables = {"HOST": "n1", "MEMBERS": f"n1={free_address()}", "FOLDER": "data/n1"}
+    members = f"n1={free_address()},n2={free_address()}"
+    variables = {"HOST": "n1", "MEMBERS": members, "FOLDER": "data/n1"}
     (folder / "shop.py").write_text(f"{SHOP}\nimport os\nos.environ.update({variables})\n")
     request.getfixturevalue("supervisor")
     log, socket = folder / "log", folder / "data/raft.sock"

@@ -143,8 +143,21 @@ def test_reload_refuses_a_node_that_the_application_builds():
     assert not Path("own").exists()
 
 
+def test_reload_runs_a_sole_member_without_a_release_until_its_cluster_grows(monkeypatch):
+    variables = {"HOST": "n1", "MEMBERS": f"n1={free_address()}", "RAFT_RELEASE": "v1"}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with start_node("shop:Shop", is_reloading=True) as node:
+        assert (node.call(b"3", ANSWER), node._core.config.release) == (3, "")
+        node.add_nonvoter("n2", free_address()).result(ANSWER)
+
+    with pytest.raises(UsageError, match="has other servers"):
+        start_node("shop:Shop", is_reloading=True)
+
+
 def test_reload_refuses_a_cluster(monkeypatch, capsys):
-    monkeypatch.setenv("MEMBERS", "n1=127.0.0.1:1")
+    monkeypatch.setenv("HOST", "n1")
+    monkeypatch.setenv("MEMBERS", "n1=127.0.0.1:1,n2=127.0.0.1:2")
 
     with pytest.raises(SystemExit):
         main(["serve", "shop:Shop", "--reload", "--socket", "/nowhere/raft.sock"])
@@ -156,12 +169,13 @@ def test_reload_refuses_a_cluster(monkeypatch, capsys):
     ("is_reloading", "advice"), [(False, "load it when the module is imported"), (True, "--reload")]
 )
 def test_members_that_are_set_too_late_start_no_development_node(monkeypatch, is_reloading, advice):
+    monkeypatch.setenv("HOST", "n1")
     monkeypatch.setenv("MEMBERS", "")
     with Path("shop.py").open("a") as file:
         file.write(
             "\ndef late(folder):\n"
             "    import os\n"
-            "    os.environ['MEMBERS'] = 'n1=127.0.0.1:1'\n"
+            "    os.environ['MEMBERS'] = 'n1=127.0.0.1:1,n2=127.0.0.1:2'\n"
             "    return Shop()\n"
         )
 
