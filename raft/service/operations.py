@@ -28,7 +28,7 @@ def advise_on_socket(error: Exception) -> str:
     if "Permission denied" in text:
         return f"{text}. Run this command as the user that runs the node"
     if "refused" in text or "No such file" in text:
-        text = text.removesuffix(". Start a node with `raft serve`")  # the client's shorter advice
+        text = text.replace(". Start a node with `raft serve`", "")  # the client's shorter advice
         return (
             f"{text}. Start the node's service, or run `raft serve` with that service's variables,"
             " or pass the node's address with --socket. If the node exits right after it starts,"
