@@ -195,6 +195,18 @@ def test_a_write_is_timed_on_its_way(cluster: Cluster, operator: Operator) -> No
     assert operator.run("ping").startswith("A write takes ")
 
 
+def test_ping_shows_its_times_even_if_the_node_is_not_ready(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An overloaded node is not ready, and that is when an operator needs the times."""
+    monkeypatch.setattr("raft.cli.admin._CATCH_UP_GRACE", 0.0)
+    monkeypatch.setattr("raft.client.RaftClient.is_ready", lambda *_, **__: False)
+
+    operator.run("ping", status=EXIT_FAILED)
+
+    assert "A write takes " in operator.errors
+
+
 @pytest.mark.slow
 def test_a_server_comes_in_without_a_vote(cluster: Cluster, operator: Operator) -> None:
     new = cluster.add()
