@@ -65,8 +65,9 @@ def make_machine(kind: str, folder: Path, rule: str) -> Any:
 
 
 def served(folder: Path) -> Any:
-    """Return the machine for `raft serve`."""
-    return make_machine(os.environ["KIND"], folder, os.environ["RAFT_RELEASE"])
+    """Return the machine for `raft serve`. Each release has its own rule, unless RULE is set."""
+    rule = os.environ.get("RULE") or os.environ["RAFT_RELEASE"]
+    return make_machine(os.environ["KIND"], folder, rule)
 
 
 def write(kind: str, cluster: raft.Raft | raft.RaftClient, name: str) -> str:
