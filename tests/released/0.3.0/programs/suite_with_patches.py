@@ -48,12 +48,12 @@ class Tests(TestCase):
     def test_3_without_variables(self):
         self.assertEqual(cluster.call(b"1"), 1)
 
-    @mock.patch("sqlite3.connect", side_effect=TypeError)
+    @mock.patch("json.dumps", side_effect=TypeError)
     @mock.patch("queue.Queue", side_effect=TypeError)
     def test_4_patched(self, *_):
         self.assertEqual(cluster.call(b"1"), 1)
 
-    @mock.patch("sqlite3.connect", side_effect=TypeError)
+    @mock.patch("json.dumps", side_effect=TypeError)
     @mock.patch("queue.Queue", side_effect=TypeError)
     def test_5_patched_and_called_by_a_thread(self, *_):
         with ThreadPoolExecutor() as pool:
