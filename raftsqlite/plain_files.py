@@ -104,7 +104,8 @@ def _open_unchanged(path: Path) -> Iterator[sqlite3.Connection]:
     # An ordinary reader would create a write-ahead log, and could not remove it again.
     is_idle = is_wal_mode and not Path(f"{path}-wal").exists()
     modified_at, uri = path.stat().st_mtime_ns, f"{path.as_uri()}?mode=ro&immutable={is_idle:d}"
-    with closing(sqlite3.connect(uri, BUSY_TIMEOUT, isolation_level=None, uri=True)) as database:
+    database = sqlite3.connect(uri, timeout=BUSY_TIMEOUT, isolation_level=None, uri=True)
+    with closing(database):
         try:
             yield database
         finally:  # such a write may also have looked like damage
