@@ -31,7 +31,6 @@ All other modules are internal. docs/architecture.md describes them; begin with 
 from raft.util import process_one as _process_one  # noqa: F401 - must run before slow imports
 
 # isort: split
-import os as _os
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -168,6 +167,7 @@ from raft.types import (
     WriteTimes,
 )
 from raft.util.imports import wait_for_imports as _wait_for_imports
+from raft.util.system import register_at_fork as _register_at_fork
 
 __version__ = "0.5.0.dev0"
 
@@ -206,7 +206,7 @@ _LAZY_MODULES = _ENGINE_MODULES | {
 _LAZY_SUBMODULES = ("bootstrap", "engine", "node", "sessions", "shared", "snapshots")
 
 # Hooks run in reverse order, so this one waits before `logging` takes a lock that imports need.
-_os.register_at_fork(before=_wait_for_imports)
+_register_at_fork(before=_wait_for_imports)
 
 
 def _declare_lazy_imports() -> None:

@@ -1,9 +1,9 @@
 """An abstraction over threads, synchronization, clocks and randomness.
 
-This is the only module of `raft` that imports `threading`, `queue`, `time`, `random` and `secrets`.
-The engine gets all of these through a `Runtime`. `ThreadRuntime` returns plain standard library
-objects, so the abstraction adds no cost per operation. `raft.testing` provides a second runtime,
-which runs the same code deterministically: on one thread, in virtual time, from one seed.
+The engine never imports `threading`, `queue`, `time`, `random` or `secrets`, but gets all of these
+through a `Runtime`. `ThreadRuntime` returns plain standard library objects, so the abstraction adds
+no cost per operation. `raft.testing` provides a second runtime, which runs the same code
+deterministically: on one thread, in virtual time, from one seed.
 
 Code in `raft` may block only on objects that a runtime has created, or on sockets and disks, which
 have their own simulated versions.
@@ -13,28 +13,20 @@ from __future__ import annotations
 
 import _thread
 import calendar
-import mmap
 import os
 import queue
 import random
 import secrets
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable
 from datetime import datetime
-from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Protocol, TypeVar
 
 from raft.errors import ForkedProcessError, InvalidConfigError, NoThreadError
-
-if os.name != "posix":
-    raise ImportError(
-        f"raft runs on POSIX systems, such as Linux and macOS, not on {sys.platform}: on Windows"
-        " use WSL, or a container"
-    )
+from raft.util import system
 
 T = TypeVar("T")
 
@@ -180,13 +172,6 @@ class Runtime(Protocol):
         """Return `count` unpredictable bytes, for generating ids."""
 
 
-# On Linux, CLOCK_MONOTONIC stops while the machine is suspended, so CLOCK_BOOTTIME is needed. On
-# macOS, CLOCK_MONOTONIC keeps running.
-_SUSPEND_AWARE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-# The clock that `time.monotonic` uses: CLOCK_UPTIME_RAW on macOS, and CLOCK_MONOTONIC elsewhere.
-_MONOTONIC_CLOCK = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
-
-
 class ThreadRuntime:
     """The production `Runtime`, which uses the standard library's threads and clocks."""
 
@@ -198,11 +183,9 @@ class ThreadRuntime:
     current = staticmethod(threading.current_thread)
     lock = staticmethod(threading.Lock)
     event = staticmethod(threading.Event)
-    # freezegun replaces `time.monotonic` and `time.time_ns`, but not `clock_gettime`. So these are
-    # the real clocks, even if this module is first imported under `freeze_time`.
-    monotonic = staticmethod(partial(time.clock_gettime, _MONOTONIC_CLOCK))
-    elapsed = staticmethod(partial(time.clock_gettime, _SUSPEND_AWARE_CLOCK))
-    wall_time_ns = staticmethod(partial(time.clock_gettime_ns, time.CLOCK_REALTIME))
+    monotonic = staticmethod(system.monotonic)
+    elapsed = staticmethod(system.elapsed)
+    wall_time_ns = staticmethod(system.wall_time_ns)
     # `SystemRandom` ignores `random.seed()`, which would otherwise give all nodes the same
     # timeouts.
     random = staticmethod(random.SystemRandom().random)
@@ -329,8 +312,7 @@ def wakeup_delay_factor(runtime: Runtime) -> float:
 
 def has_one_core(runtime: Runtime) -> bool:
     """Return True if the process can use only one CPU core, so threads cannot run in parallel."""
-    cores = getattr(os, "sched_getaffinity", None)  # only available on Linux
-    return isinstance(runtime, ThreadRuntime) and cores is not None and len(cores(0)) == 1
+    return isinstance(runtime, ThreadRuntime) and system.has_one_core()
 
 
 def can_run_signal_handlers(runtime: Runtime) -> bool:
@@ -500,7 +482,7 @@ def _install_hook() -> None:
     global _hook_installed
     if not _hook_installed:
         _hook_installed = True
-        os.register_at_fork(after_in_child=_run_child_hooks)
+        system.register_at_fork(after_in_child=_run_child_hooks)
 
 
 def _run_child_hooks() -> None:
@@ -511,23 +493,6 @@ def _run_child_hooks() -> None:
     for ref in inherited:
         if (method := ref()) is not None:
             method()
-
-
-def _map_wipe_on_fork_byte() -> mmap.mmap | None:
-    """Return a one-byte mapping that reads 1 in this process and 0 in a forked child.
-
-    Return None if the system does not support `MADV_WIPEONFORK`.
-    """
-    try:
-        memory = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        memory.madvise(_MADV_WIPEONFORK)
-    except (OSError, AttributeError, ValueError):  # MADV_WIPEONFORK is not supported here
-        return None
-    memory[0] = 1
-    return memory
-
-
-_MADV_WIPEONFORK = 18  # the `madvise` flag that zeroes memory in a forked child (Linux 4.14+)
 
 
 class ForkGuard:
@@ -543,7 +508,7 @@ class ForkGuard:
     def __init__(self, what: str) -> None:
         _install_hook()
         self._pid = os.getpid()
-        self._wipe_on_fork_byte = _map_wipe_on_fork_byte()
+        self._wipe_on_fork_byte = system.map_wipe_on_fork_byte()
         self._description = what
 
     def check(self) -> None:

@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import BinaryIO
 
+from raft.util import system
 from raftsqlite.fsm.scripts import COMMENTS, parse_pragma, split_script
 from raftsqlite.plain import find_verb
 
@@ -109,7 +110,7 @@ def load_dump(file: BinaryIO, path: Path, progress: Callable[[int, int], None]) 
     Memory use depends only on the longest statement. After a `ValueError` other than
     `RefusalError`, or a `sqlite3.Error`, the shell may still be able to load the dump.
     """
-    line_ends, encoding = _check_dump(file), _encoding(os.pread(file.fileno(), 2, 0))
+    line_ends, encoding = _check_dump(file), _encoding(system.pread(file.fileno(), 2, 0))
     size, may_be_garbled = file.seek(0, os.SEEK_END), False
     with closing(sqlite3.connect(path, isolation_level=None, cached_statements=0)) as db:
         db.executescript("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA foreign_keys=OFF")
@@ -147,7 +148,7 @@ def _check_dump(file: BinaryIO) -> LineEnds:
 
 def _read_statements(file: BinaryIO, errors: str, progress: Callable[[int], None]) -> Iterator[str]:
     """Like `split_script`, but for a file. `errors` is as in `bytes.decode`."""
-    decoder = codecs.getincrementaldecoder(_encoding(os.pread(file.fileno(), 2, 0)))(errors)
+    decoder = codecs.getincrementaldecoder(_encoding(system.pread(file.fileno(), 2, 0)))(errors)
     file.seek(0)
     rest = ""
     # Doubling keeps the time linear.

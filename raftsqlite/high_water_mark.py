@@ -19,7 +19,9 @@ from typing import NamedTuple
 from raft.errors import StoreError
 from raft.logs import get_logger
 from raft.types import NO_INDEX
-from raft.util.files import open_file, sync
+from raft.util import system
+from raft.util.files import open_file
+from raft.util.system import sync
 from raftsqlite.locking import REBUILD_ADVICE
 
 _log = get_logger(__name__)
@@ -105,7 +107,7 @@ class HighWaterMark:
             return
         record = _RECORD.pack(*position, _crc(position))
         try:
-            os.pwrite(self._descriptor, record, 0)
+            system.pwrite(self._descriptor, record, 0)
         # Not fatal: the commit has succeeded, and the older mark is still a valid lower bound.
         except OSError as exc:
             _log.warning("cannot update high-water mark path=%s cause=%s", self._path, exc)
@@ -123,7 +125,7 @@ class HighWaterMark:
             return StorePosition()
         if self._descriptor is None:
             self._descriptor = open_file(self._path, os.O_RDWR | os.O_CREAT)
-        return _decode_record(os.pread(self._descriptor, _RECORD.size, 0))
+        return _decode_record(system.pread(self._descriptor, _RECORD.size, 0))
 
 
 def create_mark_file(store_path: str) -> None:
@@ -136,7 +138,7 @@ def create_mark_file(store_path: str) -> None:
     except FileExistsError:
         return
     try:
-        os.pwrite(descriptor, _RECORD.pack(*StorePosition(), _crc(StorePosition())), 0)
+        system.pwrite(descriptor, _RECORD.pack(*StorePosition(), _crc(StorePosition())), 0)
         sync(descriptor)
     finally:
         os.close(descriptor)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import os
 import sqlite3
 import time
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING
 from raft.errors import DiskFullError, StoreError, StoreLockedError
 from raft.logs import get_logger
 from raft.runtime import THREADS
+from raft.util import system
 from raft.util.files import open_file
 
 if TYPE_CHECKING:
@@ -76,21 +76,21 @@ class LockFile:
         # The process id is only a diagnostic, so failing to write it (on a full disk, for example)
         # must not prevent the store from opening.
         try:
-            os.fchmod(self._descriptor, 0o600)  # anyone who can read the file can also lock it
+            system.make_private(self._descriptor)  # anyone who can read the file can also lock it
             os.ftruncate(self._descriptor, 0)
             os.write(self._descriptor, b"process %d\n" % os.getpid())
         except OSError as exc:
             _log.warning("cannot write process id to lock file path=%s cause=%s", path, exc)
 
     def _read_owner(self) -> str:
-        return os.pread(self._descriptor, 100, 0).decode(errors="replace").strip()
+        return system.pread(self._descriptor, 100, 0).decode(errors="replace").strip()
 
     def _acquire(self, store_path: str, timeout: float) -> None:
         began = THREADS.monotonic()
         has_warned = False
         while True:
             try:
-                return fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return system.lock_file(self._descriptor)
             except BlockingIOError:
                 waited = THREADS.monotonic() - began
                 if waited >= timeout:
@@ -115,7 +115,7 @@ class LockFile:
         the descriptor.
         """
         if self._descriptor >= 0:
-            fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+            system.unlock_file(self._descriptor)
         self.close_without_unlock()
 
     def close_without_unlock(self) -> None:

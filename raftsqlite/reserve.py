@@ -7,38 +7,19 @@ recreated once free space covers both the low-water mark and the reserve.
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Callable
 
 from raft.logs import get_logger
+from raft.util import system
 from raft.util.files import open_file
 
 _log = get_logger(__name__)
 
-_WRITE_CHUNK_BYTES = 1 << 20  # bytes per write when the reserve file is filled with zeros
-
 
 def free_bytes(path: str) -> int:
     """Return the bytes available to unprivileged users on the file system that holds `path`."""
-    status = os.statvfs(os.path.dirname(path))
-    return status.f_bavail * status.f_frsize
-
-
-def _allocate(descriptor: int, size: int) -> None:
-    """Allocate `size` bytes of disk space for a file, by writing zeros if fallocate is missing."""
-    allocate = getattr(os, "posix_fallocate", None)  # not available on macOS
-    if allocate is not None:
-        try:
-            allocate(descriptor, 0, size)
-        except OSError as exc:
-            # ZFS and some other file systems report a lack of support with these codes.
-            if exc.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                raise
-        else:
-            return
-    for start in range(0, size, _WRITE_CHUNK_BYTES):
-        os.pwrite(descriptor, bytes(min(_WRITE_CHUNK_BYTES, size - start)), start)
+    return system.free_space(os.path.dirname(path)).bytes
 
 
 class DiskReserve:
@@ -94,7 +75,7 @@ class DiskReserve:
         try:
             descriptor = open_file(self._path, os.O_RDWR | os.O_CREAT)
             try:
-                _allocate(descriptor, self._size)
+                system.allocate(descriptor, self._size)
             finally:
                 os.close(descriptor)
         except OSError as exc:

@@ -20,7 +20,8 @@ from urllib.parse import quote
 
 from raft.errors import DiskFullError, StoreError, StoreVersionError
 from raft.logs import get_logger
-from raft.util.files import check_file, make_directories, open_file, sync, sync_directory
+from raft.util.files import check_file, make_directories, open_file
+from raft.util.system import sync, sync_directory
 from raftsqlite import batches
 from raftsqlite.high_water_mark import StorePosition, create_mark_file
 from raftsqlite.locking import REBUILD_ADVICE, close_and_release, prevent_finalization

@@ -19,7 +19,9 @@ import sys
 from array import array
 
 from raft.errors import StoreError
-from raft.util.files import open_file, sync
+from raft.util import system
+from raft.util.files import open_file
+from raft.util.system import sync
 from raftsqlite.locking import REBUILD_ADVICE
 
 # WAL header: magic, version, page size, checkpoint count, two salts, and a two-word checksum.
@@ -79,7 +81,7 @@ def preallocate_wal(path: str, size: int) -> bool:
     try:
         length = os.fstat(descriptor).st_size
         if length < size:
-            length += os.pwrite(
+            length += system.pwrite(
                 descriptor, bytes(min(size - length, _PREALLOCATE_STEP_BYTES)), length
             )
             sync(descriptor)

@@ -29,7 +29,8 @@ from raft.cli.output import print_error
 from raft.errors import InvalidConfigError, RaftError
 from raft.transport.certificates import certificate_ids, server_uri
 from raft.types import ServerID, check_name, escape_unprintable
-from raft.util.files import make_directories, open_file, sync, sync_directory, warn_if_insecure
+from raft.util.files import make_directories, open_file, warn_if_insecure
+from raft.util.system import sync, sync_directory
 
 try:
     from cryptography import x509

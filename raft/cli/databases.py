@@ -30,7 +30,9 @@ from raft.snapshots.archive import SQLITE_MAGIC, ProgressReader, open_backup, sy
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import with_checksum
 from raft.types import Configuration, SnapshotMeta, one_line
-from raft.util.files import open_file, sync
+from raft.util import system
+from raft.util.files import open_file
+from raft.util.system import sync
 from raftsqlite.dumps import START_BYTES, is_dump
 from raftsqlite.plain_files import Settings, make_plain, make_state
 
@@ -147,7 +149,7 @@ def copy_plain_state(
 def is_database(source: str | BinaryIO) -> bool:
     """Return True if `source` is a regular file that begins like a SQLite database or a dump."""
     if not isinstance(source, str):
-        return is_dump(os.pread(source.fileno(), START_BYTES, 0))
+        return is_dump(system.pread(source.fileno(), START_BYTES, 0))
     with suppress(OSError):
         if not pipes.is_input_stream(source) and Path(source).is_file():
             with Path(source).open("rb") as file:

@@ -23,7 +23,8 @@ from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore
 from raft.transport.hashicorp_codec import decode_time, unpack_entry
 from raft.types import Log, LogType
-from raft.util.files import check_not_sparse, make_directories, open_file, sync_directory
+from raft.util.files import check_not_sparse, make_directories, open_file
+from raft.util.system import sync_directory
 from raftsqlite import SQLiteStore
 
 _WRITE_BATCH_SIZE = 1000  # log entries per write to the new store

@@ -13,7 +13,9 @@ from typing import BinaryIO
 
 from raft.errors import RaftError
 from raft.snapshots.archive import SQLITE_MAGIC, resolve_trusted_symlinks, symlink_chain
-from raft.util.files import check_owner, sync
+from raft.util import system
+from raft.util.files import check_owner
+from raft.util.system import sync
 from raftsqlite.dumps import START_BYTES, is_dump
 
 _STDIN_FD, _STDOUT_FD = 0, 1
@@ -41,7 +43,7 @@ def open_destination(name: str) -> Iterator[str | BinaryIO]:
         path = resolve_trusted_symlinks(path)
         if path.is_fifo():
             check_owner(path)  # the pipe's owner could read the backup
-        descriptor = os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NOFOLLOW)
+        descriptor = os.open(path, os.O_WRONLY | system.PIPE_FLAGS)
     else:
         yield name
         return

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import ctypes
 import logging
 import os
-import resource
 import signal
 import socket
 import sys
@@ -37,6 +35,7 @@ from raft.service.environment import (
 )
 from raft.transport.listening import listen_on_each, split_address
 from raft.types import RaftState
+from raft.util import system
 from raft.util.files import make_directories
 from raft.util.variables import read_variable
 
@@ -46,7 +45,6 @@ _POLL_INTERVAL = 0.5  # seconds between checks for a node that has shut itself d
 _GIL_SWITCH_INTERVAL = (
     0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
 )
-_M_ARENA_MAX = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
 _MAX_IDLE_CONNECTIONS = 256  # limit on dashboard connections with no request in progress
 _MAX_CONNECTIONS = 512  # dashboard connection limit; `select` only handles descriptors below 1,024
 
@@ -81,7 +79,7 @@ def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         token = os.environ["RAFT_WEB_TOKEN"].strip()
     if token != token.encode(errors="replace").decode():
         raise RaftError("RAFT_WEB_TOKEN is not UTF-8. Generate one with `openssl rand -hex 16`")
-    raise_open_file_limit()
+    system.raise_open_file_limit()
     try:
         server = waitress.create_server(
             make_page(client, token=token),
@@ -116,8 +114,8 @@ def serve(options: argparse.Namespace) -> CommandResult:
     configure_logging(as_json=options.json)
     if options.reload and not is_supervised():
         supervise()
-    _limit_malloc_arenas()
-    raise_open_file_limit()
+    system.limit_malloc_arenas()
+    system.raise_open_file_limit()
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL)
     signals: SimpleQueue[int] = SimpleQueue()
     is_started = False
@@ -125,11 +123,11 @@ def serve(options: argparse.Namespace) -> CommandResult:
     interrupt: Any = signal.getsignal(signal.SIGTERM)  # see `interrupt_on_stop_signals`
 
     def ask(number: int, frame: FrameType | None) -> None:
-        if not (is_started or (number == signal.SIGHUP and reloads)):
+        if not (is_started or (number == system.HANGUP_SIGNAL and reloads)):
             interrupt(number, frame)  # exit now: startup may be blocked until another process ends
         signals.put(number)
 
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+    for number in system.STOP_SIGNALS:
         signal.signal(number, ask)
     with ExitStack() as opened:
         with systemd.extend_startup_timeout():
@@ -139,7 +137,7 @@ def serve(options: argparse.Namespace) -> CommandResult:
         systemd.notify("READY=1")
         while node.state() is not RaftState.SHUTDOWN and not (options.reload and is_abandoned()):
             try:
-                if signals.get(timeout=_POLL_INTERVAL) != signal.SIGHUP or not reloads:
+                if signals.get(timeout=_POLL_INTERVAL) != system.HANGUP_SIGNAL or not reloads:
                     break
                 _reload_certificates(node, port)
             except Empty:
@@ -230,22 +228,3 @@ def _listen_for_page(address: str) -> list[socket.socket]:
     raise RaftError(
         f"cannot listen at {address}: --listen must be HOST:PORT, for example 127.0.0.1:8080"
     )
-
-
-def _limit_malloc_arenas() -> None:
-    """Limit glibc's malloc to one arena, unless MALLOC_ARENA_MAX is set.
-
-    By default glibc creates up to eight arenas per core, and each stays at its peak size. One is
-    enough, because the GIL lets only one Python thread run at a time.
-    """
-    if sys.platform == "linux" and "MALLOC_ARENA_MAX" not in os.environ:
-        set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # not every C library has mallopt
-        if set_option is not None:
-            set_option(_M_ARENA_MAX, 1)
-
-
-def raise_open_file_limit() -> None:
-    """Raise the soft limit on open files to the hard limit. Each client uses two descriptors."""
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):  # macOS may reject the hard limit that it reports
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

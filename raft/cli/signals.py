@@ -18,13 +18,11 @@ from functools import partial
 from typing import Any
 
 from raft.runtime import start_thread
+from raft.util import system
 from raft.util.process_one import exit_immediately
 
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 # Seconds that an interrupted command has to clean up. Docker kills a container after ten.
 _CLEANUP_TIMEOUT = 8.0
-# Wakes the main thread. Nothing else uses this signal, and a process ignores it by default.
-_WAKE_SIGNAL = signal.SIGURG
 _WAKE_INTERVAL = 0.05  # seconds between two attempts to wake the main thread
 
 _original_handlers: dict[int, Any] = {}  # empty unless a command is running
@@ -47,16 +45,17 @@ class _MainThreadWaker:
     Python only records a signal when it arrives, and the main thread calls the handler later. If
     the signal arrives just before the main thread blocks, or on another thread, nothing ends the
     wait. Timeouts would not cover the application's code, such as its imports. So a thread learns
-    of each signal through `signal.set_wakeup_fd`, and sends `_WAKE_SIGNAL` until the main thread
+    of each signal through `signal.set_wakeup_fd`, and sends `wake_signal` until the main thread
     has run its handlers. Repeating the stop signal itself would count as a second request to stop.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, wake_signal: int) -> None:
+        self._wake_signal = wake_signal
         self._reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         self._is_awake = False  # not an `Event`, because a signal handler must take no lock
         self._closed = threading.Event()
-        self._original_handler = signal.signal(_WAKE_SIGNAL, self._on_wake_signal)
+        self._original_handler = signal.signal(self._wake_signal, self._on_wake_signal)
         self.listen()
         # A `threading.Thread` fails at its end if the application patches with gevent meanwhile.
         _thread.start_new_thread(self._run, ())
@@ -69,7 +68,7 @@ class _MainThreadWaker:
         """Restore the signal settings, and let the thread end. Main thread only."""
         _swap_wakeup_descriptor(self._writer.fileno(), -1)
         if self._has_handler():
-            signal.signal(_WAKE_SIGNAL, self._original_handler or signal.SIG_DFL)
+            signal.signal(self._wake_signal, self._original_handler or signal.SIG_DFL)
         self._writer.close()
         if is_forked_child:  # the thread does not exist here, and may have held the event's lock
             self._reader.close()
@@ -77,7 +76,7 @@ class _MainThreadWaker:
             self._closed.set()
 
     def _has_handler(self) -> bool:
-        return signal.getsignal(_WAKE_SIGNAL) == self._on_wake_signal
+        return signal.getsignal(self._wake_signal) == self._on_wake_signal
 
     def _on_wake_signal(self, *_: object) -> None:
         self._is_awake = True
@@ -86,13 +85,13 @@ class _MainThreadWaker:
         self._reader.settimeout(None)  # the application may have set a default timeout
         with self._reader, suppress(OSError):
             while numbers := self._reader.recv(64):
-                if any(number in _STOP_SIGNALS for number in numbers):
+                if any(number in system.STOP_SIGNALS for number in numbers):
                     self._wake()
 
     def _wake(self) -> None:
         self._is_awake = False
         while not self._closed.wait(_WAKE_INTERVAL) and self._has_handler() and not self._is_awake:
-            os.kill(os.getpid(), _WAKE_SIGNAL)  # the kernel prefers the main thread
+            os.kill(os.getpid(), self._wake_signal)  # the kernel prefers the main thread
 
 
 def _swap_wakeup_descriptor(expected: int, new: int) -> None:
@@ -144,9 +143,10 @@ def interrupt_on_stop_signals() -> Iterator[None]:
             raise Interrupted(number)
 
     _handlers[:] = [interrupt]
-    _original_handlers.update({each: signal.getsignal(each) for each in _STOP_SIGNALS})
+    _original_handlers.update({each: signal.getsignal(each) for each in system.STOP_SIGNALS})
     try:
-        _wakers.append(_MainThreadWaker())
+        if system.WAKE_SIGNAL is not None:
+            _wakers.append(_MainThreadWaker(system.WAKE_SIGNAL))
         for number, original in _original_handlers.items():
             # `nohup`, and a shell's `&`, ignore the terminal's signals on purpose.
             if original is not signal.SIG_IGN or number == signal.SIGTERM:
@@ -154,7 +154,7 @@ def interrupt_on_stop_signals() -> Iterator[None]:
         yield
     finally:
         has_ended.set()
-        _restore_handlers(_STOP_SIGNALS)
+        _restore_handlers(system.STOP_SIGNALS)
         while _wakers:
             _wakers.pop().close()
 
@@ -168,22 +168,22 @@ def _restore_handlers(numbers: Iterable[int]) -> None:
 
 def _before_fork() -> None:
     # Python drops a signal that reaches the child before its handlers are restored, so delay it.
-    delayed = _STOP_SIGNALS if _original_handlers else ()
-    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, delayed)
+    delayed = system.STOP_SIGNALS if _original_handlers else ()
+    _forking_thread.mask = system.set_blocked_signals(delayed, add=True)
 
 
 def _after_fork_in_parent() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
+    system.set_blocked_signals(_forking_thread.mask)
 
 
 def _after_fork_in_child() -> None:
     # With the worker's handlers, the processes of a step's pool would survive `Pool.terminate`.
-    _restore_handlers([each for each in _STOP_SIGNALS if signal.getsignal(each) is _dispatch])
+    _restore_handlers([each for each in system.STOP_SIGNALS if signal.getsignal(each) is _dispatch])
     while _wakers:
         _wakers.pop().close(is_forked_child=True)
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
+    system.set_blocked_signals(_forking_thread.mask)
 
 
-os.register_at_fork(
+system.register_at_fork(
     before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child
 )

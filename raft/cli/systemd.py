@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raft.logs import get_logger
+from raft.util import system
 
 _log = get_logger(__name__)
 
@@ -27,7 +28,7 @@ def notify(text: str) -> None:
     if address.startswith("@"):
         address = "\0" + address[1:]
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as target:
+        with system.local_socket(socket.SOCK_DGRAM) as target:
             target.setblocking(False)
             target.sendto(text.encode(), address)
     except OSError as error:

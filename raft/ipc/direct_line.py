@@ -8,7 +8,6 @@ request at a time, so a signal handler that raises costs only the line, and no o
 from __future__ import annotations
 
 import math
-import select
 import socket
 import weakref
 from collections.abc import Callable
@@ -20,7 +19,8 @@ from raft.errors import RaftError
 from raft.ipc.failover import Nodes
 from raft.ipc.protocol import FrameParser, frame
 from raft.runtime import THREADS, Deadline
-from raft.transport.stream import SocketStream, wait_for
+from raft.transport.stream import SocketStream
+from raft.util import system
 from raft.util.lockfree import drain
 
 OPEN_LINE = "open_line"
@@ -60,7 +60,7 @@ class Line:
         """Return the response, or None at the deadline."""
         try:
             while (descriptor := self.sock.fileno()) >= 0:
-                if not wait_for(descriptor, select.POLLIN, deadline.remaining()):
+                if not system.wait_for(descriptor, system.POLLIN, deadline.remaining()):
                     if deadline.is_over():
                         return None
                 elif not (piece := self.sock.recv(_READ_BYTES)):

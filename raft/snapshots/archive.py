@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import io
 import os
 import zipfile
@@ -27,7 +26,9 @@ from raft.snapshots.metadata import (
     with_checksum,
 )
 from raft.types import SnapshotMeta
-from raft.util.files import check_owner, open_file, sync, sync_directory
+from raft.util import system
+from raft.util.files import check_owner, open_file
+from raft.util.system import sync, sync_directory
 
 SQLITE_MAGIC = b"SQLite format 3\0"
 """The start of every SQLite database."""
@@ -228,7 +229,7 @@ def _remove_abandoned_files(final: Path) -> None:
 def _try_lock(file: IO[bytes]) -> bool:
     """Lock an unfinished backup until `file` is closed. Return False if it is already locked."""
     try:
-        fcntl.flock(file, (fcntl.LOCK_EX if file.writable() else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+        system.lock_file(file.fileno(), shared=not file.writable())
     except OSError as error:
         return not isinstance(error, BlockingIOError)  # some network file systems have no locks
     return True

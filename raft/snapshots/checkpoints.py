@@ -9,7 +9,6 @@ The file only saves time: if it is missing or damaged, the whole snapshot is ver
 
 from __future__ import annotations
 
-import os
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -18,6 +17,7 @@ from typing import BinaryIO, NamedTuple
 from raft.errors import SnapshotCorruptError, SnapshotError
 from raft.snapshots.crc64 import crc64
 from raft.types import SnapshotMeta
+from raft.util import system
 
 MIN_SNAPSHOT_BYTES = 4 << 20  # smaller snapshots are quick to verify, and get no checkpoints
 
@@ -94,7 +94,7 @@ class PrefixCheckedReader:
                 )
             expected = self._remaining[0]
             size, crc = self._checksummed
-            while block := os.pread(
+            while block := system.pread(
                 self._file.fileno(), min(_BLOCK_BYTES, expected.size - size), size
             ):
                 size, crc = size + len(block), crc64(block, crc)

@@ -16,7 +16,9 @@ import weakref
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from raft.util.files import open_file, read_file, sync, sync_directory
+from raft.util import system
+from raft.util.files import open_file, read_file
+from raft.util.system import sync, sync_directory
 
 COMMIT_RECORD_FILE = "raft.committed"
 _MAX_RECORD_BYTES = 1 << 16
@@ -52,7 +54,7 @@ class LostEntryFiles:
             descriptor = self._open_record()
             self._record = descriptor, weakref.finalize(self, os.close, descriptor)
             self._record[1].atexit = False  # the node's daemon thread may still write at exit
-        os.pwrite(self._record[0], record, 0)
+        system.pwrite(self._record[0], record, 0)
 
     def _open_record(self) -> int:
         return open_file(self._base / COMMIT_RECORD_FILE, os.O_WRONLY | os.O_CREAT)

@@ -14,7 +14,8 @@ from pathlib import Path
 
 from raft.interfaces import WithRecoveryCopy
 from raft.snapshots.lost_entries import COMMIT_RECORD_FILE
-from raft.util.files import copy_file, make_directories, sync_directory
+from raft.util.files import copy_file, make_directories
+from raft.util.system import sync_directory
 
 _PREFIX = "before-recovery-"
 _NAME_PATTERN = re.compile(rf"{_PREFIX}(\d+)", re.ASCII)

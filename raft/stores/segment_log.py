@@ -31,7 +31,9 @@ from raft.stores.frames import KEY_BYTES, pack_frame
 from raft.stores.segment_files import SegmentFiles, Segments, live_segments
 from raft.stores.segments import DISK_FULL_ERRNOS, FrameIndex
 from raft.types import NO_INDEX, NO_TERM, Log, check_entries
-from raft.util.files import check_directory, copy_file, make_directories, sync_directory
+from raft.util import system
+from raft.util.files import check_directory, copy_file, make_directories
+from raft.util.system import sync_directory
 
 _log = get_logger(__name__)
 
@@ -397,12 +399,11 @@ class SegmentLog:
     def stats(self) -> Mapping[str, int]:
         """Return sizes in bytes: used and preallocated space in the files, and free disk space."""
         segments, writer = self._current_state().segments, self._files.writer
-        disk = os.statvfs(self.folder)
         free = writer.unused_bytes() if writer is not None else 0
         return {
             "live_bytes": sum(segment.size() for segment in segments) - free,
             "free_bytes": free,
-            "room_bytes": disk.f_bavail * disk.f_frsize,
+            "room_bytes": system.free_space(self.folder).bytes,
         }
 
     # ---- commit index ----

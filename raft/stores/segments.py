@@ -12,22 +12,15 @@ from typing import NamedTuple
 
 from raft.logs import get_logger
 from raft.stores.frames import Frame
-from raft.util.files import check_not_sparse, open_file, sync, sync_directory
+from raft.util import system
+from raft.util.files import check_not_sparse, open_file
+from raft.util.system import sync_directory
 
 _log = get_logger(__name__)
 
 _SECTOR_BYTES = 512  # bytes per disk sector, the smallest unit that can become unreadable
 _PREALLOCATE_BYTES = 1 << 20  # bytes of zeros preallocated at the end of the newest segment
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-
-# macOS has neither `fdatasync` nor the `RWF_DSYNC` flag for synchronous writes.
-_sync = getattr(os, "fdatasync", sync)
-_DSYNC = getattr(os, "RWF_DSYNC", 0)
-# How gVisor and Linux before 4.7 reject RWF_DSYNC.
-_DSYNC_UNSUPPORTED_ERRNOS = (
-    errno.EOPNOTSUPP,
-    errno.ENOSYS,
-)
 
 
 class Segment(NamedTuple):
@@ -134,7 +127,7 @@ class SegmentWriter:
             self._size = os.fstat(self._descriptor).st_size  # includes the preallocated space
             self.write(content)
             self.preallocate()
-            _sync(self._descriptor)
+            system.sync_data(self._descriptor)
         except BaseException:
             self.close()
             raise
@@ -149,25 +142,22 @@ class SegmentWriter:
             self._advance(len(frame))
         else:
             self.write(frame)
-            _sync(self._descriptor)
+            system.sync_data(self._descriptor)
 
     def _write_durably(self, frame: bytes) -> bool:
         """Try to write and sync in one system call. Return True if the whole frame is durable."""
-        if _DSYNC and not self._dsync_unsupported:
-            try:
-                return os.pwritev(self._descriptor, [frame], self.position, _DSYNC) == len(frame)
-            except OSError as error:
-                if error.errno not in _DSYNC_UNSUPPORTED_ERRNOS:
-                    raise
-                self._dsync_unsupported = True
-        return False
+        if self._dsync_unsupported:
+            return False
+        written = system.pwrite_durably(self._descriptor, frame, self.position)
+        self._dsync_unsupported = written is None
+        return written == len(frame)
 
     def write(self, frame: bytes) -> None:
         """Append a frame without syncing it to disk."""
         done = 0
         while done < len(frame):  # a write is partial only above 2 GB or on a nearly full disk
             left = memoryview(frame)[done:]
-            done += os.pwrite(self._descriptor, left, self.position + done)
+            done += system.pwrite(self._descriptor, left, self.position + done)
         self._advance(done)
 
     def _advance(self, count: int) -> None:
@@ -188,7 +178,7 @@ class SegmentWriter:
         if self._size - self.position >= _PREALLOCATE_BYTES // 2:
             return False
         try:
-            self._size += os.pwrite(self._descriptor, bytes(_PREALLOCATE_BYTES), self._size)
+            self._size += system.pwrite(self._descriptor, bytes(_PREALLOCATE_BYTES), self._size)
         except OSError as error:
             # Ignore a full disk, where the next frames may still fit.
             if error.errno not in DISK_FULL_ERRNOS:
@@ -198,7 +188,7 @@ class SegmentWriter:
     def preallocate_durably(self) -> None:
         """Preallocate space if little is left, and sync it, so that later appends are fast."""
         if self.preallocate():
-            _sync(self._descriptor)
+            system.sync_data(self._descriptor)
 
     def unused_bytes(self) -> int:
         """Return the number of preallocated bytes that are still unused."""

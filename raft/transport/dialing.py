@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import math
 import os
 import socket
@@ -14,6 +13,7 @@ from raft.errors import PeerUnreachableError
 from raft.logs import get_logger
 from raft.runtime import Deadline, Runtime, Throttle
 from raft.transport.stream import SocketStream
+from raft.util import system
 
 logger = get_logger(__name__)
 
@@ -151,7 +151,7 @@ def connect(
         raise
     try:
         code = sock.connect_ex(name)
-        if code == errno.EINPROGRESS:
+        if code == system.CONNECTING_ERRNO:
             if not stream.wait_writable(timeout):
                 raise TimeoutError(f"no answer within {timeout:.3g} s")
             code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -170,12 +170,4 @@ def connect(
 def set_socket_options(sock: socket.socket) -> None:
     """Disable Nagle's algorithm, and enable TCP keepalive to detect dead hosts within minutes."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        ("TCP_KEEPIDLE", _KEEPALIVE_SECONDS),
-        ("TCP_KEEPALIVE", _KEEPALIVE_SECONDS),  # the macOS name for TCP_KEEPIDLE
-        ("TCP_KEEPINTVL", _KEEPALIVE_SECONDS),
-        ("TCP_KEEPCNT", _KEEPALIVE_PROBES),
-    ):
-        if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    system.set_keepalive(sock, _KEEPALIVE_SECONDS, _KEEPALIVE_PROBES)

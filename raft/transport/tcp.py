@@ -31,7 +31,7 @@ logger = get_logger(__name__)
 _PEER_CHECK_INTERVAL = 0.5  # minimum seconds between two passes over the peers' names
 _UNREACHABLE_HOSTS = ("0.0.0.0", "::", "127.0.1.1")  # wildcards, and Debian's alias of a host name
 # Errors from accept() that can be ignored, such as a client that has already disconnected.
-_TRANSIENT_ACCEPT_ERRORS = (errno.ECONNABORTED, errno.EAGAIN, errno.EINTR)
+_TRANSIENT_ACCEPT_ERRORS = (errno.ECONNABORTED, errno.EWOULDBLOCK, errno.EINTR)
 
 
 class TCPStreamLayer:

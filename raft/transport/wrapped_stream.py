@@ -7,12 +7,12 @@ records without blocking.
 
 from __future__ import annotations
 
-import select
 import socket
 from collections.abc import Callable
 
 from raft.runtime import Deadline, Runtime
 from raft.transport.stream import SocketStream
+from raft.util import system
 
 _READ_SIZE = 32 * 1024  # maximum bytes read from the socket per system call
 _WRITE_SIZE = 64 * 1024  # maximum bytes encoded and written per system call
@@ -61,12 +61,12 @@ class WrappedStream(SocketStream):
         """Send handshake bytes without encoding them."""
         rest = memoryview(data)
         while rest := rest[super()._try_send(rest) :]:
-            self._wait(select.POLLOUT, deadline)
+            self._wait(system.POLLOUT, deadline)
 
     def _receive_raw(self, size: int, deadline: Deadline) -> memoryview:
         """Receive up to `size` handshake bytes without decoding them, or no bytes on EOF."""
         while True:
-            self._wait(select.POLLIN, deadline)
+            self._wait(system.POLLIN, deadline)
             count = super()._try_receive(self._raw[:size])
             if count is not None:
                 return self._raw[:count]
@@ -84,7 +84,7 @@ class WrappedStream(SocketStream):
             byte = bytearray(1)
             while not self._peeked_byte:
                 if not self._may_have_buffered and not self._poll(
-                    select.POLLIN, deadline.remaining()
+                    system.POLLIN, deadline.remaining()
                 ):
                     return False
                 count = self._try_receive(memoryview(byte))

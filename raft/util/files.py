@@ -1,4 +1,4 @@
-"""File system helpers for private permissions, durable directory entries and safe opening.
+"""File system helpers for private permissions and safe opening.
 
 A node's data is private: files are created with mode 0600 and directories with mode 0700, even
 under a permissive umask. Another user may have planted a file at a path that the node opens, so
@@ -9,7 +9,6 @@ would block).
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shlex
 import shutil
@@ -17,6 +16,8 @@ import stat
 
 from raft.errors import StoreError
 from raft.logs import get_logger
+from raft.util import system
+from raft.util.system import sync, sync_directory
 
 _log = get_logger(__name__)
 
@@ -28,8 +29,6 @@ _OTHERS_MAY_READ = stat.S_IRGRP | stat.S_IROTH
 # Bytes of holes that are always accepted in a sparse file. The preallocated zeros of a real log may
 # be stored as holes, but stay below this limit.
 _MAX_HOLE_BYTES = 128 << 20
-
-_FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # available only on macOS
 
 _Path = str | os.PathLike[str]
 
@@ -44,7 +43,7 @@ def open_file(path: _Path, flags: int = os.O_RDONLY, *, require_owner: bool = Fa
         OSError: the file cannot be opened, is a symlink (ELOOP), is not a regular file (EINVAL), or
             is owned by another user (EPERM).
     """
-    descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, _FILE_MODE)
+    descriptor = os.open(path, flags | system.OPEN_FLAGS, _FILE_MODE)
     try:
         require_owner |= flags & (os.O_WRONLY | os.O_RDWR) != 0
         _check_regular_file(path, os.fstat(descriptor), require_owner=require_owner)
@@ -69,18 +68,10 @@ def check_not_sparse(path: _Path, descriptor: int) -> None:
     Such a file uses no disk space, but reading it could take unbounded memory and time. Some holes
     are normal, because ZFS, `rsync -S` and `tar -S` store zeros as holes.
     """
-    size, filled, end = os.fstat(descriptor).st_size, 0, 0
+    size = os.fstat(descriptor).st_size
     if size <= _MAX_HOLE_BYTES:
         return
-    try:
-        while end < size:
-            start = os.lseek(descriptor, end, os.SEEK_DATA)
-            end = os.lseek(descriptor, start, os.SEEK_HOLE)
-            filled += end - start
-    except OSError as error:
-        if error.errno != errno.ENXIO:  # ENXIO means that the rest of the file is a hole
-            raise
-    os.lseek(descriptor, 0, os.SEEK_SET)
+    filled = system.allocated_bytes(descriptor, size)
     if size - filled > max(_MAX_HOLE_BYTES, filled):
         raise StoreError(
             f"refusing to read a sparse file: {os.fspath(path)} is mostly holes ({size - filled:,}"
@@ -145,12 +136,12 @@ def _check_owner(path: _Path, status: os.stat_result) -> None:
     if not _has_trusted_owner(status):
         advice = ""
         if stat.S_ISDIR(status.st_mode):
-            command = f"chown -R {os.geteuid()} {shlex.quote(os.path.abspath(path))}"
+            command = f"chown -R {system.user_id()} {shlex.quote(os.path.abspath(path))}"
             advice = f". If the service's user has changed, run `{command}` as root"
         raise OSError(
             errno.EPERM,
-            f"it belongs to user {status.st_uid}, not to this process's user {os.geteuid()}: run"
-            f" this as its owner{advice}",
+            f"it belongs to user {status.st_uid}, not to this process's user {system.user_id()}:"
+            f" run this as its owner{advice}",
             os.fspath(path),
         )
 
@@ -168,31 +159,6 @@ def make_directories(path: _Path) -> None:
     sync_directory(parent)
 
 
-def sync(descriptor: int) -> None:
-    """Flush a file to disk. On macOS use F_FULLFSYNC, since `fsync` stops at the drive's cache."""
-    if _FULL_SYNC is not None:
-        try:
-            fcntl.fcntl(descriptor, _FULL_SYNC)
-        except OSError:
-            pass  # the file system does not support F_FULLFSYNC; fall back to fsync
-        else:
-            return
-    os.fsync(descriptor)
-
-
-def sync_directory(path: _Path) -> None:
-    """Make a directory's entries durable, if the file system supports syncing directories."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync(descriptor)
-    except OSError as exc:
-        # Network file systems may not support it.
-        if exc.errno not in (errno.EINVAL, errno.ENOTSUP):
-            raise
-    finally:
-        os.close(descriptor)
-
-
 def copy_file(source: _Path, target: _Path) -> None:
     """Copy a file to a new one, and sync that. The caller must sync the directory."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
@@ -204,7 +170,7 @@ def copy_file(source: _Path, target: _Path) -> None:
 
 def warn_if_insecure(directory: _Path, *files: _Path) -> None:
     """Log a warning if other users can read `files`, or can replace files in `directory`."""
-    for path in (directory, *files):
+    for path in (directory, *files) if system.HAS_FILE_MODES else ():
         try:
             status = os.stat(path)
         except OSError:
@@ -215,7 +181,7 @@ def warn_if_insecure(directory: _Path, *files: _Path) -> None:
                     "directory belongs to user %d, who can replace its files (change its owner to"
                     " user %d, who runs this process) path=%s",
                     status.st_uid,
-                    os.geteuid(),
+                    system.user_id(),
                     path,
                 )
             elif status.st_mode & _OTHERS_MAY_WRITE:
@@ -234,8 +200,9 @@ def warn_if_secret_exposed(path: _Path, what: str) -> None:
     Group access to a file owned by root is allowed, because Kubernetes mounts secrets that way.
     """
     status = os.stat(path)
-    is_mounted_by_root = status.st_uid == 0 != os.geteuid()
-    if status.st_mode & (stat.S_IRWXO if is_mounted_by_root else stat.S_IRWXG | stat.S_IRWXO):
+    is_mounted_by_root = status.st_uid == 0 != system.user_id()
+    exposing = stat.S_IRWXO if is_mounted_by_root else stat.S_IRWXG | stat.S_IRWXO
+    if system.HAS_FILE_MODES and status.st_mode & exposing:
         _log.warning(
             "the %s is readable by other users (fix with chmod 600) path=%s", what, os.fspath(path)
         )
@@ -243,4 +210,4 @@ def warn_if_secret_exposed(path: _Path, what: str) -> None:
 
 def _has_trusted_owner(status: os.stat_result) -> bool:
     """Return True if the file is owned by the current user or by root."""
-    return status.st_uid in (os.geteuid(), 0)
+    return status.st_uid in (system.user_id(), 0)

@@ -13,7 +13,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raft.errors import StoreLockedError
-from raft.util.files import check_directory, make_directories, sync_directory
+from raft.util import system
+from raft.util.files import check_directory, make_directories
+from raft.util.system import sync_directory
 from raftsqlite.locking import LockFile
 
 MOVE_ADVICE = (
@@ -97,4 +99,4 @@ def _drop_inherited_locks() -> None:
         _held_locks.pop().close_without_unlock()
 
 
-os.register_at_fork(after_in_child=_drop_inherited_locks)
+system.register_at_fork(after_in_child=_drop_inherited_locks)

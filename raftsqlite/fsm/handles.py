@@ -18,6 +18,7 @@ from pathlib import Path
 
 from raft.errors import ForkedProcessError
 from raft.runtime import THREADS
+from raft.util import system
 from raft.util.files import open_file
 from raftsqlite.locking import prevent_finalization
 
@@ -161,6 +162,6 @@ def _after_fork_in_child() -> None:
     _forking.paused.clear()
 
 
-os.register_at_fork(
+system.register_at_fork(
     before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child
 )

@@ -18,7 +18,9 @@ from typing import BinaryIO
 
 from raft.errors import SnapshotError
 from raft.interfaces import SnapshotSink
-from raft.util.files import open_file, sync
+from raft.util import system
+from raft.util.files import open_file
+from raft.util.system import sync
 from raftsqlite.fsm import schema
 from raftsqlite.fsm.folder import MOVE_ADVICE
 from raftsqlite.fsm.handles import Handle, open_view
@@ -51,7 +53,7 @@ class StateSnapshot:
             if frames:
                 self._wal = open_file(f"{path}-wal")  # SQLite has no locks on this file
                 stack.callback(os.close, self._wal)
-                (self._salt,) = _WAL_HEADER.unpack(os.pread(self._wal, _WAL_HEADER.size, 0))
+                (self._salt,) = _WAL_HEADER.unpack(system.pread(self._wal, _WAL_HEADER.size, 0))
             self._resources = stack.pop_all()
 
     def persist(self, sink: SnapshotSink) -> None:
@@ -69,7 +71,7 @@ class StateSnapshot:
         for first in range(0, self._page_count, _CHUNK_BYTES // size):
             frames = newest_frames[first : first + _CHUNK_BYTES // size]
             chunk = bytearray(len(frames) * size)
-            length = os.preadv(self._file, [chunk], first * size)
+            length = system.pread_into(self._file, chunk, first * size)
             for place, frame in enumerate(frames):
                 if frame:
                     chunk[place * size : (place + 1) * size] = self._read_frame(frame, size)[1]
@@ -92,7 +94,7 @@ class StateSnapshot:
     def _read_frame(self, frame: int, size: int) -> tuple[int, bytes]:
         """Return the number of the page in `frame`, and the first `size` bytes of that page."""
         offset = _WAL_HEADER.size + (frame - 1) * (_FRAME_HEADER.size + self._page_size)
-        data = os.pread(self._wal, _FRAME_HEADER.size + size, offset)
+        data = system.pread(self._wal, _FRAME_HEADER.size + size, offset)
         if len(data) == _FRAME_HEADER.size + size:
             page, salt = _FRAME_HEADER.unpack_from(data)
             if salt == self._salt:

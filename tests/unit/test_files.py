@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-import raft.util.files
+import raft.util.system
 from raft.backup import write_backup
 from raft.errors import SnapshotCorruptError, SnapshotError, StoreError
 from raft.snapshots import FileSnapshotStore
@@ -16,10 +16,9 @@ from raft.util.files import (
     make_directories,
     open_file,
     read_file,
-    sync,
-    sync_directory,
     warn_if_insecure,
 )
+from raft.util.system import sync, sync_directory
 from raftsqlite import SQLiteStore
 
 NOT_REGULAR = r"regular file|symbolic links|a directory"
@@ -260,7 +259,7 @@ def test_links_among_snapshots_are_not_followed(tmp_path):
 
 def test_where_there_is_a_stronger_sync_it_is_taken(tmp_path, monkeypatch):
     asked = []
-    monkeypatch.setattr(raft.util.files, "_FULL_SYNC", fcntl.F_GETFL)
+    monkeypatch.setattr(raft.util.system, "_FULL_SYNC", fcntl.F_GETFL)
     monkeypatch.setattr(fcntl, "fcntl", lambda _, command: asked.append(command))
     monkeypatch.setattr(os, "fsync", lambda _: asked.append("fsync"))
 

@@ -154,7 +154,7 @@ import ctypes, os, raft.runtime
 from raft.errors import ForkedProcessError
 from raft.runtime import ForkGuard
 
-raft.runtime._MADV_WIPEONFORK = ADVICE
+raft.util.system._MADV_WIPEONFORK = ADVICE
 
 guard = ForkGuard("node n1")
 if CALL == 0:

@@ -19,6 +19,7 @@ from raft.folder import open_log_store
 from raft.stores import InmemStore, SegmentLog, segment_log, segments
 from raft.testing.contracts import entries, stored
 from raft.types import SEGMENT_LOG_KEY, Log, LogType
+from raft.util import system
 from raftsqlite import SQLiteStore
 
 
@@ -348,7 +349,7 @@ def test_after_a_failed_write_all_are_refused_until_it_is_opened_anew(
 ):
     log.store_logs(entries(1, 3))
     with monkeypatch.context() as failing:
-        failing.setattr(segments, "_DSYNC", 2)  # also where Python lacks the name
+        failing.setattr(system, "_DSYNC", 2)  # also where Python lacks the name
         failing.setattr(os, "pwritev", failing_with(number))
         with pytest.raises(kind, match=os.strerror(number)):
             log.store_logs(entries(4, 4))
@@ -409,7 +410,7 @@ def test_a_new_segment_that_failed_leaves_the_old_entries(log, folder, monkeypat
 
 
 def test_a_write_without_a_call_that_syncs(log, monkeypatch, crashed):
-    monkeypatch.setattr("raft.stores.segments._DSYNC", 0)  # as on macOS
+    monkeypatch.setattr("raft.util.system._DSYNC", 0)  # as on macOS
 
     log.store_logs(entries(1, 3))
     log.store_logs(entries(4, 4))
@@ -421,8 +422,8 @@ def test_a_write_without_a_call_that_syncs(log, monkeypatch, crashed):
 def test_a_write_is_synced_where_the_call_that_syncs_is_refused(log, monkeypatch, crashed, number):
     log.store_logs(entries(1, 3))
     synced = []
-    monkeypatch.setattr(segments, "_DSYNC", 2)
-    monkeypatch.setattr(segments, "_sync", synced.append)
+    monkeypatch.setattr(system, "_DSYNC", 2)
+    monkeypatch.setattr(system, "sync_data", synced.append)
     monkeypatch.setattr(os, "pwritev", failing_with(number))  # as in gVisor
 
     log.store_logs(entries(4, 4))
@@ -488,7 +489,7 @@ def test_a_move_that_failed_begins_anew(tmp_path, folder, monkeypatch, is_remove
     with SQLiteStore(tmp_path / "raft.db") as stable:
         stable.store_logs(entries(1, 9, size=1_000))
         with monkeypatch.context() as failing:
-            failing.setattr(segments, "_DSYNC", 2)  # also where Python lacks the name
+            failing.setattr(system, "_DSYNC", 2)  # also where Python lacks the name
             failing.setattr(os, "pwritev", failing_with(errno.EIO))
             with pytest.raises(StoreError):
                 SegmentLog(folder, stable)

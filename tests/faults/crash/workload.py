@@ -37,7 +37,7 @@ from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, SegmentLog
 from raft.testing.contracts import CONFIGURATION, entries
 from raft.types import SnapshotMeta
-from raft.util.files import sync_directory
+from raft.util.system import sync_directory
 from raftsqlite import SQLiteStore
 from raftsqlite.fsm import schema
 from tests.faults.crash.machine import Machine, ModelMachine

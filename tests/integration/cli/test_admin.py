@@ -692,9 +692,9 @@ HEAP = 64 << 20  # what glibc reserves for each further heap; the part in use co
 THREADS_THAT_ALLOCATE = """
 import sys, threading
 from itertools import pairwise
-from raft.cli.serve import _limit_malloc_arenas
+from raft.util.system import limit_malloc_arenas
 if sys.argv[1] == "one":
-    _limit_malloc_arenas()
+    limit_malloc_arenas()
 gate = threading.Barrier(9)
 def allocate():
     data = bytes(100_000)

@@ -107,7 +107,7 @@ def run(address, capfd, monkeypatch):
         "runs.configure_logging": lambda **_: None,
         "runs.sys.path": list(sys.path),
         "serve.start_node": stop,
-        "serve._limit_malloc_arenas": lambda: None,
+        "serve.system.limit_malloc_arenas": lambda: None,
         "serve.configure_logging": lambda **_: None,
         "serve.sys.setswitchinterval": lambda _: None,
     }.items():

@@ -180,7 +180,7 @@ def test_sigterm_waits_for_the_step_and_not_for_the_function(shared, work, tmp_p
 def test_the_run_of_a_killed_worker_is_free_long_before_its_lease_ends(
     shared, work, tmp_path, monkeypatch, is_seen
 ):
-    monkeypatch.setattr("raft.ipc.process_watch._HAS_PIDFD", is_seen)
+    monkeypatch.setattr("raft.util.system._HAS_PIDFD", is_seen)
     worker, run = work("app"), shared.durable(lambda: 1, name="sell").start()
     until((tmp_path / "begun").exists, ANSWER)
 

@@ -220,7 +220,7 @@ def test_a_line_counts_neither_as_a_client_nor_as_a_session(host, monkeypatch):
 
 def test_the_descriptors_of_lines_keep_no_client_out(host, monkeypatch):
     monkeypatch.setattr("raft.endpoint._GUARANTEED_CLIENTS", 0)
-    monkeypatch.setattr("raft.endpoint.resource.getrlimit", lambda _: (1024, 1024))
+    monkeypatch.setattr("resource.getrlimit", lambda _: (1024, 1024))
 
     def first_refused_descriptor():
         sockets = (SimpleNamespace(fileno=lambda n=n: n) for n in itertools.count())

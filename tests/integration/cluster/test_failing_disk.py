@@ -178,7 +178,7 @@ def test_a_log_in_segments_is_opened_anew_after_its_stable_store(
         cluster.bootstrap([first])
         apply_count(cluster.leader(), 3)
         with monkeypatch.context() as failing:
-            failing.setattr("raft.stores.segments._DSYNC", 2)  # also where Python lacks the name
+            failing.setattr("raft.util.system._DSYNC", 2)  # also where Python lacks the name
             failing.setattr(os, "pwritev", fail)
             stable._database._failure = OSError("disk on fire")  # as a failed write leaves it
 

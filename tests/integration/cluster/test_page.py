@@ -22,7 +22,6 @@ from werkzeug.wrappers import Response
 
 from examples.kv.tour import free_address
 from raft import Config, InvalidConfigError
-from raft.cli.serve import raise_open_file_limit
 from raft.client import RaftClient
 from raft.contrib.web import MAX_REQUEST_BYTES, make_page
 from raft.contrib.web.actions import ACTIONS
@@ -31,6 +30,7 @@ from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import SCALE, Cluster
 from raft.testing.fsm import RecordingFSM
 from raft.transport.listening import split_address
+from raft.util.system import raise_open_file_limit
 from tests.integration.cluster.browser import PROGRAM, Browser
 from tests.integration.cluster.helpers import ANSWER, apply_count
 from tests.integration.cluster.shop import sell, shop

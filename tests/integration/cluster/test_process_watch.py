@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from raft.cli.serve import raise_open_file_limit
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.interfaces import FarewellFSM
@@ -24,6 +23,7 @@ from raft.ipc.protocol import GREETING
 from raft.shared import SharedMachine
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
+from raft.util.system import raise_open_file_limit
 
 SELECTABLE = 1024  # `select` takes no descriptor from there on
 PEER_PIDFD = 77

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
-import os
 import sys
 import threading
 import tokenize
@@ -20,6 +19,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from raft.shared.durable.replay.frames import is_library
+from raft.util import system
 
 _texts: dict[str, list[str]] = {}  # each version of a file, by its path
 _specs: dict[str, object] = {}  # of the modules that were read; a reload replaces the spec
@@ -33,7 +33,7 @@ def _renew_lock() -> None:
     _parsing = threading.RLock()  # the thread that held it does not exist in a child
 
 
-os.register_at_fork(after_in_child=_renew_lock)
+system.register_at_fork(after_in_child=_renew_lock)
 
 
 def _read(path: str, module: dict[str, Any] | None = None) -> None:
