@@ -22,6 +22,10 @@ _MAX_TIMERS_PER_WAIT = (
     100_000  # timers that may fire during one wait before the test counts as stuck
 )
 
+# Like a thread, a task that has started stays alive until it ends. On Python 3.15 the garbage
+# collector would otherwise free the blocked tasks of an earlier test, which can crash greenlet.
+_STARTED: set[ManualTask] = set()
+
 
 class StuckError(AssertionError):
     """The test would block forever, because no task or timer can satisfy its wait."""
@@ -58,6 +62,7 @@ class ManualTask:
         self._ended = ManualEvent(runtime)
 
         def run() -> None:
+            _STARTED.add(self)
             try:
                 target()
             except BaseException as error:
@@ -65,6 +70,8 @@ class ManualTask:
                     return
                 self._ended.set()
                 raise
+            finally:
+                _STARTED.discard(self)
             self._ended.set()
 
         self.greenlet = greenlet(run, parent=runtime.test)
