@@ -105,6 +105,7 @@ def function_of(body):
         ("return 1", True),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.* in a 'finally' block:SyntaxWarning")
 def test_a_finally_that_always_jumps_discards_the_error(ending, discards):
     code = function_of(f"for _ in x:\n try: x()\n finally:\n  x()\n  {ending}")
     first_call = next(each for each in dis.get_instructions(code) if each.opname == "CALL")

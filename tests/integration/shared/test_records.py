@@ -220,6 +220,8 @@ def test_errors_of_common_libraries_come_back_alike(make, names):
     assert (type(error), str(error), repr(error)) == (type(real), str(real), repr(real))
     for name in names.split():
         assert getattr(error, name) == getattr(real, name)
+    if isinstance(real, urllib.error.HTTPError):
+        real.close()
 
 
 @pytest.mark.parametrize(

@@ -221,7 +221,7 @@ ROWS += [{"id": "7", "v": timedelta(1)}, {"V": None}, {"unknown": 1}, {}]
 
 @pytest.mark.parametrize("options", [{}, {"pk": "id"}, {"pk": "v"}, {"replace": True}])
 @pytest.mark.parametrize("shape", SHAPES)
-def test_insert_does_what_it_does_in_plain_sqlite_utils(start, shape, options):
+def test_insert_does_what_it_does_in_plain_sqlite_utils(request, start, shape, options):
     def outcome(db, row):
         try:
             table = db["u"].insert(row, **options)
@@ -230,6 +230,7 @@ def test_insert_does_what_it_does_in_plain_sqlite_utils(start, shape, options):
         return repr((table.last_pk, row.get("id") and table.last_rowid)), repr(list(table.rows))
 
     machine, plain = start(shape), sqlite_utils.Database(memory=True)
+    request.addfinalizer(plain.close)
     plain.executescript(shape)
     for row in ROWS:
         found = machine.run(lambda db, row=row: outcome(db, row))
