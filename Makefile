@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow test-newest coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -45,6 +45,9 @@ test: $(VENV)/.installed-dev  ## run the quick tests, JOBS at a time
 
 test-slow: $(VENV)/.installed-dev  ## run the slow tests, which `test` leaves out
 	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal -m slow $(ARGS)
+
+test-newest:  ## run the quick tests on the newest Python and packages; our deprecation warnings fail
+	.ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
 
 coverage: $(VENV)/.installed-dev  ## run the tests and report what none of them runs, with bounds
 	$(RUN) -m coverage run -m pytest $(ARGS)
