@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 from raft import (
+    ExactlyOnce,
     FailedCommandObservation,
     FSMFailedError,
     InmemSink,
     Log,
+    NotAppliedError,
     Observation,
     Observer,
     RaftState,
@@ -91,6 +93,18 @@ def test_a_node_that_halts_says_why_and_at_its_second_stop_that_the_command_look
         again = cluster.restart(leader)
         cluster.wait_for(lambda: again.node.state() is RaftState.SHUTDOWN)
         assert "probably the entry itself" in str(again.node.failure)
+
+
+@pytest.mark.parametrize("make_fsm", [FullDiskFSM, lambda: ExactlyOnce(FullDiskFSM())])
+def test_later_requests_to_a_halted_node_name_the_cause(make_fsm) -> None:
+    with Cluster(1, make_fsm=make_fsm) as cluster:
+        node = cluster.leader().node
+        node.apply(b"large").error(ANSWER)
+        cluster.wait_for(lambda: node.state() is RaftState.SHUTDOWN)
+
+        for request in lambda: node.apply(b"x").result(ANSWER), lambda: node.call(b"x", ANSWER):
+            with pytest.raises(NotAppliedError, match=r"shut down: FSM\.apply raised"):
+                request()
 
 
 def test_the_way_out_of_a_halt_works() -> None:
