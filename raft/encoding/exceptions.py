@@ -15,6 +15,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from enum import Enum
+from types import MemberDescriptorType
 from typing import Any, cast
 
 from raft.encoding.values import dump_value
@@ -112,7 +113,22 @@ class Description:
             self.is_needed, args = True, (error.title, pydantic_lines(error))
         head = ["error", name, text_of(error), self._describe(args, parents)]
         self._numbers[id(error)] = len(self._numbers)  # an attribute may refer to the error itself
-        return [*head, self._describe(vars(error) | _formatted_message(error), parents)]
+        slots = {key: getattr(error, key) for key in _slots(type(error)) if hasattr(error, key)}
+        if isinstance(error, OSError):  # its text would show a file name of None
+            slots = {key: each for key, each in slots.items() if each is not None}
+        self.is_needed |= bool(slots)
+        return [*head, self._describe(vars(error) | slots | _formatted_message(error), parents)]
+
+
+def _slots(cls: type) -> dict[str, MemberDescriptorType]:
+    """Return the attributes that an exception keeps outside `vars`, and that `args` lacks."""
+    return {
+        name: member
+        for base in cls.__mro__
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType)
+        and ("__slots__" in vars(base) or (base is OSError and name.startswith("filename")))
+    }
 
 
 def _is_plain(value: object) -> bool:
@@ -188,6 +204,9 @@ def rebuild(tree: list[Any], errors: list[Exception]) -> Any:
         error = _pydantic(cls, args, text) if name == _PYDANTIC_ERROR else create_error(cls, args)
         errors.append(error := FSMError(f"{name[1]}: {text}") if error is None else error)
         vars(error).update(rebuild(fields, errors))
+        for key, slot in _slots(type(error)).items():
+            if key in vars(error):
+                slot.__set__(error, vars(error).pop(key))
         try:
             str(error)
         except Exception:  # noqa: BLE001 - `__str__` needs an object that has become a text

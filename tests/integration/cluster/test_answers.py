@@ -1,5 +1,6 @@
 """Test what a client in another process receives from the state machine."""
 
+import dataclasses
 import datetime
 import decimal
 import enum
@@ -253,3 +254,16 @@ def test_a_client_drops_hidden_input_that_an_earlier_node_has_sent():
     error = rebuild(["error", name, "1 validation error for Login", args, ["dict"]], [])
 
     assert SECRET not in str(error) + error.json()
+
+
+@dataclasses.dataclass(slots=True)
+class OutOfStockError(Exception):
+    left: int
+    reason: str | None = None
+
+
+def test_an_exception_keeps_the_attributes_in_its_slots():
+    missing = FileNotFoundError(2, "No such file", "menu.txt")
+
+    assert sent(OutOfStockError(left=3)) == OutOfStockError(3, None)
+    assert (sent(missing).filename, str(sent(missing))) == ("menu.txt", str(missing))
