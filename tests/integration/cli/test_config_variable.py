@@ -63,6 +63,8 @@ def test_a_node_follows_the_line_of_the_manual(name, is_member, monkeypatch, req
         ("snapshot_interval=inf", "too long"),
         ("snapshot_interval=-1s", "too low"),
         ("local_id=n2", "one of"),
+        ('{"heartbeat_timeout": 2}', "expected name=value"),
+        ("priority=1 peers=a", "own setting, rename it"),
         ("fsm_halt_on", "expected name=value"),
         ("fsm_halt_on=OSError", "only an empty value"),
         ("trailing_logs=1e6", "a whole number"),
