@@ -43,6 +43,7 @@ _ZIP_NAME_OFFSET = 30  # byte offset of the first member's name in a zip archive
 _BLOCK_BYTES = 1 << 18  # bytes copied at a time
 # Compression methods for which reading n bytes decompresses no more than n bytes.
 _SAFE_COMPRESSION_TYPES = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
+_GZIP_MAGIC = b"\x1f\x8b"
 # Maximum bytes of the zip central directory; a backup has two members.
 _MAX_ZIP_DIRECTORY_BYTES = 64 * 1024
 
@@ -141,6 +142,10 @@ def open_backup(
                 raise SnapshotError(
                     f"{name} is a SQLite database, and not a backup. To import it into a SQLiteFSM,"
                     " run `raft restore` with the file's name"
+                )
+            if file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+                raise SnapshotCorruptError(
+                    f"{name} is compressed, so unpack it: `gunzip -c FILE | raft restore -`"
                 )
             archive = stack.enter_context(zipfile.ZipFile(file))
             file.directory_loaded = True

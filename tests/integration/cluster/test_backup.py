@@ -349,3 +349,10 @@ def test_backups_to_one_path_at_a_time_do_not_spoil_each_other(backup: Path) -> 
     with open_backup(backup) as (_, reader):
         assert reader.read() == content
     assert os.listdir(backup.parent) == [backup.name]
+
+
+def test_a_compressed_file_gets_the_command_that_unpacks_it(tmp_path):
+    (path := tmp_path / "app.sql.gz").write_bytes(gzip.compress(b"BEGIN; COMMIT;"))
+
+    with pytest.raises(SnapshotError, match="gunzip -c FILE"), open_backup(path):
+        pass
