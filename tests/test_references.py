@@ -18,7 +18,7 @@ pytestmark = pytest.mark.timeout(120)  # reading all sources takes long on a bus
 ROOT = Path(__file__).resolve().parent.parent
 MOST_EXCUSED = 59
 
-SCENARIO = r"\b(?!CRC)[A-Z]{3}-\d\d\b"
+SCENARIO = r"\b(?!CRC|UTF)[A-Z]{3}-\d\d\b"
 FAULT = r"\b[HS]\d{1,2}\b"
 NUMBERED_RULE = rf"\b(?i:departures?|laws?)[\s#]+\d+|{FAULT}"
 
