@@ -31,6 +31,8 @@ def copy_namespaces() -> Namespaces:
     modules = _modules(packages | _LIBRARY)
     values = [each for module in modules for each in vars(module).copy().values()]
     classes = [each for each in values if issubclass(type(each), type)]
+    # A deprecated stand-in, such as `typing._UnionGenericAlias`, claims to equal another class.
+    classes = [each for each in classes if type(each).__eq__ is object.__eq__]
     return {owner: vars(owner).copy() for owner in [*modules, *classes]}
 
 
