@@ -1,14 +1,23 @@
 # Three nodes and the web page on one machine, to try failures. docs/install.md is the guide.
+# Commit this file to the root of your repository. Create the secrets once, outside the checkout:
 #
-#   (umask 077; openssl rand -hex 32 > secret) && sudo chown 10001 secret
-#   echo "RAFT_WEB_TOKEN=$(openssl rand -hex 16)" > .env
-#   RAFT_RELEASE=$(git rev-parse --short=12 HEAD) docker compose up --build --detach
+#   install -d -m 700 ~/.config/shop
+#   (umask 077; openssl rand -hex 32 > ~/.config/shop/secret) && sudo chown 10001 ~/.config/shop/secret
+#   echo "RAFT_WEB_TOKEN=$(openssl rand -hex 16)" > ~/.config/shop/web.env
+#
+# To start, and to deploy a commit, build the image as the Containerfile says, and run:
+#
+#   docker compose up --detach
+#
+# To try a failure:
+#
 #   docker compose kill n1; docker compose exec n2 raft doctor; docker compose start n1
 name: raft
 
 x-image: &image
-  # For a large state, a SQLiteFSM or Go servers, remove RAFT_RELEASE here and in the Containerfile.
-  build: {context: ../.., dockerfile: examples/containers/Containerfile, args: [RAFT_RELEASE]}
+  # Compose does not build the image, because it would include changes that are not committed.
+  image: shop:latest
+  pull_policy: never
   restart: always
   secrets: [raft]
 
@@ -22,7 +31,7 @@ x-node: &node
     start_period: 60s
 
 x-environment: &environment
-  RAFT_APP: board:Board
+  RAFT_APP: shop:Shop
   MEMBERS: n1=n1:7000,n2=n2:7000,n3=n3:7000
   SECRET_FILE: /run/secrets/raft
   RAFT_CLIENTS: "[::]:7100"
@@ -51,10 +60,10 @@ services:
     environment:
       RAFT_SOCKET: tcp://raft-clients:7100
       SECRET_FILE: /run/secrets/raft
-      RAFT_WEB_TOKEN: ${RAFT_WEB_TOKEN:?write it into .env}
+    env_file: ${HOME}/.config/shop/web.env
     ports: ["127.0.0.1:8080:8080"]
 
 secrets:
-  raft: {file: ./secret}
+  raft: {file: "${HOME}/.config/shop/secret"}
 
 volumes: {n1: {}, n2: {}, n3: {}}

@@ -67,11 +67,11 @@ spec:
                 matchLabels: {app: raft}
       containers:
         - name: node
-          # The image has RAFT_RELEASE from its build, so give each build a tag of its own. Set that
+          # The image has RAFT_RELEASE from its build, so never reuse a tag. Set that
           # variable to "" for a large state, a SQLiteFSM, or a cluster with Go servers.
-          image: raft-threads:0.5.0  # the name in your registry
+          image: shop:3f2c1ab09d44  # the name in your registry, with your commit
           env:
-            - {name: RAFT_APP, value: "board:Board"}
+            - {name: RAFT_APP, value: "shop:Shop"}
             - name: HOST
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: MEMBERS

@@ -1,7 +1,7 @@
 """Test examples/containers and the systemd units in docs/install.md without a container engine.
 
 Nodes are started with the commands and environment variables from those files. Only addresses and
-paths are replaced with local ones.
+paths are replaced with local ones. `make guest` runs the same files under systemd and Docker.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-import raft
 from examples.kv.tour import free_address
 from raft import RaftClient
 from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.manual_hosts import ENVIRONMENT, Section
 from tests.e2e.processes.test_ports import probe
 
 FOLDER = ROOT / "examples/containers"
@@ -120,7 +120,46 @@ def test_the_image_cannot_be_built_without_a_release():
 
     assert subprocess.call(["/bin/sh", "-c", check], env={}) != 0
     assert subprocess.call(["/bin/sh", "-c", check], env={"RAFT_RELEASE": "3f2c1ab"}) == 0
-    assert COMPOSE["services"]["n1"]["build"]["args"] == ["RAFT_RELEASE"]
+
+
+def test_the_image_has_only_the_commit_of_the_application_that_names_it(tmp_path):
+    build = "\n".join(re.findall(r"^#   (.*)$", IMAGE, re.MULTILINE))
+    script = f"""
+        docker() {{ echo "$@"; tar -xOf -; }}
+        git init --quiet && echo committed > shop.py && git add shop.py
+        git -c user.name=t -c user.email=t commit --quiet --message first
+        git rev-parse --short=12 HEAD
+        echo edited > shop.py && echo untracked > secret
+        {build}
+    """
+
+    output = subprocess.check_output(
+        ["sh", "-ec", script], cwd=tmp_path, env=ENVIRONMENT, text=True
+    )
+
+    commit, arguments, *context = output.splitlines()
+    assert context == ["committed"]
+    assert f" RAFT_RELEASE={commit} " in arguments
+    assert f" --tag shop:{commit} " in arguments
+    assert of_image("COPY") == ["vendor /vendor", ". /app"]
+    for service in COMPOSE["services"].values():
+        assert f" --tag {service['image']} " in arguments
+        assert "build" not in service
+
+
+def test_the_secrets_lie_outside_the_checkout():
+    assert systemd()[0]["SECRET_FILE"].startswith("/etc/")
+    assert COMPOSE["secrets"]["raft"]["file"].startswith("${HOME}/")
+    assert COMPOSE["services"]["page"]["env_file"].startswith("${HOME}/")
+
+
+def test_the_module_of_the_workers_unit_can_lie_beside_that_of_the_state_machine():
+    """`shop.app` cannot be imported where `shop.py` is."""
+    manual = Section("install.md", "Run the node as a service")
+    manual.says("need a worker")
+    file, unit = manual.code("tasks"), manual.code("[Unit]")
+
+    assert f"/raft work {file.removesuffix('.py')}:shared\n" in unit
 
 
 def test_systemd_signals_only_the_main_process_of_a_worker():
@@ -147,14 +186,8 @@ def test_the_ports_and_paths_of_the_manifests_are_those_of_the_nodes():
     assert [str(mounts["data"])] == of_image("WORKDIR") == of_image("VOLUME")
     assert mounts["secret"] == Path(node["SECRET_FILE"]).parent
     assert [str(POD["securityContext"]["runAsUser"])] == of_image("USER")
-    assert CONTAINER["image"] == f"raft-threads:{raft.__version__.partition('.dev')[0]}"
 
 
-def test_compose_keeps_the_data_of_each_node_and_the_image_has_its_sources():
+def test_compose_keeps_the_data_of_each_node():
     for name in ("n1", "n2", "n3"):
         assert COMPOSE["services"][name]["volumes"] == [f"{name}:{of_image('WORKDIR')[0]}"]
-    build = COMPOSE["services"]["n1"]["build"]
-    context = (FOLDER / build["context"]).resolve()
-
-    assert context / build["dockerfile"] == FOLDER / "Containerfile"
-    assert all((context / name).exists() for line in of_image("COPY") for name in line.split()[:-1])

@@ -80,7 +80,7 @@ class ManualHost(Host):
             self._save(path, f"#!/bin/sh\n{script}\n")
 
         steps = Section("install.md", "Install")
-        self._save(steps.code("/srv/shop/secret"), "5e" * 32)
+        self._save(re.search(r"/etc/\S+", steps.code("sudo install -D"))[0], "5e" * 32)
         self._variables_file, variables = steps.code("/etc/"), steps.code("RAFT_APP=")
         if not has_application:
             variables = re.sub("RAFT_APP=.*\n", "", variables)
