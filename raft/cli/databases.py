@@ -165,7 +165,7 @@ def open_as_snapshot(
     header = version_header(Versions(own=settings.migrations, rules=settings.rules()))
     with tempfile.TemporaryDirectory(prefix="raft-import-") as folder:
         warnings = copy_plain_state(source, path := Path(folder, "state.db"), line, settings)
-        with path.open("rb") as file:
+        with open(open_file(path), "rb") as file:
             path.unlink()  # so that a command that is killed leaves no copy
             crc = crc64(header)
             while block := file.read(_BLOCK_BYTES):

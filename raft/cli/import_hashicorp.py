@@ -24,7 +24,7 @@ from raft.stores import InmemStore
 from raft.transport.hashicorp_codec import decode_time, unpack_entry
 from raft.types import Log, LogType
 from raft.util.files import check_not_sparse, make_directories, open_file
-from raft.util.system import sync_directory
+from raft.util.system import sync_directory, sync_tree
 from raftsqlite import SQLiteStore
 
 _WRITE_BATCH_SIZE = 1000  # log entries per write to the new store
@@ -297,7 +297,7 @@ def import_go_server(source: Path, folder: Path) -> None:
     unfinished = Path(tempfile.mkdtemp(prefix="unfinished.", dir=folder))
     try:
         _write_data_directory(unfinished, source, found)
-        os.sync()
+        sync_tree(unfinished)
         # Move raft.db last, so that an interrupted import does not look like a valid data
         # directory.
         for part in sorted(unfinished.iterdir(), key=lambda part: part.name == "raft.db"):

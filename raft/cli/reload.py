@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from raft.cli.application import check_may_reload
+from raft.util import system
 
 _log = logging.getLogger("raft.serve")
 
@@ -27,7 +28,8 @@ def is_supervised() -> bool:
 
 def is_abandoned() -> bool:
     """Return True in a child whose supervisor was killed, so that nothing would stop it."""
-    return os.environ.get(_PARENT_VARIABLE) != str(os.getppid())
+    pid = os.environ.get(_PARENT_VARIABLE, "")
+    return not (pid.isdecimal() and system.is_parent_alive(int(pid)))
 
 
 def supervise() -> NoReturn:
@@ -37,7 +39,7 @@ def supervise() -> NoReturn:
     variables = {**os.environ, _PARENT_VARIABLE: str(os.getpid()), "PYTHONDONTWRITEBYTECODE": "1"}
     while True:
         before = _scan_files()
-        child = subprocess.Popen([sys.executable, *sys.orig_argv[1:]], env=variables)
+        child = system.start_child([sys.executable, *sys.orig_argv[1:]], variables)
         try:
             _wait_for_edit(before, child)
         finally:
@@ -55,7 +57,7 @@ def _wait_for_edit(before: dict[str, int], child: subprocess.Popen[bytes]) -> No
 
 
 def _stop(child: subprocess.Popen[bytes]) -> None:
-    child.terminate()
+    system.ask_to_stop(child)
     try:
         child.wait(_STOP_TIMEOUT)
     except subprocess.TimeoutExpired:  # the edit may be the fix for an endless loop

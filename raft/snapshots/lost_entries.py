@@ -77,7 +77,7 @@ class LostEntryFiles:
             paths = (self._base / f"{_PREFIX}{each}{_SUFFIX}" for each in names)
             # After a crash, the same entries are saved again.
             path = next(p for p in paths if not p.exists() or filecmp.cmp(p, unfinished, False))
-            unfinished.rename(path)
+            unfinished.replace(path)
         finally:
             unfinished.unlink(missing_ok=True)
         sync_directory(self._base)

@@ -156,7 +156,7 @@ def connect(
                 raise TimeoutError(f"no answer within {timeout:.3g} s")
             code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code:
-            raise OSError(code, os.strerror(code))
+            raise system.socket_error(code)
         if sock.getsockname() == sock.getpeername():
             # TCP self-connect: if nothing listens on a local port in the ephemeral range, the
             # socket can be assigned that port and connect to itself.

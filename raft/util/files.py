@@ -21,7 +21,6 @@ from raft.util.system import sync, sync_directory
 
 _log = get_logger(__name__)
 
-_FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o700
 _OTHERS_MAY_WRITE = stat.S_IWOTH
 _OTHERS_MAY_READ = stat.S_IRGRP | stat.S_IROTH
@@ -43,7 +42,7 @@ def open_file(path: _Path, flags: int = os.O_RDONLY, *, require_owner: bool = Fa
         OSError: the file cannot be opened, is a symlink (ELOOP), is not a regular file (EINVAL), or
             is owned by another user (EPERM).
     """
-    descriptor = os.open(path, flags | system.OPEN_FLAGS, _FILE_MODE)
+    descriptor = system.open_private(path, flags)
     try:
         require_owner |= flags & (os.O_WRONLY | os.O_RDWR) != 0
         _check_regular_file(path, os.fstat(descriptor), require_owner=require_owner)

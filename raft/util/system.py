@@ -17,6 +17,7 @@ import shutil
 import signal
 import socket
 import struct
+import subprocess
 import sys
 import threading
 import time
@@ -26,7 +27,10 @@ from functools import partial
 from typing import Any, NamedTuple
 
 if sys.platform == "win32":
+    import _winapi
     import msvcrt
+
+    from raft.util import system_windows
 else:
     import fcntl
     import resource
@@ -66,6 +70,41 @@ else:
 
 _MADV_WIPEONFORK = 18  # the `madvise` flag that zeroes memory in a forked child (Linux 4.14+)
 _M_ARENA_MAX = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
+
+
+HAS_PROCESS_GROUPS = sys.platform != "win32"
+"""False if a process cannot signal a command together with its descendants."""
+
+
+def start_child(command: list[str], variables: dict[str, str]) -> subprocess.Popen[bytes]:
+    """Start a process for `ask_to_stop`."""
+    if sys.platform == "win32":
+        flags = subprocess.CREATE_NEW_PROCESS_GROUP
+        return subprocess.Popen(command, env=variables, creationflags=flags)
+    return subprocess.Popen(command, env=variables)
+
+
+def ask_to_stop(child: subprocess.Popen[bytes]) -> None:
+    """Send one of `STOP_SIGNALS` to a child. On Windows, `terminate` would kill it."""
+    if sys.platform == "win32":
+        with suppress(OSError):  # there is no console
+            child.send_signal(signal.CTRL_BREAK_EVENT)
+            return
+    child.terminate()
+
+
+def is_parent_alive(pid: int) -> bool:
+    """Return True if the process that has started this one, whose id is `pid`, still runs."""
+    if sys.platform == "win32":
+        # `getppid` never changes here, and in a virtual environment it names a launcher.
+        try:
+            process = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)
+        except OSError:
+            return False
+        is_alive = _winapi.WaitForSingleObject(process, 0) == _winapi.WAIT_TIMEOUT
+        _winapi.CloseHandle(process)
+        return is_alive
+    return os.getppid() == pid
 
 
 def register_at_fork(**hooks: Callable[[], object]) -> None:
@@ -137,18 +176,33 @@ def limit_malloc_arenas() -> None:
 HAS_FILE_MODES = sys.platform != "win32"
 """False if `st_mode` and `st_uid` say nothing about who may use a file."""
 
+OPEN_FILES_PIN_FOLDERS = sys.platform == "win32"
+"""True if a folder cannot be renamed or deleted while a file in it is open."""
+IN_USE_ERRORS = (PermissionError,) if sys.platform == "win32" else ()
+"""What deleting or renaming a file can raise, only because it is open elsewhere."""
+
 if sys.platform == "win32":
-    OPEN_FLAGS = PIPE_FLAGS = os.O_BINARY | os.O_NOINHERIT
+    PIPE_FLAGS = os.O_BINARY
     _FULL_SYNC = None
 else:
-    OPEN_FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
     PIPE_FLAGS = os.O_NOCTTY | os.O_NOFOLLOW
     _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # only on macOS
 
 _DSYNC = getattr(os, "RWF_DSYNC", 0)  # only on Linux
 _LOCKED_BYTE = 1 << 40  # a lock of Windows also blocks readers, so it lies beyond the data
+_IN_USE_RETRIES, _IN_USE_RETRY_DELAY = 50, 0.02
 _ZEROS_BYTES = 1 << 20  # bytes per write when a file is filled with zeros
 _seek_lock = threading.Lock()  # Windows reads and writes only at a file's one position
+
+
+def open_private(path: _Path, flags: int) -> int:
+    """Like `os.open`, but never block, and create a file that only this user can open.
+
+    The file can be renamed or deleted while it is open. Except on Windows, a symlink is refused.
+    """
+    if sys.platform == "win32":
+        return system_windows.open_private(path, flags)
+    return os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
 
 
 @contextmanager
@@ -225,13 +279,34 @@ def sync_directory(path: _Path) -> None:
             os.close(descriptor)
 
 
+def sync_tree(folder: _Path) -> None:
+    """Flush all files in and below a folder."""
+    if sys.platform == "win32":
+        for parent, _, names in os.walk(folder):
+            for name in names:
+                with open(os.path.join(parent, name), "r+b") as file:
+                    sync(file.fileno())
+    else:
+        os.sync()
+
+
+def retry_while_in_use(rename: Callable[[], object]) -> None:
+    """Call `rename`. On Windows, first wait briefly for a reader or a virus scanner to finish."""
+    for _ in range(_IN_USE_RETRIES):
+        with suppress(*IN_USE_ERRORS):
+            rename()
+            return
+        time.sleep(_IN_USE_RETRY_DELAY)
+    rename()
+
+
 def lock_file(descriptor: int, *, shared: bool = False) -> None:
     """Lock a file until it is unlocked or closed. Raise `BlockingIOError` instead of waiting."""
     if sys.platform == "win32":
         try:
             with _positioned(descriptor, _LOCKED_BYTE):
                 msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-        except PermissionError as error:
+        except OSError as error:  # Wine sets no errno
             raise BlockingIOError(errno.EAGAIN, "the file is locked") from error
     else:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -247,7 +322,7 @@ def unlock_file(descriptor: int) -> None:
 
 
 def make_private(descriptor: int) -> None:
-    """Give an open file the mode 0600. On Windows it keeps the rights of its folder."""
+    """Give an open file the mode 0600. On Windows it keeps the rights that it was created with."""
     if sys.platform != "win32":
         os.fchmod(descriptor, 0o600)
 
@@ -308,6 +383,9 @@ else:
     CONNECTING_ERRNO = errno.EINPROGRESS
 POLLRDHUP: int = getattr(select, "POLLRDHUP", 0)  # only on Linux
 
+MAX_CLIENTS = 500 if sys.platform == "win32" else 1024
+"""The clients that one selector may serve. On Windows it cannot watch more than 512 sockets."""
+
 CLOSE_POLL_INTERVAL = math.inf if _IS_LINUX else 0.05
 """Seconds after which a thread that waits for a socket must check whether it has been closed.
 
@@ -318,6 +396,13 @@ _MAX_POLL_SECONDS = (2**31 - 1) / 1000  # `poll` raises if the milliseconds over
 # `fcntl.ioctl` does not release the GIL if its buffer is larger than 1,024 bytes. We want that
 # here: the ioctl runs for every message, and reacquiring the GIL can take milliseconds.
 _IOCTL_BUFFER_BYTES = 1025
+
+
+def socket_error(code: int) -> OSError:
+    """Return the exception for the result of `connect_ex`, or for the value of SO_ERROR."""
+    if sys.platform == "win32":
+        return ctypes.WinError(code)
+    return OSError(code, os.strerror(code))
 
 
 def milliseconds(timeout: float | None) -> int | None:
@@ -397,6 +482,8 @@ def set_keepalive(sock: socket.socket, seconds: int, probes: int) -> None:
 
 # ---- local sockets ----
 
+HAS_UNIX_SOCKETS = sys.platform != "win32"
+"""False if `raft.ipc.port_file` stands in for them."""
 MAX_SOCKET_PATH_BYTES = 107 if _IS_LINUX else 103
 
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
@@ -408,6 +495,8 @@ _HAS_PIDFD = _IS_LINUX and not os.uname().machine.startswith(_UNSUPPORTED_ARCHIT
 
 def local_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
     """Return a new Unix socket."""
+    if sys.platform == "win32":
+        raise OSError(errno.EAFNOSUPPORT, "Unix sockets are not available on Windows")
     return socket.socket(socket.AF_UNIX, kind)
 
 

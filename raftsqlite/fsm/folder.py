@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raft.errors import StoreLockedError
@@ -81,7 +81,8 @@ class StateFolder:
         for name in sorted(os.listdir(self.path)):
             match = _OWN_FILE.fullmatch(name)
             if match and self.path / match[1] != current:
-                (self.path / name).unlink(missing_ok=True)
+                with suppress(*system.IN_USE_ERRORS):  # a reader has it open: try again next time
+                    (self.path / name).unlink(missing_ok=True)
 
     def _newest_number(self) -> int:
         try:
