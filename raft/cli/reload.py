@@ -27,9 +27,8 @@ def is_supervised() -> bool:
 
 
 def is_abandoned() -> bool:
-    """Return True in a child whose supervisor was killed, so that nothing would stop it."""
-    pid = os.environ.get(_PARENT_VARIABLE, "")
-    return not (pid.isdecimal() and system.is_parent_alive(int(pid)))
+    """Return True in a child that must stop by itself, as after its supervisor was killed."""
+    return not system.is_supervised_by(os.environ.get(_PARENT_VARIABLE, ""))
 
 
 def supervise() -> NoReturn:

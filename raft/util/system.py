@@ -27,7 +27,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 if sys.platform == "win32":
-    import _winapi
     import msvcrt
 
     from raft.util import system_windows
@@ -77,34 +76,25 @@ HAS_PROCESS_GROUPS = sys.platform != "win32"
 
 
 def start_child(command: list[str], variables: dict[str, str]) -> subprocess.Popen[bytes]:
-    """Start a process for `ask_to_stop`."""
+    """Start the one child that this process supervises. It must poll `is_supervised_by`."""
     if sys.platform == "win32":
-        flags = subprocess.CREATE_NEW_PROCESS_GROUP
-        return subprocess.Popen(command, env=variables, creationflags=flags)
+        system_windows.begin_supervising()
     return subprocess.Popen(command, env=variables)
 
 
 def ask_to_stop(child: subprocess.Popen[bytes]) -> None:
-    """Send one of `STOP_SIGNALS` to a child. On Windows, `terminate` would kill it."""
+    """Ask that child to stop. On Windows, `terminate` would kill it."""
     if sys.platform == "win32":
-        with suppress(OSError):  # there is no console
-            child.send_signal(signal.CTRL_BREAK_EVENT)
-            return
-    child.terminate()
+        system_windows.end_supervising()
+    else:
+        child.terminate()
 
 
-def is_parent_alive(pid: int) -> bool:
-    """Return True if the process that has started this one, whose id is `pid`, still runs."""
-    if sys.platform == "win32":
-        # `getppid` never changes here, and in a virtual environment it names a launcher.
-        try:
-            process = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)
-        except OSError:
-            return False
-        is_alive = _winapi.WaitForSingleObject(process, 0) == _winapi.WAIT_TIMEOUT
-        _winapi.CloseHandle(process)
-        return is_alive
-    return os.getppid() == pid
+def is_supervised_by(pid: str) -> bool:
+    """Return False once this supervisor has ended, or on Windows has called `ask_to_stop`."""
+    if sys.platform == "win32":  # `getppid` never changes here, and may name a launcher
+        return system_windows.is_supervising(pid)
+    return pid == str(os.getppid())
 
 
 def register_at_fork(**hooks: Callable[[], object]) -> None:

@@ -1,11 +1,8 @@
-"""The part of `raft.util.system` that calls the Windows API, to open files as POSIX does.
-
-`os.open` cannot set a new file's access rights there, and its files cannot be renamed or deleted
-while they are open.
-"""
+"""The part of `raft.util.system` that calls the Windows API."""
 
 from __future__ import annotations
 
+import _winapi
 import ctypes
 import msvcrt
 import os
@@ -17,7 +14,8 @@ from typing import Any
 assert sys.platform == "win32"
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
-_kernel.CreateFileW.restype = ctypes.c_ssize_t
+for _call in _kernel.CreateFileW, _kernel.CreateEventW, _kernel.OpenEventW:
+    _call.restype = ctypes.c_ssize_t  # a handle
 _security = ctypes.WinDLL("advapi32", use_last_error=True)
 
 _READ, _WRITE = 0x80000000, 0x40000000  # GENERIC_READ, GENERIC_WRITE
@@ -33,6 +31,9 @@ _SHARE_ALL = 7  # others may read, write and delete
 _INVALID_HANDLE = -1
 _PROCESS_TOKEN = wintypes.HANDLE(-4)  # what GetCurrentProcessToken returns
 _TOKEN_USER = 1
+_EVENT_PREFIX = "raft-supervisor-"
+
+_events: list[int] = []  # the handle that `begin_supervising` has opened
 
 
 class _SecurityAttributes(ctypes.Structure):
@@ -44,7 +45,10 @@ class _SecurityAttributes(ctypes.Structure):
 
 
 def open_private(path: str | os.PathLike[str], flags: int) -> int:
-    """Open a file in binary mode, and return a descriptor that children do not inherit."""
+    """Open a file in binary mode, and return a descriptor that children do not inherit.
+
+    `os.open` cannot set a new file's rights, and its files cannot be renamed while they are open.
+    """
     name = os.fspath(path)
     if "\0" in name:
         raise ValueError("embedded null character")
@@ -76,3 +80,22 @@ def _only_this_user() -> Any:
     ):
         raise ctypes.WinError(ctypes.get_last_error())
     return byref(_SecurityAttributes(ctypes.sizeof(_SecurityAttributes), descriptor, False))
+
+
+def begin_supervising() -> None:
+    """Create a named event, which exists until `end_supervising` or the end of this process."""
+    if not (event := _kernel.CreateEventW(None, False, False, f"{_EVENT_PREFIX}{os.getpid()}")):
+        raise ctypes.WinError(ctypes.get_last_error())
+    _events.append(event)
+
+
+def end_supervising() -> None:
+    """Remove that event."""
+    _winapi.CloseHandle(_events.pop())
+
+
+def is_supervising(pid: str) -> bool:
+    """Return True if that event of the process `pid` exists."""
+    if event := _kernel.OpenEventW(_winapi.SYNCHRONIZE, False, _EVENT_PREFIX + pid):
+        _winapi.CloseHandle(event)
+    return bool(event)
