@@ -51,6 +51,6 @@ jobs:
           python-version: "3.12"
       # The `test` extra has packages that do not run on Windows.
       - run: >-
-          python -m pip install --editable ".[cron,simulation,tls,web]"
+          python -m pip install --editable ".[cron,hashicorp,simulation,tls,web]"
           django freezegun pytest pytest-django pytest-timeout setuptools tzdata
       - run: python -m pytest tests/platforms/development
