@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -178,8 +177,8 @@ def test_a_log_in_segments_is_opened_anew_after_its_stable_store(
         cluster.bootstrap([first])
         apply_count(cluster.leader(), 3)
         with monkeypatch.context() as failing:
-            failing.setattr("raft.util.system._DSYNC", 2)  # also where Python lacks the name
-            failing.setattr(os, "pwritev", fail)
+            failing.setattr("raft.util.system.pwrite_durably", fail)
+            failing.setattr("raft.util.system.pwrite", fail)  # where Python lacks RWF_DSYNC
             stable._database._failure = OSError("disk on fire")  # as a failed write leaves it
 
             assert first.node.apply(b"x").error(ANSWER) is not None
