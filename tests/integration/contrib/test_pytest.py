@@ -67,6 +67,7 @@ def programs_of(page: str) -> dict[str, str]:
 def test_each_test_of_the_guide_has_a_fresh_node(tmp_path: Path, page: str, count: int) -> None:
     more = programs_of("servers") if page == "testing" else {"test_more.py": MORE}
     for name, content in (more | programs_of(page)).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
 
     (long := tmp_path / ("long" * 30)).mkdir()  # too long for the path of a socket
