@@ -74,6 +74,7 @@ class Description:
     def __init__(self, error: BaseException) -> None:
         self.is_needed = False  # False if the plain `args` and `vars` say the same
         self._numbers: dict[int, int] = {}  # of the exceptions so far, by `id`
+        self._error_ids: set[int] = set()  # also of those that have no number yet
         self.tree = self._describe_error(error, (id(error),))
 
     def _describe(self, value: Any, parents: tuple[int, ...]) -> list[Any]:
@@ -108,6 +109,9 @@ class Description:
         return ["text", value, text_of(repr(value)), fields]
 
     def _describe_error(self, error: Any, parents: tuple[int, ...]) -> list[Any]:
+        # Django's errors share a list with their items. That is no cycle, because errors end it.
+        self._error_ids.add(id(error))
+        parents = tuple(each for each in parents if each in self._error_ids)
         name, args = _name(type(error)), error.args
         if name == _PYDANTIC_ERROR:
             self.is_needed, args = True, (error.title, pydantic_lines(error))

@@ -267,3 +267,9 @@ def test_an_exception_keeps_the_attributes_in_its_slots():
 
     assert sent(OutOfStockError(left=3)) == OutOfStockError(3, None)
     assert (sent(missing).filename, str(sent(missing))) == ("menu.txt", str(missing))
+
+
+def test_a_django_error_for_a_field_keeps_the_list_that_it_shares_with_its_items():
+    error = sent(ValidationError({"name": "is too long", "size": ["is odd", "is large"]}))
+
+    assert error.message_dict == {"name": ["is too long"], "size": ["is odd", "is large"]}
