@@ -158,7 +158,7 @@ def _recover_from_log(core: Core, newest: SnapshotMeta, restored: bytes) -> Snap
             _report(
                 core,
                 "The code has changed under its old name, and its replay is discarded from entry"
-                f" {base.index + 1}: {safe_repr(error)}. Forgotten data is only in the log",
+                f" {base.index + 1}: {safe_repr(error)}. Any forgotten data is only in the log",
             )
             continue
         if len(data) <= newest.size or data == restored:
@@ -177,10 +177,14 @@ def _recover_from_log(core: Core, newest: SnapshotMeta, restored: bytes) -> Snap
 
 def _report(core: Core, outcome: str) -> None:
     """Add to the finding, because a discarded replay matters even if a shorter one succeeds."""
-    advice = "See `raft help fixing a broken release`. A restart ends this finding."
+    advice = (
+        "If this is an ordinary deployment, restart with a new RAFT_RELEASE. Otherwise see `raft"
+        " help fixing a broken release`. A restart ends this finding."
+    )
     earlier = core.fsm.restores.startup_finding.removesuffix(advice)
-    core.fsm.restores.startup_finding = f"{earlier}{outcome}. {advice}"
-    core.logger.warning("%s. %s", outcome, advice)
+    if outcome not in earlier:
+        core.fsm.restores.startup_finding = f"{earlier}{outcome}. {advice}"
+        core.logger.warning("%s. %s", outcome, advice)
 
 
 def _earlier_states(core: Core) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
