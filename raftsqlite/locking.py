@@ -201,7 +201,7 @@ def _advise_on_owner(owner: str) -> str:
     hint = ""
     if owner == f"process {os.getpid()}":
         hint = " It is open in this process: close the other SQLiteStore first."
-    elif owner == f"process {os.getppid()}" or any(map(os.environ.get, _RELOADER_ENV_VARS)):
+    elif owner == f"process {system.parent_id()}" or any(map(os.environ.get, _RELOADER_ENV_VARS)):
         hint = (
             " A reloader (flask --debug, runserver) runs a program twice, in a parent and a child:"
             " open the store in the child alone, where WERKZEUG_RUN_MAIN or RUN_MAIN is 'true', or"

@@ -92,9 +92,9 @@ def ask_to_stop(child: subprocess.Popen[bytes]) -> None:
 
 def is_supervised_by(pid: str) -> bool:
     """Return False once this supervisor has ended, or on Windows has called `ask_to_stop`."""
-    if sys.platform == "win32":  # `getppid` never changes here, and may name a launcher
+    if sys.platform == "win32":
         return system_windows.is_supervising(pid)
-    return pid == str(os.getppid())
+    return pid == str(parent_id())
 
 
 def register_at_fork(**hooks: Callable[[], object]) -> None:
@@ -132,6 +132,11 @@ def user_id() -> int:
     if sys.platform == "win32":
         return 0
     return os.geteuid()
+
+
+def parent_id() -> int | None:
+    """Return the parent's process id, or None on Windows, where it often names a launcher."""
+    return None if sys.platform == "win32" else os.getppid()
 
 
 def open_file_limit() -> int:
