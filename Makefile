@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow test-newest coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages crash-images installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow test-newest coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -98,6 +98,12 @@ wan: $(VENV)/.installed-dev  ## slow and long networks, made up on this machine 
 
 outages: $(VENV)/.installed-dev  ## vanishing hosts and DNS outages: how long do clients pause? (needs root)
 	timeout 3600 $(RUN) -m tests.faults.outages.run $(ARGS)
+
+guest: $(VENV)/.installed-dev  ## run the manual's units and the compose file in a virtual machine (needs root)
+	$(RUN) -m tests.platforms.guest.run $(ARGS)
+
+windows: $(VENV)/.created  ## check under Wine what a developer does on Windows (needs root, mmdebstrap and micromamba)
+	PYTHON=$(abspath $(RUN)) .ci/windows $(ARGS)
 
 installed: $(VENV)/.created  ## install as the example image does, and test the oldest dependencies
 	PYTHON=$(abspath $(RUN)) .ci/installed $(if $(RAFT_TEST_FULL),,--quick) $(ARGS)
