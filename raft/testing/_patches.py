@@ -32,8 +32,13 @@ def copy_namespaces() -> Namespaces:
     values = [each for module in modules for each in vars(module).copy().values()]
     classes = [each for each in values if issubclass(type(each), type)]
     # A deprecated stand-in, such as `typing._UnionGenericAlias`, claims to equal another class.
-    classes = [each for each in classes if type(each).__eq__ is object.__eq__]
+    classes = [each for each in classes if _is_compared_by_identity(each)]
     return {owner: vars(owner).copy() for owner in [*modules, *classes]}
+
+
+def _is_compared_by_identity(value: object) -> bool:
+    compare: object = type(value).__eq__
+    return compare is object.__eq__
 
 
 @contextmanager
