@@ -29,16 +29,19 @@ from raft import Raft, logs
 from raft.futures import STANDALONE, Future
 from raft.runtime import THREADS
 from raft.transport.network import NetworkTransport
+from raft.util import system
 
 _GRACE = 5.0  # seconds to wait for threads to exit and for log records to be flushed
 _POLL = 0.01
+_MAX_TMPDIR_BYTES = 11  # leaves room for the name of a socket in `tmp_path`; a Mac's has 56
+_MIN_OPEN_FILES = 1024  # Linux's default; a Mac's is 256
 
 
 def _threads_of_nodes() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name.startswith("raft-")]
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Turn SIGTERM and SIGINT into KeyboardInterrupt, so that fixtures are torn down.
 
     This stops the tests' child processes even when the `timeout` command ends the run. Also, a
@@ -48,6 +51,23 @@ def pytest_configure() -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
     free_address()  # claims ports now, so that no test takes the claim for a leaked descriptor
+    _shorten_temporary_paths(config)
+    if 0 < system.open_file_limit() < _MIN_OPEN_FILES:
+        system.raise_open_file_limit()
+
+
+def _shorten_temporary_paths(config: pytest.Config) -> None:
+    """Move temporary files to /tmp if their folder is too long for the sockets of the tests.
+
+    There `tmp_path` also leaves out the user's name, and is removed at the end of the run.
+    """
+    if len(os.fsencode(os.path.realpath(tempfile.gettempdir()))) <= _MAX_TMPDIR_BYTES:
+        return
+    os.environ["TMPDIR"] = tempfile.tempdir = os.path.realpath("/tmp")
+    if config.option.basetemp is None:
+        root = tempfile.TemporaryDirectory(prefix="t", ignore_cleanup_errors=True)
+        config.add_cleanup(root.cleanup)
+        config.option.basetemp = root.name
 
 
 @pytest.hookimpl(wrapper=True)

@@ -553,14 +553,14 @@ def test_a_log_that_does_not_open_leaves_no_file_open(tmp_path, folder, monkeypa
     with SQLiteStore(tmp_path / "raft.db") as stable:
         stable.store_logs(entries(1, 9))
         SegmentLog(folder, InmemStore()).close()  # whatever is opened once is open now
-        before = sorted(os.listdir("/proc/self/fd"))
+        before = sorted(os.listdir("/dev/fd"))
 
         with monkeypatch.context() as failing:
             failing.setattr(SQLiteStore, "delete_range", failing_with(errno.EIO))
             with pytest.raises(OSError, match=os.strerror(errno.EIO)):
                 SegmentLog(folder, stable)
 
-        assert sorted(os.listdir("/proc/self/fd")) == before
+        assert sorted(os.listdir("/dev/fd")) == before
 
 
 @pytest.mark.parametrize("data", [b"x" * 600_000, bytes(3_000_000)], ids=["room", "entry"])

@@ -70,7 +70,7 @@ def quick(config: Config) -> None:
 
 
 def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))
 
 
 @pytest.mark.timeout(240)  # up to a hundred clusters, each with an election and a dozen fsyncs

@@ -114,7 +114,7 @@ def test_a_start_that_fails_at_its_end_leaves_the_file_unlocked(path, monkeypatc
     def interrupted(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(os, "posix_fallocate", interrupted)
+    monkeypatch.setattr(os, "posix_fallocate", interrupted, raising=False)
 
     with pytest.raises(KeyboardInterrupt):
         SQLiteStore(path)

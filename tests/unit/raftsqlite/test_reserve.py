@@ -75,7 +75,7 @@ def test_a_file_that_cannot_be_made_is_reported_and_does_without(path, monkeypat
     def fail(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("os.posix_fallocate", fail)
+    monkeypatch.setattr("os.posix_fallocate", fail, raising=False)
 
     _, reserve = make(path, 10 * LOW)
 
@@ -143,9 +143,9 @@ def test_where_the_system_cannot_allocate_the_file_is_written(path, monkeypatch,
         raise OSError(error, "not here")
 
     if error is None:
-        monkeypatch.delattr("os.posix_fallocate")  # as on macOS
+        monkeypatch.delattr("os.posix_fallocate", raising=False)  # as on macOS
     else:
-        monkeypatch.setattr("os.posix_fallocate", refuse)
+        monkeypatch.setattr("os.posix_fallocate", refuse, raising=False)
     disk, reserve = make(path, LOW - 1)
     assert reserve.is_full()
 

@@ -542,7 +542,7 @@ def test_a_connection_is_only_closed_on_purpose(path):
     assert sys.getrefcount(connection) >= 4  # the store's, ours, the call's, and one for ever
 
 
-@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="wants /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the names of open files in /proc")
 def test_nothing_is_written_outside_of_the_store_s_directory(store, path):
     """A full or missing /tmp looked like a full disk of the store."""
     store.store_logs(entries(1, 500, size=16_000))
