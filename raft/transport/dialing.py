@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import socket
@@ -169,5 +170,9 @@ def connect(
 
 def set_socket_options(sock: socket.socket) -> None:
     """Disable Nagle's algorithm, and enable TCP keepalive to detect dead hosts within minutes."""
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    system.set_keepalive(sock, _KEEPALIVE_SECONDS, _KEEPALIVE_PROBES)
+    try:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        system.set_keepalive(sock, _KEEPALIVE_SECONDS, _KEEPALIVE_PROBES)
+    except OSError as exc:
+        if exc.errno != errno.EINVAL:  # from macOS after a reset, which the first read will report
+            raise

@@ -69,6 +69,7 @@ else:
 
 _MADV_WIPEONFORK = 18  # the `madvise` flag that zeroes memory in a forked child (Linux 4.14+)
 _M_ARENA_MAX = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
+_OPEN_MAX = 10240  # macOS reports an infinite hard limit on open files, but may refuse more
 
 
 HAS_PROCESS_GROUPS = sys.platform != "win32"
@@ -149,9 +150,10 @@ def open_file_limit() -> int:
 def raise_open_file_limit() -> None:
     """Raise the soft limit on open files to the hard limit. Each client uses two descriptors."""
     if sys.platform != "win32":
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        with suppress(OSError, ValueError):  # macOS may reject the hard limit that it reports
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        limit = hard_limit if _IS_LINUX else max(soft_limit, min(hard_limit, _OPEN_MAX))
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
 
 
 def limit_malloc_arenas() -> None:
@@ -482,6 +484,8 @@ HAS_UNIX_SOCKETS = sys.platform != "win32"
 MAX_SOCKET_PATH_BYTES = 107 if _IS_LINUX else 103
 
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
+_XUCRED = struct.Struct("2Ih16I")  # struct xucred: version, uid, number of groups, groups
+_SOL_LOCAL = 0
 # Hard-coded, because a Python built on an old system lacks these constants even on a new kernel.
 _SO_PEERPIDFD, _PIDFD_OPEN = 77, 434
 _UNSUPPORTED_ARCHITECTURES = ("alpha", "ia64", "mips", "parisc", "sparc")
@@ -516,6 +520,8 @@ def is_bound(path: str) -> bool:
 
 def peer_user(sock: socket.socket) -> int | None:
     """Return the user id of a Unix socket's peer, or None if that is unknown."""
+    if (option := getattr(socket, "LOCAL_PEERCRED", None)) is not None:  # macOS
+        return int(_XUCRED.unpack(sock.getsockopt(_SOL_LOCAL, option, _XUCRED.size))[1])
     credentials = _peer_credentials(sock)
     return None if credentials is None else credentials[1]
 

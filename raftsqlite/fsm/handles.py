@@ -78,6 +78,8 @@ class Handle:
                 uri=True,
             )
             self.cursor = sqlite3.Cursor(self.connection)
+            if writable:  # on macOS, a plain fsync does not reach the disk
+                self.cursor.executescript("PRAGMA fullfsync = ON")
             self._file.handles.add(self)
             _files[self.identity] = self._file
 
