@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow test-newest coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow test-newest coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -104,6 +104,10 @@ guest: $(VENV)/.installed-dev  ## run the manual's units and the compose file in
 
 windows: $(VENV)/.created  ## check under Wine what a developer does on Windows (needs root, mmdebstrap and micromamba)
 	PYTHON=$(abspath $(RUN)) .ci/windows $(ARGS)
+
+macos: $(VENV)/.installed-dev  ## run the quick tests and what a developer does under a model of macOS
+	$(RUN) -m tests.platforms.macos.run $(MAKE) test
+	$(RUN) -m tests.platforms.macos.run $(RUN) -m pytest tests/platforms/development
 
 installed: $(VENV)/.created  ## install as the example image does, and test the oldest dependencies
 	PYTHON=$(abspath $(RUN)) .ci/installed $(if $(RAFT_TEST_FULL),,--quick) $(ARGS)
