@@ -129,7 +129,7 @@ suite-of-django-6: $(VENV)/.installed-dev
 lint: $(VENV)/.installed-dev  ## check format, lint and types
 	$(RUN) -m ruff format --check .
 	$(RUN) -m ruff check .
-	$(RUN) -m mypy
+	$(RUN) -m mypy --platform linux
 	$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin raft raftsqlite
 
 format: $(VENV)/.installed-dev  ## format the sources and sort their imports
