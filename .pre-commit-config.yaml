@@ -14,7 +14,7 @@ repos:
         types: [python]
       - id: types
         name: mypy
-        entry: .venv/bin/python -m mypy
+        entry: .venv/bin/python -m mypy --platform linux
         language: system
         types: [python]
         pass_filenames: false
