@@ -245,6 +245,7 @@ def fail_to(monkeypatch, name):
         raise OSError(errno.ENOSPC, "no space left")
 
     monkeypatch.setattr(os, name, fail)
+    monkeypatch.setattr("raft.util.system._FULL_SYNC", None)  # or macOS would not call `fsync`
 
 
 @pytest.mark.parametrize("step", ["fsync", "rename"])

@@ -277,6 +277,7 @@ def test_a_network_drive_that_cannot_sync_folders_is_no_fault(
         raise OSError(number, "no")
 
     monkeypatch.setattr(os, "fsync", fail)
+    monkeypatch.setattr("raft.util.system._FULL_SYNC", None)  # or macOS would not call `fsync`
 
     if is_refused:
         with pytest.raises(OSError, match="no"):

@@ -320,6 +320,7 @@ def test_commands_are_applied_if_the_commit_record_cannot_be_written(tmp_path):
 def test_the_commit_record_is_not_synced_while_entries_commit(running, monkeypatch):
     syncs = []
     monkeypatch.setattr("os.fsync", syncs.append)
+    monkeypatch.setattr("raft.util.system._FULL_SYNC", None)  # or macOS would not call `fsync`
 
     running.ask(append(1, (6, 1), commit=6))
 

@@ -248,6 +248,7 @@ def test_a_frame_too_long_is_refused_by_its_announcement(code, length):
 
 def test_memory_follows_what_came_and_not_what_was_announced():
     with bare() as (ours, sock):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 100_000)  # macOS buffers 8 KiB
         sock.sendall(struct.pack(">IBI", MAX_FRAME, 0, 0) + bytes(30_000))
         tracemalloc.start()
         try:

@@ -474,7 +474,9 @@ def greet(sock):
 
 def test_an_answer_is_never_large():
     """A peer that was asked would otherwise fill the memory of who asks: that has no budget."""
-    ours, theirs = (connection(sock) for sock in socket.socketpair())
+    sockets = socket.socketpair()
+    sockets[1].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200_000)  # macOS buffers 8 KiB
+    ours, theirs = map(connection, sockets)
     theirs.send(64, bytes(64 * 1024 + 1), PATIENCE)
 
     with pytest.raises(ProtocolError, match="announced a frame"):
