@@ -77,9 +77,7 @@ class RecoveryCheck:
 
     def report(self) -> None:
         """Log a warning if a command has raised, or has had another result. May raise as `add`."""
-        if (self._pending_refusal or self._first_changed) and self._has_stopped_state():
-            self._pending_refusal, self._first_changed = None, NO_INDEX
-        if self._pending_refusal:
+        if self._pending_refusal and not self._has_stopped_state():
             raise self._pending_refusal
         if self._failure_count:
             _log.warning(
