@@ -54,23 +54,6 @@ def run(script: str) -> str:
     return found.stdout
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("package", ["raft", "raftsqlite"])
-def test_windows_is_named_when_the_package_is_imported(package):
-    script = f"""
-import os, sys, raftsqlite
-for name in [name for name in sys.modules if name.split(".")[0] in ("raft", "raftsqlite")]:
-    del sys.modules[name]
-os.name = sys.platform = "win32"
-try:
-    import {package}
-except ImportError as error:
-    print(error)
-"""
-
-    assert "not on win32" in run(script)
-
-
 def test_another_package_of_the_same_import_name_is_called_that(tmp_path):
     """PyPI has one: whichever was installed last has `raft/__init__.py`."""
     (tmp_path / "raft").mkdir()

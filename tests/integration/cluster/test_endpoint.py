@@ -833,7 +833,7 @@ def test_a_process_that_hangs_holds_nobody(follower: Member, address: str) -> No
     with socket.socket(socket.AF_UNIX) as hanging, ExitStack() as stack:
         hanging.bind(address.removeprefix("unix://"))
         hanging.listen(0)
-        with suppress(BlockingIOError):
+        with suppress(BlockingIOError, ConnectionRefusedError):
             while True:
                 late = stack.enter_context(socket.socket(socket.AF_UNIX))
                 late.setblocking(False)
@@ -841,8 +841,9 @@ def test_a_process_that_hangs_holds_nobody(follower: Member, address: str) -> No
 
         with RaftClient(address) as client, pytest.raises(EnqueueTimeoutError):
             client.call(b"a", 0.1)
-        with pytest.raises(InvalidConfigError, match="in use"):
-            Endpoint(follower.node, address)
+        if sys.platform == "linux":  # macOS refuses a connection as if nobody listened
+            with pytest.raises(InvalidConfigError, match="in use"):
+                Endpoint(follower.node, address)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be another user")

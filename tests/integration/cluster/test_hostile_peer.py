@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import struct
 import threading
@@ -68,5 +69,6 @@ def test_an_answer_with_an_endless_number_costs_a_call_and_not_the_node(what):
         assert again.wait(ANSWER)  # so what was answered first has been looked at
         node.apply(b"1", ANSWER).result(ANSWER)
         assert node.failure is None
-    listener.shutdown(socket.SHUT_RDWR)
+    with contextlib.suppress(OSError):  # macOS refuses this for a listening socket
+        listener.shutdown(socket.SHUT_RDWR)
     listener.close()
