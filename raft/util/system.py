@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import io
 import math
 import mmap
 import os
@@ -120,6 +121,15 @@ def map_wipe_on_fork_byte() -> mmap.mmap | None:
             memory[0] = 1
             return memory
     return None
+
+
+def prepare_output(stream: io.TextIOWrapper) -> None:
+    """Let a command print any text, so that it cannot fail after it has taken effect."""
+    if sys.platform == "win32":
+        # A pipe or a file would get the ANSI code page, and a second CR in each row of CSV.
+        stream.reconfigure(encoding="utf-8", errors="backslashreplace", newline="")
+    elif stream.errors == "strict":  # the locale may lack a key's characters
+        stream.reconfigure(errors="backslashreplace")
 
 
 def has_one_core() -> bool:

@@ -67,6 +67,7 @@ def test_a_database_survives_a_kill_a_migration_and_a_restore(project: Project) 
 def test_plain_sql_is_exported_and_imported(project: Project) -> None:
     node = project.serve("raftsqlite:sql_machine")
     project.raft("sql", f"create table t (b); insert into t values (x'{BINARY.hex()}')")
+    assert "\U0001f600" in project.raft("sql", "select char(128512)")  # no code page has it
     project.raft("export", "app.db")
     project.raft("backup", "app.raft")
     project.raft("export", "again.db", "--from", "app.raft")
