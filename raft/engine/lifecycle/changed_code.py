@@ -53,6 +53,14 @@ def check_changed_code(core: Core, call: Caller, newest: SnapshotMeta | None) ->
     if release.is_neutral or not release.is_used:
         return
     source = _hash_source(core.fsm_layers[-1])
+    last_name, _, last_source = release.record.decode().partition(" ")
+    if release.own and last_name == release.own and last_source not in ("", source):
+        core.logger.warning(
+            "the state machine's file has changed, but its release name has not, so a replay may"
+            " change earlier writes. Unless this fixes a broken release, stop the node, and start"
+            " the earlier code under this name release=%s",
+            release.own,
+        )
     if newest is not None and not newest.unsettled:
         call(lambda: _check(core, newest, source))
     if (record := f"{release.own} {source}".encode()) != release.record:

@@ -173,6 +173,17 @@ def test_a_replay_that_changes_a_result_is_discarded(hosts):
     hosts.read("n1", "its replay is discarded")
 
 
+def test_changed_code_under_the_old_name_is_logged_even_without_a_snapshot(hosts, caplog):
+    form(hosts, 1)
+    hosts.write()
+    hosts.crash("n1")
+
+    hosts.make_fsm = lambda: ExactlyOnce(type("Edited", (Ledger,), {"__module__": __name__})())
+    hosts.start("n1")
+
+    assert "file has changed, but its release name has not" in caplog.text
+
+
 def test_a_shorter_replay_does_not_hide_a_discarded_one(hosts):
     broken = type("Broken", (Forgetful, Counting), {})
     form(hosts, 1, broken)
