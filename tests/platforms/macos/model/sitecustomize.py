@@ -64,7 +64,8 @@ for module, names in _ONLY_ON_LINUX.items():
 
 sysconfig.get_config_vars()  # reads a file that is named after the real system
 sys.platform = "darwin"  # this also makes `multiprocessing` spawn instead of fork
-sys.modules["_scproxy"] = types.SimpleNamespace(  # `urllib` imports this on macOS
+sys.modules["_scproxy"] = types.ModuleType("_scproxy")  # `urllib` imports this on macOS
+vars(sys.modules["_scproxy"]).update(
     _get_proxies=dict, _get_proxy_settings=lambda: {"exclude_simple": False}
 )
 
