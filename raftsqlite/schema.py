@@ -448,7 +448,7 @@ def _create_database(path: str) -> None:
 
 def rename_durably(temp_path: str, path: str) -> None:
     """Sync the file `temp_path`, rename it to `path`, and sync the directory."""
-    descriptor = os.open(temp_path, os.O_RDWR)  # Windows syncs only a writable file
+    descriptor = open_file(temp_path, os.O_RDWR)  # Windows syncs only a writable file
     try:
         sync(descriptor)
     finally:

@@ -408,6 +408,8 @@ _IOCTL_BUFFER_BYTES = 1025
 def socket_error(code: int) -> OSError:
     """Return the exception for the result of `connect_ex`, or for the value of SO_ERROR."""
     if sys.platform == "win32":
+        if code == errno.ECONNREFUSED:  # the advice for a stopped peer looks for this text
+            return ConnectionRefusedError(code, "Connection refused")
         return ctypes.WinError(code)
     return OSError(code, os.strerror(code))
 
