@@ -186,7 +186,7 @@ HAS_FILE_MODES = sys.platform != "win32"
 OPEN_FILES_PIN_FOLDERS = sys.platform == "win32"
 """True if a folder cannot be renamed or deleted while a file in it is open."""
 IN_USE_ERRORS = (PermissionError,) if sys.platform == "win32" else ()
-"""What deleting or renaming a file can raise, only because it is open elsewhere."""
+"""The errors of deleting or renaming a file that is open elsewhere."""
 
 if sys.platform == "win32":
     PIPE_FLAGS = os.O_BINARY
