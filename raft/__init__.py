@@ -217,7 +217,7 @@ def _declare_lazy_imports() -> None:
     import raft.node
     import raft.sessions
     import raft.snapshots
-    import raft.transport  # noqa: F401
+    import raft.transport  # noqa: F401 - only freezers read these imports
 
 
 if not TYPE_CHECKING:  # type checkers would otherwise accept any name

@@ -39,8 +39,8 @@ settings.configure(
 django.setup()
 
 from rest_framework import exceptions, serializers  # noqa: E402 - it reads the settings
-from rest_framework.response import Response  # noqa: E402
-from rest_framework.views import APIView  # noqa: E402
+from rest_framework.response import Response  # noqa: E402 - it reads the settings
+from rest_framework.views import APIView  # noqa: E402 - it reads the settings
 
 
 class Item(models.Model):
