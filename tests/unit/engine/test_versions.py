@@ -120,6 +120,11 @@ def test_a_program_applies_all_before_an_entry_that_needs_more(fsm, entry, lacki
         VersionTracker(fsm).next_batch(logs[1:])
 
 
+def test_a_machine_without_sql_is_the_wrong_one_for_a_log_of_sql_and_not_too_old():
+    with pytest.raises(TooOldError, match="wrong state machine: entry 1 needs a SQLiteFSM"):
+        VersionTracker(SharedMachine()).next_batch(log_of(rise(rules=2)))
+
+
 @pytest.mark.parametrize(
     "entry",
     [
