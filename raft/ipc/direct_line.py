@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import socket
 import weakref
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -85,7 +86,7 @@ class DirectLine:
         self._max_response_bytes = max_response_bytes
         self._wake_opener = wake_opener
         self._line: Line | None = None
-        self._idle: list[Line] = []  # the thread that pops the line may use it
+        self._idle: deque[Line] = deque()  # the thread that pops the line may use it
         self._missed_calls = 0.0  # calls that could have used a line; -inf if there will be none
         self._is_closed = False
 

@@ -17,15 +17,14 @@ from raft.runtime import Deadline, Gate, Runtime
 T = TypeVar("T")
 
 
-def drain(queue: deque[T] | list[T]) -> list[T]:
-    """Remove and return all items of a shared queue. Each item goes to exactly one caller."""
+def drain(queue: deque[T]) -> list[T]:
+    """Remove and return the items of a shared queue, in order. Each goes to exactly one caller."""
     items: list[T] = []
     while queue:
         try:
-            items.append(queue.pop())
+            items.append(queue.popleft())
         except IndexError:
             break  # another thread took the last item
-    items.reverse()
     return items
 
 

@@ -1,8 +1,10 @@
 """Test the wake-up chain, in which each woken thread wakes the next."""
 
+from collections import deque
+
 import pytest
 
-from raft.util.lockfree import ChainWaiter, CombiningQueue, WakeChain
+from raft.util.lockfree import ChainWaiter, CombiningQueue, WakeChain, drain
 
 
 class Caller:
@@ -115,3 +117,15 @@ def test_work_that_was_interrupted_is_done_by_the_next_who_comes(runtime):
     chore.process()
 
     assert done == ["first", "resumed", "last"]
+
+
+def test_draining_keeps_the_order_of_items_that_another_thread_adds_meanwhile():
+    late = [4, 3]
+
+    class Busy(deque):
+        def __bool__(self):
+            if len(self) == 1 and late:
+                self.append(late.pop())
+            return len(self) > 0
+
+    assert drain(Busy([1, 2])) == [1, 2, 3, 4]

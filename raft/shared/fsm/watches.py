@@ -105,7 +105,7 @@ class ChangeHistory:
         self._watchers: dict[str, dict[str, dict[Future[Any], None]]] = {}
         self._finished_watchers: deque[tuple[str, str, Future[Any]]] = deque()
         # Responses for the helper thread to deliver.
-        self._pending_responses: list[tuple[Future[Any], Any]] = []
+        self._pending_responses: deque[tuple[Future[Any], Any]] = deque()
         self._is_delivery_scheduled = False
 
     def record(self, part: str, change: DictChange) -> None:
