@@ -36,7 +36,7 @@ from raft.engine.disk_loss.incarnations import load_incarnation
 from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.marks import RAISED, differ
 from raft.engine.fsm.releases import RELEASE_KEY, OtherReleaseError, parse_release_entry
-from raft.engine.fsm.state_machine import StateMachine, release_view
+from raft.engine.fsm.state_machine import Applier, release_view
 from raft.engine.fsm.streams import RestoreReader
 from raft.engine.fsm.thread import Caller
 from raft.engine.lifecycle.interception import NodeArguments, intercepted
@@ -309,7 +309,7 @@ def _copy_log(log: CommittedLog, first: int, last: int, scratch: Path) -> Commit
 # ---- the replay ----
 
 
-def _restore(call: Caller, machine: StateMachine, base: _Snapshot, line: StatusLine) -> None:
+def _restore(call: Caller, machine: Applier, base: _Snapshot, line: StatusLine) -> None:
     meta, text = base[0], "loading the earlier state"
     reader = ProgressReader(base[1], meta.size, line.track(text, text, text))
     try:
@@ -323,7 +323,7 @@ def _restore(call: Caller, machine: StateMachine, base: _Snapshot, line: StatusL
         ) from error
 
 
-def _check_history(machine: StateMachine, log: CommittedLog) -> None:
+def _check_history(machine: Applier, log: CommittedLog) -> None:
     """Refuse a restored backup that the entries around its end contradict.
 
     A cluster that was set up again has the same id, and often the same terms. But the session table
@@ -338,7 +338,7 @@ def _check_history(machine: StateMachine, log: CommittedLog) -> None:
         raise RaftError(_OTHER_HISTORY)
 
 
-def _check_release(machine: StateMachine, source: _Source) -> None:
+def _check_release(machine: Applier, source: _Source) -> None:
     """Check the release that was open at a backup, which has no label. The next seal names it."""
     first = machine.position.index + 1
     later = (parse_release_entry(entry) for entry, _ in source.log.entries(first, source.log.last))
@@ -364,7 +364,7 @@ def _naming_the_release() -> Iterator[None]:
 
 
 def _replay(
-    call: Caller, machine: StateMachine, log: CommittedLog, end: int, line: StatusLine
+    call: Caller, machine: Applier, log: CommittedLog, end: int, line: StatusLine
 ) -> list[str]:
     """Apply the entries up to `end`. Return a warning if an outcome differs from the node's."""
 
@@ -391,7 +391,7 @@ def _replay(
     return warnings
 
 
-def _take_snapshot(call: Caller, machine: StateMachine, store: FileSnapshotStore) -> _Snapshot:
+def _take_snapshot(call: Caller, machine: Applier, store: FileSnapshotStore) -> _Snapshot:
     view = call(machine.capture)
     term, index = view.last.term, view.last.index
     meta = SnapshotMeta("", index, term, view.configuration, view.configuration_index)

@@ -35,7 +35,7 @@ _ADVICE = (
 
 
 class PersistentState:
-    """Tracks the position of a `PersistentFSM`. Used by the same threads as `StateMachine`."""
+    """Tracks the position of a `PersistentFSM`. Used by the same threads as `Applier`."""
 
     def __init__(self, fsm: PersistentFSM, halt_on: tuple[type[BaseException], ...] | None) -> None:
         self._fsm = fsm

@@ -15,7 +15,7 @@ from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.marks import RAISED, differ
 from raft.engine.fsm.result_record import ResultRecord
 from raft.engine.fsm.state_hash import StateHasher, are_comparable
-from raft.engine.fsm.state_machine import StateMachine
+from raft.engine.fsm.state_machine import Applier
 from raft.engine.fsm.thread import Caller
 from raft.errors import CantRecoverError, RaftError, error_location
 from raft.interfaces import SnapshotStore, StableStore
@@ -30,7 +30,7 @@ class RecoveryCheck:
     """Follows the replay of one state machine."""
 
     def __init__(
-        self, call: Caller, machine: StateMachine, stable: StableStore, snapshots: SnapshotStore
+        self, call: Caller, machine: Applier, stable: StableStore, snapshots: SnapshotStore
     ) -> None:
         path = getattr(snapshots, "_results_path", None)
         self.record = ResultRecord(path, load_incarnation(stable, THREADS), _log)

@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raft.engine.fsm.state_machine import StateMachine
+from raft.engine.fsm.state_machine import Applier
 from raft.engine.fsm.validation import is_comparable
 from raft.errors import InvalidConfigError, StateMismatchError
 from raft.interfaces import FSM, ConfigurationStore
@@ -75,7 +75,7 @@ class Recording:
         """Start to record. The user's machine is left alone, since it may pickle its attributes."""
         if self._make_fsm is None:
             return
-        self._machine: StateMachine = node._core.fsm._machine
+        self._machine: Applier = node._core.fsm._machine
         apply, query = self._machine.apply, self._machine.query
         new: list[Log] = []
         # Drops the retries and the entries that open sessions, as the node's wrapper does.

@@ -2,7 +2,7 @@
 
 import threading
 
-from raft.engine.fsm.state_machine import StateMachine
+from raft.engine.fsm.state_machine import Applier
 from raft.futures import Future
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, entries
@@ -13,7 +13,7 @@ SECONDS = 5.0
 class Preempted:
     """A state machine; who asks for its position from main loses the interpreter just after."""
 
-    def __init__(self, machine: StateMachine, switch: object) -> None:
+    def __init__(self, machine: Applier, switch: object) -> None:
         self._machine, self._switch = machine, switch
 
     @property

@@ -11,7 +11,7 @@ import pytest
 
 from raft.encoding.values import dump_value, load_value
 from raft.engine.fsm.faults import is_machine_fault
-from raft.engine.fsm.state_machine import StateMachine
+from raft.engine.fsm.state_machine import Applier
 from raft.errors import FSMError, RaftError, SnapshotError
 from raft.interfaces import take_fsm_snapshot
 from raft.shared import SharedFullError, SharedMachine
@@ -206,7 +206,7 @@ class Shop(BatchingRecordingFSM, ConfigurationRecordingFSM):
 
 def test_a_state_machine_beside_the_parts_keeps_its_abilities() -> None:
     shop, node = Shop(), ScriptedNode(configuration=servers("n1"))
-    machine = StateMachine(SharedMachine(shop), node.snapshots, None)
+    machine = Applier(SharedMachine(shop), node.snapshots, None)
     shared = [V1_PREFIX + dump_value(each) for each in (["put", "q", b"1"], ["set", "p"])]
     commands = (b"a", b"b", shared[0], b"c", shared[1], b"d")
     logs = [Log(index, 1, LogType.COMMAND, data) for index, data in enumerate(commands, 2)]

@@ -10,7 +10,7 @@ import pytest
 
 from raft.encoding.results import Raised
 from raft.engine.fsm.faults import is_machine_fault
-from raft.engine.fsm.state_machine import StateMachine
+from raft.engine.fsm.state_machine import Applier
 from raft.errors import (
     FSMError,
     FSMFailedError,
@@ -183,7 +183,7 @@ def test_an_empty_list_makes_an_answer_of_everything(error):
 
 
 def machine_of(fsm, snapshots=None, halt_on=None):
-    return StateMachine(fsm, snapshots or InmemSnapshotStore(), halt_on)
+    return Applier(fsm, snapshots or InmemSnapshotStore(), halt_on)
 
 
 def raising(error):

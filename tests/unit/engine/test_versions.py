@@ -7,7 +7,7 @@ import pytest
 from raft import SnapshotError, TooOldError, VersionedFSM
 from raft.codec import decode_message, encode_message
 from raft.encoding.values import dump_value
-from raft.engine.fsm.state_machine import StateMachine
+from raft.engine.fsm.state_machine import Applier
 from raft.engine.fsm.versions import (
     VERSION_HEADER_PREFIX,
     Versions,
@@ -81,7 +81,7 @@ def log_of(*entries):
 
 def applied(fsm, *entries):
     """Apply entries as a node does; return the machine, and the answers."""
-    machine, answers, logs = StateMachine(fsm, InmemSnapshotStore(), None), [], log_of(*entries)
+    machine, answers, logs = Applier(fsm, InmemSnapshotStore(), None), [], log_of(*entries)
     while len(answers) < len(logs):
         answers += machine.apply(machine.program.next_batch(logs[len(answers) :]))
     return machine, answers
@@ -175,7 +175,7 @@ def test_a_use_version_that_raises_halts_nobody():
 def test_a_snapshot_brings_its_version(wrap, is_read):
     store, meta = snapshot_of(wrap(OldShop()), rise(own=1), command(b"b"))
     shop = Shop()
-    machine = StateMachine(wrap(shop), store, None)
+    machine = Applier(wrap(shop), store, None)
 
     (machine.restore if is_read else machine.resume_at)(meta, THREADS)
 
@@ -192,7 +192,7 @@ def test_a_snapshot_brings_its_version(wrap, is_read):
 )
 def test_a_snapshot_that_needs_more_does_not_count(writer, entries, reader, lacking):
     store, meta = snapshot_of(writer, *entries)
-    machine = StateMachine(reader, store, None)
+    machine = Applier(reader, store, None)
 
     with pytest.raises(TooOldError, match=f"the snapshot needs {lacking}($|[.] Wrap it)"):
         machine.restore(meta)
@@ -208,7 +208,7 @@ def test_sessions_behind_the_line_of_versions_are_named_if_the_restore_fails():
     store, meta = snapshot_of(ExactlyOnce(Shop()), rise(own=2), OPENING)
 
     with pytest.raises(TooOldError, match=r"the snapshot needs raft\.sessions\.ExactlyOnce\. Wrap"):
-        StateMachine(Strict(), store, None).restore(meta)
+        Applier(Strict(), store, None).restore(meta)
 
 
 def test_a_snapshot_has_only_what_the_state_uses():

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raft import Config
-from raft.engine.fsm.state_machine import StateMachine
+from raft.engine.fsm.state_machine import Applier
 from raft.engine.lifecycle.legacy_sessions import load_legacy_limit
 from raft.engine.lifecycle.recovery import recover
 from raft.engine.membership.feature_records import FEATURE_RECORDS_KEY
@@ -35,7 +35,7 @@ def history(data, others=64):
 
 def replay(fsm, logs, legacy_limit=0):
     fsm._legacy_limit = legacy_limit
-    StateMachine(fsm, InmemSnapshotStore(), halt_on=()).apply(logs)
+    Applier(fsm, InmemSnapshotStore(), halt_on=()).apply(logs)
 
 
 # ---- applying ----

@@ -171,7 +171,7 @@ BUGS = (
     bug(
         "kept state forgets its version",
         "a start that restores no snapshot does not read the version in it",
-        "StateMachine.resume_at",
+        "Applier.resume_at",
         "if any(self.program.supported) or self.program.release.is_used:",
         "if self.program.sessions:",
         caught_by="tests/unit/engine/test_versions.py::test_a_snapshot_brings_its_version",
