@@ -32,6 +32,7 @@ from raft.interfaces import (
 )
 from raft.persistent import NodeLink, PersistentFSM, Position
 from raft.types import NO_INDEX, NO_TERM, Log
+from raft.util.machine_status import WithStatus
 
 Commands = Callable[[random.Random], bytes]
 View = Callable[[Any], object]
@@ -123,11 +124,14 @@ def close_replica(fsm: FSM) -> None:
 
 
 def comparable_bytes(fsm: FSM) -> bytes:
-    """Return the bytes of a snapshot, or the digest of a `PersistentFSM` that has one.
+    """Return the bytes of a snapshot, or the digest of a `PersistentFSM` or a `StateMachine`.
 
-    The snapshot of a state on disk is usually a file, whose bytes differ between equal states.
+    Their snapshots differ between equal states: by a file's layout, or by shared constants.
     """
-    if _persistent_layer(fsm) is None or not isinstance(fsm, ComparableFSM):
+    *_, application = fsm_layers(fsm)
+    if not isinstance(application, PersistentFSM | WithStatus) or not isinstance(
+        fsm, ComparableFSM
+    ):
         return snapshot_bytes(fsm)
     digest: Any = fsm.digest()
     return bytes(digest.result(_COMMAND_TIMEOUT) if isinstance(digest, Future) else digest)

@@ -23,8 +23,11 @@ WHOLE_PAGES = {
 
 PROGRAMS = {
     "e2e/examples/test_readme.py": {
-        "README.md": ["# counter.py", "# web.py", "# cluster.py"],
+        "README.md": ["# counter.py", "# web.py", "# shop.py", "# cluster.py"],
         "state-machines.md": ["import sys"],
+    },
+    "integration/cluster/test_dataclass.py": {
+        "dataclasses.md": ["# store.py", "# buy.py", "# converted.py"],
     },
     "e2e/examples/test_other_programs.py": {
         "interop.md": ["HashicorpTransport"],

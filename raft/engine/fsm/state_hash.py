@@ -22,6 +22,7 @@ from raft.futures import AnyFuture
 from raft.interfaces import FSM, SnapshotStore, fsm_layers, take_fsm_snapshot
 from raft.persistent import PersistentFSM
 from raft.runtime import reraise_if_thread_exit
+from raft.util.machine_status import status_of
 
 # These stand in for a hash. `BUSY` means that a later attempt may succeed.
 UNAVAILABLE, PENDING, BUSY = range(3)
@@ -85,7 +86,8 @@ class StateHasher:
 
     def hash_unless_locked(self) -> int:
         """Like `hash_and_wait`, for a start or stop, which may happen under the machine's lock."""
-        if is_locked(self._application, ("snapshot", "digest")):
+        fsm = self._application
+        if status_of(fsm).is_digest_slow or is_locked(fsm, ("snapshot", "digest")):
             return UNAVAILABLE
         return self.hash_and_wait()
 

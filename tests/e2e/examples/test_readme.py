@@ -107,8 +107,17 @@ def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> Non
 
 
 @pytest.mark.timeout(60)
+def test_the_dataclass_keeps_its_orders(tmp_path: Path) -> None:
+    program = python_blocks(README)[2]
+    (tmp_path / "shop.py").write_text(program.replace("127.0.0.1:7001", free_address()))
+
+    assert run("shop.py", folder=tmp_path) == "1\n2\n"
+    assert run("shop.py", folder=tmp_path) == "3\n4\n"
+
+
+@pytest.mark.timeout(60)
 def test_the_program_with_the_go_api_forms_a_cluster_of_two_voters(tmp_path: Path) -> None:
-    counter, _, program = python_blocks(README)
+    counter, *_, program = python_blocks(README)
     for number in "12":
         program = program.replace(f"127.0.0.1:700{number}", free_address())
     program += "    print(*(each.id for each in n1.get_configuration().result().voters()))\n"

@@ -36,7 +36,7 @@ def readme(project: Project) -> Project:
     """Return a project with the README's programs, on ports that are free."""
     project.copy_programs("README.md")
     first, second = free_addresses(2)
-    for name in "counter.py", "cluster.py":
+    for name in "counter.py", "shop.py", "cluster.py":
         text = (project.folder / name).read_text("utf-8")
         project.write(name, text.replace("127.0.0.1:7001", first).replace("127.0.0.1:7002", second))
     return project
@@ -48,6 +48,10 @@ def test_every_module_imports(project: Project) -> None:
 
 def test_the_counter_prints_3_and_then_6(readme: Project) -> None:
     assert [readme.python("counter.py") for _ in range(2)] == ["3", "6"]
+
+
+def test_the_dataclass_keeps_its_orders(readme: Project) -> None:
+    assert [readme.python("shop.py") for _ in range(2)] == ["1\n2", "3\n4"]
 
 
 def test_the_cluster_of_two_prints_3(readme: Project) -> None:

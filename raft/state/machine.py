@@ -1,0 +1,348 @@
+"""`StateMachine`, which implements the FSM interface for a dataclass, and its marked methods."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import io
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from dataclasses import MISSING, is_dataclass
+from datetime import UTC, datetime, timedelta
+from functools import cache, partial
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    BinaryIO,
+    ClassVar,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
+
+from raft.interfaces import FSMSnapshot, SnapshotSink
+from raft.logs import get_logger
+from raft.state.defaults import describe_defaults
+from raft.state.methods import DEPLOYMENT_ADVICE, Operation
+from raft.state.reader import MALFORMED, StateReader, from_json
+from raft.state.schema import DefinitionError, Schema, default_of, describe_undeclared
+from raft.state.search import check_storable
+from raft.state.writer import DigestWriter, StateWriter, to_json
+from raft.types import Log
+from raft.util.machine_status import WithStatus
+
+if TYPE_CHECKING:
+    from raft.client import RaftClient
+    from raft.node import Raft
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+_log = get_logger("raft.state")
+
+_FORMAT = b"raft.state "
+_FIRST_LINE = _FORMAT + b"1\n"
+_COMMAND, _QUERY = "command", "query"
+_OPTIONAL_FSM_METHODS = ("apply_batch", "store_configuration")
+_ITEMS_CHECKED_IN_TESTS = 50  # at the end of each container. A node checks one
+
+# While a marked method runs: its role, and its entry's time in nanoseconds, if it has an entry.
+_running: ContextVar[tuple[str, int | None] | None] = ContextVar("raft.state", default=None)
+
+
+class StateMachine(WithStatus):
+    """The base of a `@dataclass` whose fields are the replicated state.
+
+    Mark the methods that change it with `@command`, and those that read it with `@query`. Creating
+    an object raises `TypeError` if the class has something that cannot be saved.
+    """
+
+    __slots__ = ()
+
+    renamed: ClassVar[Mapping[str, str | None]] = {}
+    """Maps stored names to today's, as in `{"Order": "Sale", "Sale.item": "sku"}`.
+
+    None as the new name of a field discards its data.
+    """
+
+    if not TYPE_CHECKING:  # or type checkers would accept any arguments and attributes
+
+        def __new__(cls, /, *args, **kwargs):
+            """Check the class, whose annotations may name classes that were defined after it."""
+            _define(cls)
+            return super().__new__(cls)
+
+        def __setattr__(self, name, value):
+            kind = type(self)
+            is_field = name in _define(kind).schema.fields[kind]
+            if not (is_field or hasattr(getattr(kind, name, None), "__set__")):
+                raise AttributeError(describe_undeclared(kind, name))
+            super().__setattr__(name, value)
+
+    @classmethod
+    def connect(
+        cls,
+        node: Raft | RaftClient,
+        *,
+        timeout: float | None = 10.0,
+        operation_id: str | None = None,
+        is_consistent: bool = True,
+    ) -> Self:
+        """Return a proxy whose commands block in `node.call`, and whose queries in `node.query`.
+
+        The options go to those methods. The proxy has no fields. It is thread-safe, and cheap
+        enough to make one for each request.
+        """
+        senders: dict[str, Callable[[bytes], Any]] = {
+            _COMMAND: partial(node.call, timeout=timeout, operation_id=operation_id),
+            _QUERY: partial(node.query, timeout=timeout, is_consistent=is_consistent),
+        }
+        return cast(Self, _Proxy(cls, senders))
+
+    @property
+    def now(self) -> datetime:
+        """The leader's time of the command, in UTC. In a query or a direct call, this host's."""
+        if (running := _running.get()) is None:
+            raise AttributeError("`now` exists only during a command or a query")
+        _, nanoseconds = running
+        if nanoseconds is None:
+            return datetime.now(UTC)
+        return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=nanoseconds // 1000)
+
+    # ---- the FSM interface, which the node calls ----
+
+    def apply(self, log: Log, /) -> Any:
+        """Run the command that an entry names, and return its result as plain data."""
+        self._raft_status.has_node = True
+        return _run(self, _COMMAND, log.data, log.appended_at)
+
+    def query(self, question: bytes, /) -> Any:
+        """Run the query that `question` names, and return its result as plain data."""
+        return _run(self, _QUERY, question)
+
+    def snapshot(self) -> FSMSnapshot:
+        """Encode the whole state now, because later commands change its objects in place."""
+        defaults = to_json(_define(type(self)).defaults) + b"\n"
+        with self._raft_status.visiting_whole_state():
+            return _Lines([_FIRST_LINE, defaults, *_write(self, StateWriter)])
+
+    def digest(self) -> bytes:
+        """Return a hash of the state, by which the servers are compared."""
+        digest = hashlib.sha256()
+        with self._raft_status.visiting_whole_state():
+            for line in _write(self, DigestWriter):
+                digest.update(line)
+        return digest.digest()
+
+    def restore(self, reader: BinaryIO, /) -> None:
+        """Replace the state. Raise `ValueError`, and change nothing, if data would be lost."""
+        with self._raft_status.visiting_whole_state():
+            start = reader.read(len(_FIRST_LINE))
+            if start == _FIRST_LINE:
+                values = _read(self, reader)
+            elif start.startswith(_FORMAT):
+                raise ValueError("a newer version of raft-threads wrote this snapshot. Upgrade it")
+            else:
+                values = _read_legacy(self, start + reader.read())
+        for name, value in values.items():
+            object.__setattr__(self, name, value)
+
+    def restore_legacy(self, reader: BinaryIO, /) -> None:
+        """Override this to load a hand-written snapshot. The fields begin with their defaults."""
+        raise ValueError(
+            f"the snapshot is from a hand-written state machine. Give {type(self).__name__} that"
+            " machine's `restore` method, under the name `restore_legacy`. If only raft.shared has"
+            " run so far, give that method an empty body"
+        )
+
+
+def command(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
+    """Mark a method that changes the state. An exception does not undo its changes."""
+    return Method(function, _COMMAND)
+
+
+def query(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
+    """Mark a method that only reads the state."""
+    return Method(function, _QUERY)
+
+
+class Method(Generic[_P, _R]):
+    """A command or a query, as in `Shop.buy`. On an object, it is called like any method."""
+
+    def __init__(
+        self, function: Callable[..., _R], role: str, owner: type = object, name: str = ""
+    ) -> None:
+        self._function, self._role = function, role
+        self._owner, self._name = owner, name
+        self.__doc__ = function.__doc__
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    @overload
+    def __get__(self, machine: None, owner: type) -> Method[_P, _R]: ...
+    @overload
+    def __get__(self, machine: object, owner: type) -> Callable[_P, _R]: ...
+    def __get__(self, machine: Any, owner: type) -> Any:
+        if machine is None:  # a subclass may know more classes than the one that has the method
+            return Method(self._function, self._role, owner, self._name)
+        return partial(self._call, machine)
+
+    def encode(self, /, *args: _P.args, **kwargs: _P.kwargs) -> bytes:
+        """Return the bytes for a node's `apply`, `call` or `query`, or raise `TypeError`."""
+        return _define(self._owner).operations[self._name].encode(args, kwargs)
+
+    def decode(self, result: object) -> _R:
+        """Turn the result of those bytes into the value that the method has returned."""
+        return cast(_R, _define(self._owner).operations[self._name].read_result(result))
+
+    def _call(self, machine: StateMachine, /, *args: Any, **kwargs: Any) -> Any:
+        if (running := _running.get()) is not None:  # another marked method is the caller
+            if (running[0], self._role) == (_QUERY, _COMMAND):
+                raise TypeError(f"a query must not call the command {self._name}")
+            return self._function(machine, *args, **kwargs)
+        if self._role == _COMMAND and machine._raft_status.has_node:
+            raise TypeError(
+                "a node runs this machine, and a direct call would not be replicated. Call"
+                f" {type(machine).__name__}.connect(node).{self._name}(...) instead"
+            )
+        # Copy the arguments and the result as a node does, so that a unit test shows the same.
+        operation = _define(type(machine)).operations[self._name]
+        return operation.read_result(_run(machine, self._role, operation.encode(args, kwargs)))
+
+
+class _Proxy:
+    __slots__ = ("_raft_class", "_raft_senders")  # so assigning to a field raises
+
+    def __init__(self, kind: type, senders: dict[str, Callable[[bytes], Any]]) -> None:
+        self._raft_class, self._raft_senders = kind, senders
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        operations = {} if name in self.__slots__ else _define(self._raft_class).operations
+        if (operation := operations.get(name)) is None:
+            raise AttributeError(
+                f"`{name}` is neither a @command nor a @query. To read a field, write a query"
+            )
+        send = self._raft_senders[operation.role]
+        return lambda *args, **kwargs: operation.read_result(send(operation.encode(args, kwargs)))
+
+
+class _Definition:
+    """All that can be learned from a machine's class, and checked before its first command."""
+
+    def __init__(self, kind: Any) -> None:
+        title, renamed = kind.__name__, getattr(kind, "renamed", {})
+        if not is_dataclass(cast(object, kind)):
+            raise DefinitionError(f"{title} needs the decorator @dataclass")
+        methods = {name: i for name, i in inspect.getmembers_static(kind) if isinstance(i, Method)}
+        self.schema = schema = Schema(kind, renamed)
+        for name in (*methods, *schema.fields[kind]):
+            if name in vars(StateMachine) or name in _OPTIONAL_FSM_METHODS:
+                raise DefinitionError(f"{title}.{name}: the library uses that name. Choose another")
+        inherited = {i for i, each in vars(StateMachine).items() if getattr(kind, i, None) is each}
+        if "snapshot" not in inherited and not {"restore", "restore_legacy"} <= inherited:
+            raise DefinitionError(
+                f"{title} has a hand-written `snapshot`, which would not save new fields. Remove"
+                " it, and keep its `restore` under the name `restore_legacy`"
+            )
+        self.operations = {
+            name: Operation(schema, name, each._function, each._role)
+            for name, each in methods.items()
+        }
+        self.defaults = describe_defaults(schema)
+
+
+_define: Callable[[type], _Definition] = cache(_Definition)
+
+
+# ---- commands and queries ----
+
+
+def _run(machine: StateMachine, role: str, request: bytes, time: int | None = None) -> Any:
+    """Run a request. One that is malformed raises before it has any effect."""
+    definition = _define(type(machine))
+    head, _, body = request.partition(b" ")
+    if not head.startswith(b"@"):
+        raise TypeError(
+            f"{request[:40]!r} is not a {role} of a StateMachine. Send it through `connect`, or"
+            " build it with the method's `encode`"
+        )
+    operation = definition.operations.get(name := head[1:].decode(errors="replace"))
+    if operation is None or operation.role != role:
+        raise TypeError(f"{type(machine).__name__} has no {role} {name!r:.80}. {DEPLOYMENT_ADVICE}")
+    arguments = operation.read_arguments(body)
+    token = _running.set((role, time))
+    try:
+        result = operation.function(machine, **arguments)
+    finally:
+        _running.reset(token)
+        if role == _COMMAND:
+            _check_after_command(definition.schema, machine, name, arguments)
+    return operation.write_result(result)
+
+
+def _check_after_command(
+    schema: Schema, machine: StateMachine, name: str, arguments: dict[str, Any]
+) -> None:
+    """Report a value that cannot be saved.
+
+    On a node this never changes the result, so a later version can search differently.
+    """
+    status = machine._raft_status
+    last = 1 if status.has_node else _ITEMS_CHECKED_IN_TESTS
+    try:
+        check_storable(schema, machine, type(machine).__name__, last, arguments.values())
+    except Exception as error:  # looking up a key may run the user's code
+        if not status.has_node:
+            raise
+        if not status.problem:
+            status.problem = (
+                f"Since the command `{name}`, the state cannot be saved: {error}. No write is lost,"
+                " but snapshots and deployments fail. Deploy a fix under the same release name"
+                " (`raft help fixing a broken release`), or overwrite the value and take a"
+                " snapshot."
+            )
+            _log.error("%s", status.problem)
+
+
+# ---- snapshots ----
+
+
+class _Lines(list[bytes]):
+    def persist(self, sink: SnapshotSink, /) -> None:
+        for line in self:
+            sink.write(line)
+
+    def release(self) -> None:
+        self.clear()
+
+
+def _write(machine: StateMachine, writer: type[StateWriter]) -> Iterator[bytes]:
+    schema = _define(type(machine)).schema
+    try:
+        yield from writer(schema).lines(machine)
+    except TypeError:
+        check_storable(schema, machine, type(machine).__name__)  # raises with the path
+        raise
+
+
+def _read(machine: StateMachine, reader: BinaryIO) -> dict[str, Any]:
+    schema = _define(type(machine)).schema
+    try:
+        return StateReader(schema, from_json(reader.readline())).fields(reader, machine)
+    except MALFORMED as error:
+        raise ValueError(f"the snapshot cannot be read: {error!r}") from error
+
+
+def _read_legacy(machine: StateMachine, data: bytes) -> dict[str, Any]:
+    """Load a hand-written snapshot into a draft, and save that, to prove that it can be saved."""
+    schema, draft = _define(type(machine)).schema, object.__new__(type(machine))
+    for name, field in schema.fields[type(machine)].items():
+        if (default := default_of(field)) is not MISSING:
+            object.__setattr__(draft, name, default)
+    draft.restore_legacy(io.BytesIO(data))
+    return StateReader(schema, {}).fields(_write(draft, StateWriter), machine)

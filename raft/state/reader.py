@@ -1,0 +1,209 @@
+"""Turns the trees and lines of `writer.py` back into values, and fits them to today's classes.
+
+The input can only choose among the schema's classes. Reading imports nothing, and calls no
+constructor of a stored object. Of the user's code, it runs the default factories of new fields,
+the setters of fields, and the hashing of keys.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import MISSING
+from typing import Any
+
+from raft.state.schema import Schema, Unknown, default_of
+from raft.state.search import check_storable
+from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
+from raft.state.writer import to_json
+
+Defaults = dict[str, dict[str, str]]  # JSON texts, by class and field. The machine's class is ""
+MALFORMED = (TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
+"""The errors that malformed input may cause, apart from `ValueError`."""
+
+
+def from_json(data: bytes) -> Any:
+    """Parse the bytes of `to_json`."""
+    return json.loads(data.decode(errors="surrogatepass"))
+
+
+class Reader:
+    """Reads the values of one message or snapshot. Subclasses decide about unknown fields."""
+
+    def __init__(self, schema: Schema) -> None:
+        self._schema = schema
+        self._objects: list[Any] = []  # by their numbers
+        self._unfinished: dict[int, str] = {}  # the stored type of each object that continues later
+        # A key cannot be hashed before it is complete, so dicts are filled last.
+        self._dict_items: list[tuple[Any, list[Any]]] = []
+        self._has_unknown = False
+
+    def value(self, tree: Any) -> Any:
+        """Return the value of a tree. It is complete only after `finish`."""
+        if type(tree) is list:
+            tag, *items = tree
+            if tag in SCALARS:
+                return self._scalar(tag, items)
+            if tag == "tuple":
+                return tuple([self.value(each) for each in items])
+            if tag == "ref":
+                (number,) = items
+                return self._objects[number]
+            container = deque(maxlen=items.pop(0)) if tag == "deque" else CONTAINERS[tag]()
+            self._objects.append(container)
+            self._add_items(len(self._objects) - 1, container, tag, items)
+            return container
+        if type(tree) is dict:
+            ((name, body),) = tree.items()
+            kind: Any = self._schema.classes.get(self._schema.renamed.get(name) or name)
+            if type(body) is str:
+                return self._enum_member(kind, name, body)
+            record = object.__new__(kind) if kind in self._schema.fields else self._unknown(name)
+            self._objects.append(record)
+            if body is None:
+                self._unfinished[len(self._objects) - 1] = name
+            else:
+                self._set_fields(record, name, body)
+            return record
+        return tree
+
+    def finish(self, root: object, name: str) -> None:
+        """Complete the values, all of which are in `root`. Raise `ValueError` if data is lost."""
+        if self._unfinished:
+            raise ValueError("the data is incomplete")
+        for target, items in self._dict_items:
+            for key, item in zip(items[::2], items[1::2], strict=True):
+                if key in target:
+                    raise ValueError(
+                        f"two keys of the class {type(key).__name__} have become equal, so a dict"
+                        " would lose an item. Keep the fields or members in which they differ"
+                    )
+                target[key] = item
+        if self._has_unknown:  # that is harmless only inside a discarded field
+            try:
+                check_storable(self._schema, root, name)
+            except TypeError as error:
+                raise ValueError(str(error)) from None
+
+    def _scalar(self, tag: str, items: list[Any]) -> Any:
+        return SCALARS[tag].load(*items)
+
+    def _enum_member(self, kind: Any, class_name: str, stored: str) -> Any:
+        members = getattr(kind, "__members__", {})
+        is_old = members and stored not in members
+        name = self._schema.current_name(kind, stored) if is_old else stored
+        return members[name] if name in members else self._unknown(f"{class_name}.{stored}")
+
+    def _unknown(self, name: str) -> Unknown:
+        self._has_unknown = True
+        return Unknown(name)
+
+    def _add_items(self, number: int, container: Any, tag: str, trees: list[Any]) -> None:
+        if trees and trees[-1] == {}:
+            self._unfinished[number] = tag
+            trees.pop()
+        items = [each if type(each) in JSON_TYPES else self.value(each) for each in trees]
+        if not isinstance(container, dict):
+            container.extend(items)
+        elif items:
+            self._dict_items.append((container, items))
+
+    def _set_fields(self, record: object, class_name: str, trees: dict[str, Any]) -> None:
+        # Even a discarded value is read, because a `ref` elsewhere may repeat a part of it.
+        values = {
+            i: tree if type(tree) in JSON_TYPES else self.value(tree) for i, tree in trees.items()
+        }
+        kind = type(record)
+        if kind is Unknown:
+            return
+        if values.keys() != self._schema.fields[kind].keys():
+            values = self._adapt(kind, class_name, values, trees)
+        for name, value in values.items():
+            object.__setattr__(record, name, value)  # the class may be frozen
+
+    def _adapt(
+        self, kind: type, class_name: str, stored: dict[str, Any], trees: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Return the fields for `kind`, given those that other code has written."""
+        fields, values, unknown = self._schema.fields[kind], {}, {}
+        for old, value in stored.items():
+            name = old if old in fields else self._schema.current_name(kind, old)
+            if name in values:
+                raise ValueError(f"two stored fields would become {kind.__name__}.{name}")
+            if name in fields:
+                values[name] = value
+            elif name is not None:
+                unknown[old] = trees[old]
+        new = [name for name in fields if name not in values]
+        for name, tree in unknown.items():
+            self._check_unknown_field(kind, class_name, name, tree, new)
+        for name in new:
+            values[name] = default_of(fields[name])
+            if values[name] is MISSING:
+                raise ValueError(
+                    f"the data has no {kind.__name__}.{name}. Give that field a default"
+                )
+        return {name: values[name] for name in fields}
+
+    def _check_unknown_field(
+        self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
+    ) -> None:
+        """Raise `ValueError` unless a field may be dropped. The data lacks the fields in `new`."""
+        raise ValueError(f"this code has no {kind.__name__}.{name}")
+
+
+class ArgumentReader(Reader):
+    """Accepts only what this library writes, so that all versions of Python decide alike."""
+
+    def _scalar(self, tag: str, items: list[Any]) -> Any:
+        value = super()._scalar(tag, items)
+        if SCALARS[tag].dump(value) != items:
+            raise ValueError(f"a value of the type {tag} is not in its standard form")
+        return value
+
+
+class ResultReader(Reader):
+    """Ignores added fields, because nodes are deployed before their callers."""
+
+    def _check_unknown_field(
+        self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
+    ) -> None:
+        if new:
+            raise ValueError(f"the node seems to have renamed {kind.__name__}.{new[0]} to {name}")
+
+
+class StateReader(Reader):
+    """Reads a snapshot. It drops an unknown field only if that still has the writer's default."""
+
+    def __init__(self, schema: Schema, defaults: Defaults) -> None:
+        super().__init__(schema)
+        self._defaults = defaults
+
+    def fields(self, lines: Iterable[bytes], machine: object) -> dict[str, Any]:
+        """Return the values of the fields. They may refer to `machine`, which is not changed."""
+        draft: object = object.__new__(type(machine))
+        self._objects.append(machine)
+        self._unfinished[0] = ""
+        for line in lines:
+            number, *content = from_json(line)
+            stored_type = self._unfinished.pop(number)
+            target = self._objects[number] if number else draft
+            if isinstance(target, list | deque | dict):
+                self._add_items(number, target, stored_type, content)
+            else:
+                self._set_fields(target, stored_type, *content)
+        self.finish(draft, type(machine).__name__)
+        return self._schema.field_values(draft)
+
+    def _check_unknown_field(
+        self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
+    ) -> None:
+        default = self._defaults.get(class_name, {}).get(name)
+        if to_json(tree).decode(errors="surrogatepass") != default:
+            field = f"{kind.__name__}.{name}"
+            raise ValueError(
+                f"{field} has data, which this code would lose. To roll back, revert the logic, but"
+                f' keep the field. To rename it, set renamed = {{"{field}": "new_name"}} in'
+                f" {self._schema.root.__name__}. None as the new name discards the data"
+            )

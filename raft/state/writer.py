@@ -1,0 +1,155 @@
+"""Turns values into JSON trees, and a state into lines. docs/dataclass-reference.md has the format.
+
+Servers compare hashes of these lines. So even the places at which lines end must never change.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import deque
+from collections.abc import Iterator
+from enum import Enum
+from typing import Any
+
+from raft.state.schema import ENUM, RECORD, Schema, is_constant
+from raft.state.values import SCALARS
+
+# The JSON module holds the GIL for a whole line, so lines must be short enough for heartbeats.
+_LINE_BYTES = 1 << 16  # a container continues in a later line after about this many bytes
+_LINE_OBJECTS = 1 << 16
+_LINE_DEPTH = 30  # so a long chain of objects needs no deep recursion
+_MAX_DEPTH = 130  # of what cannot continue in a later line: tuples, arguments and results
+_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
+
+
+def to_json(tree: object) -> bytes:
+    """Encode a tree on one line."""
+    return _ENCODER.encode(tree).encode(errors="surrogatepass")
+
+
+class Writer:
+    """Writes one result, or the arguments of one call."""
+
+    def __init__(self, schema: Schema) -> None:
+        self._schema = schema
+        self._numbers: dict[int, int] = {}  # of the objects that a `ref` may repeat, by their ids
+        self._count = 0  # of the numbered objects so far
+        self._size = 0  # an estimate of the bytes so far
+
+    def tree(self, value: Any, depth: int = 0) -> Any:
+        """Return a value as JSON data. Raise `TypeError` if it cannot be stored."""
+        kind = type(value)
+        self._size += len(value) + 8 if kind is str or kind is bytes else 16
+        if kind is str or kind is bool or value is None:
+            return value
+        if (kind is int and value.bit_length() < 64) or (kind is float and math.isfinite(value)):
+            return value
+        try:
+            tag = self._schema.tag(value)
+        except TypeError as error:
+            return self._refuse(value, error)
+        if tag in SCALARS:
+            return [tag, *SCALARS[tag].dump(value)]
+        if tag is ENUM:
+            return {kind.__name__: value._name_}
+        if depth > _MAX_DEPTH:
+            raise TypeError("the value is nested too deeply. Use a list, or refer to objects by id")
+        if tag == "tuple":
+            return [tag, *[self.tree(each, depth + 1) for each in value]]
+
+        # The other types have an identity: after a restore, an index must share its table's rows.
+        if id(value) in self._numbers:
+            return ["ref", self._numbers[id(value)]]
+        number = self._count
+        self._count += 1
+        if tag is not RECORD or self._keeps_identity(value):
+            self._numbers[id(value)] = number
+        if tag is RECORD:
+            return {kind.__name__: self._fields(number, value, depth + 1)}
+        head = [tag, value.maxlen] if kind is deque else [tag]
+        items = iter(value.items() if isinstance(value, dict) else value)
+        return head + self._items(number, value, items, depth + 1) if value else head
+
+    def _refuse(self, value: Any, error: TypeError) -> Any:
+        raise error
+
+    def _keeps_identity(self, record: object) -> bool:
+        """Return False for a default such as `Money(0)`, which older code must recognize."""
+        return id(record) not in self._schema.default_ids
+
+    def _fields(self, number: int, record: object, depth: int) -> dict[str, Any] | None:
+        values = self._schema.field_values(record)
+        return {name: self.tree(value, depth) for name, value in values.items()}
+
+    def _items(self, number: int, container: Any, items: Iterator[Any], depth: int) -> list[Any]:
+        if isinstance(container, dict):
+            return [self.tree(each, depth) for pair in items for each in pair]
+        return [self.tree(each, depth) for each in items]
+
+
+class ArgumentWriter(Writer):
+    """Also accepts the texts and choices of web frameworks, which arrive as plain values.
+
+    That is safe only here, because every server gets the same plain value.
+    """
+
+    def _refuse(self, value: Any, error: TypeError) -> Any:
+        kind = type(value)  # `isinstance` would believe a lazy proxy
+        if issubclass(kind, str):
+            return str.__str__(value)
+        if issubclass(kind, Enum) and issubclass(kind, int):
+            return self.tree(int(value))
+        raise error
+
+
+class StateWriter(Writer):
+    """Writes a whole state. An object that does not fit into its line continues in a later one."""
+
+    def __init__(self, schema: Schema) -> None:
+        super().__init__(schema)
+        self._line_end = 0  # the number of the first object that the current line has no room for
+        # Each has its number, and for a container the items that remain.
+        self._unfinished: deque[tuple[int, Any, Iterator[Any] | None]] = deque()
+
+    def lines(self, root: object) -> Iterator[bytes]:
+        """Yield the lines of a state. Raise `TypeError` if a value cannot be stored."""
+        self._numbers[id(root)], self._count = 0, 1
+        self._unfinished.append((0, root, None))
+        while self._unfinished:
+            self._line_end = self._count + _LINE_OBJECTS
+            number, value, items = self._unfinished.popleft()
+            if items is None:
+                content = [self._fields(number, value, 0)]
+            else:
+                content = self._items(number, value, items, 0)
+            yield to_json([number, *content]) + b"\n"
+
+    def _fields(self, number: int, record: object, depth: int) -> dict[str, Any] | None:
+        if depth < _LINE_DEPTH and number < self._line_end:
+            return super()._fields(number, record, depth)
+        self._unfinished.append((number, record, None))
+        return None
+
+    def _items(self, number: int, container: Any, items: Iterator[Any], depth: int) -> list[Any]:
+        trees: list[Any] = []
+        is_dict, end = isinstance(container, dict), self._size + _LINE_BYTES
+        if depth < _LINE_DEPTH and number < self._line_end:
+            for item in items:
+                if is_dict:
+                    trees += self.tree(item[0], depth), self.tree(item[1], depth)
+                else:
+                    trees.append(self.tree(item, depth))
+                if self._size > end:
+                    break
+            else:
+                return trees
+        self._unfinished.append((number, container, items))
+        return [*trees, {}]
+
+
+class DigestWriter(StateWriter):
+    """Ignores the identity of constants, of which a restored server has only copies."""
+
+    def _keeps_identity(self, record: object) -> bool:
+        return not is_constant(record)

@@ -1,0 +1,47 @@
+"""The one private link between a node and a `raft.state.StateMachine`.
+
+Nothing in it is replicated, and nothing in it changes a result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raft.util import system
+
+_MAX_DIGEST_SECONDS = 0.1
+
+
+class MachineStatus:
+    """The FSM thread writes this, and any thread may read it."""
+
+    has_node = False
+    problem = ""  # a finding for `raft doctor`
+    is_digest_slow = False  # if so, it is computed only on request, or when results differ
+
+    @contextmanager
+    def visiting_whole_state(self) -> Iterator[None]:
+        """Time a snapshot, restore or digest. They cost alike, so each predicts the next digest."""
+        began = system.monotonic()
+        yield
+        self.is_digest_slow = system.monotonic() - began > _MAX_DIGEST_SECONDS
+        self.problem = ""
+
+
+class WithStatus:
+    """A base class that keeps a status apart from an object's fields."""
+
+    __slots__ = ("_raft_own_status",)
+
+    @property
+    def _raft_status(self) -> MachineStatus:
+        status: MachineStatus | None = getattr(self, "_raft_own_status", None)
+        if status is None:
+            object.__setattr__(self, "_raft_own_status", status := MachineStatus())
+        return status
+
+
+def status_of(fsm: object) -> MachineStatus:
+    """Return the status of the user's machine, or a blank one if it keeps none."""
+    return fsm._raft_status if isinstance(fsm, WithStatus) else MachineStatus()

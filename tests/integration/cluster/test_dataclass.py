@@ -1,0 +1,142 @@
+"""A `StateMachine` on running nodes, and the programs of docs/dataclasses.md."""
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from raft import ExactlyOnce, SnapshotError
+from raft.endpoint import Endpoint
+from raft.state import StateMachine, command, query
+from raft.testing import Cluster
+from raft.util import machine_status
+from tests.unit.state.graphs import entry, restored
+
+ROOT = Path(__file__).parents[3]
+PAGE = (ROOT / "docs/dataclasses.md").read_text()
+STORE, BUY, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+
+
+@dataclass
+class Notes(StateMachine):
+    notes: dict = field(default_factory=dict)
+
+    @command
+    def put(self, key: str, text: str) -> int:
+        self.notes[key] = {text} if text == "a set" else text
+        return len(self.notes)
+
+    @query
+    def get(self, key: str) -> str:
+        return self.notes[key]
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(3, make_fsm=lambda: ExactlyOnce(Notes())) as cluster:
+        yield cluster
+
+
+def test_the_proxy_works_on_every_server_and_has_no_fields(cluster):
+    proxies = [Notes.connect(each.node) for each in cluster.running()]
+
+    assert [each.put(str(i), "a") for i, each in enumerate(proxies)] == [1, 2, 3]
+    assert proxies[0].get("2") == "a"
+    with pytest.raises(KeyError):
+        proxies[0].get("3")
+    with pytest.raises(AttributeError, match="write a query"):
+        print(proxies[0].notes)
+    with pytest.raises(AttributeError):
+        proxies[0].notes = {}
+
+
+def test_a_direct_command_is_refused_as_soon_as_a_node_has_the_machine(cluster):
+    with pytest.raises(TypeError, match=r"Notes.connect\(node\).put"):
+        cluster["n1"].fsm.fsm.put("a", "lost")
+
+
+@pytest.mark.parametrize("data", [b"old", b"@new {}", b"@put " + b"[" * 100_000], ids=len)
+def test_a_malformed_command_fails_on_every_server_and_halts_none(cluster, data):
+    with pytest.raises(TypeError):
+        cluster.leader().node.call(data)
+
+    for member in cluster.running():
+        assert Notes.connect(member.node).put("a", "b") == 1
+        assert member.node._core.fsm.failed_commands() == 1
+
+
+def test_a_value_that_cannot_be_saved_is_a_finding_until_it_is_overwritten(cluster):
+    node = cluster.leader().node
+
+    assert Notes.connect(node).put("a", "a set") == 1
+    assert "`put`, the state cannot be saved: Notes.notes['a']: set" in " ".join(node.explain())
+    with pytest.raises(SnapshotError, match="set cannot be stored"):
+        node.snapshot().result(10)
+
+    Notes.connect(node).put("a", "text")
+    for member in cluster.running():
+        member.node.read_barrier(10).result(10)
+        member.node.snapshot().result(10)
+    cluster.wait_for(lambda: "cannot be" not in " ".join(node.explain()))
+
+
+def test_a_slow_digest_is_computed_only_on_request(monkeypatch):
+    def configure(config):
+        config.compare_interval = 0.01
+
+    def count_ticks(fsm):
+        ticks.append(node.last_index())
+        return machine_status.status_of(fsm)
+
+    monkeypatch.setattr(machine_status, "_MAX_DIGEST_SECONDS", 60.0)
+    with Cluster(1, make_fsm=Notes, configure=configure) as cluster:
+        node, ticks = cluster.leader().node, []
+        monkeypatch.setattr("raft.engine.diagnostics.divergence.status_of", count_ticks)
+        cluster.wait_for(lambda: len(set(ticks)) > 2)  # each comparison appends an entry
+
+        monkeypatch.setattr(machine_status, "_MAX_DIGEST_SECONDS", -1.0)
+        cluster.wait_for(lambda: ticks.count(ticks[-1]) > 5)
+
+        index = node.last_index()
+        assert tuple(node.compare_replicas()) == (index + 1, (), ())
+
+
+def run_python(folder, *arguments):
+    variables = os.environ | {"PYTHONPATH": str(ROOT), "RAFT_SOCKET": f"{folder}/s"}
+    variables["RAFT_TEST_SOCKET"] = variables["RAFT_SOCKET"]
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
+
+
+@pytest.mark.slow
+def test_the_programs_of_the_guide_buy_tea():
+    exec(STORE, store := {"__name__": __name__})
+    cluster = Cluster(1, make_fsm=lambda: ExactlyOnce(store["Shop"]()))
+    with cluster, tempfile.TemporaryDirectory() as folder:
+        Path(folder, "store.py").write_text(STORE)
+        with Endpoint(cluster.leader().node, f"{folder}/s"):
+            outputs = [run_python(folder, "-c", BUY).stdout for _ in range(2)]
+
+    assert outputs == ["tea 1\ntea 3\n", "tea 4\ntea 5\n"]
+
+
+def test_the_converted_counter_takes_old_snapshots_and_commands():
+    exec(CONVERTED, module := {"__name__": __name__})
+
+    assert restored(module["Counter"](), b"3").apply(entry(b"4")) == 7
+
+
+@pytest.mark.slow
+def test_raft_serve_prints_a_mistake_in_the_class_without_a_traceback():
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "store.py").write_text(STORE.replace("item: str\n", "item: set\n"))
+        done = run_python(folder, "-m", "raft", "serve", "store:Shop")
+
+    assert done.returncode == 1
+    (line,) = done.stderr.splitlines()
+    assert "Order.item: set cannot be stored" in line

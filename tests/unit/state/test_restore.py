@@ -1,0 +1,96 @@
+"""The rule: a restored machine behaves exactly like the saved one, or the user is told."""
+
+import inspect
+import random
+import sys
+import textwrap
+from collections import defaultdict
+
+import pytest
+
+from raft.state import reader, values, writer
+from raft.testing.determinism import snapshot_bytes
+from tests.amounts import amount
+from tests.unit.state.graphs import CONSTANTS, Graph, Link, entry, insert, restored, survey
+
+SEEDS = range(amount(25, full=500))
+
+
+def check_history(seed, monkeypatch):
+    chance, steady, restarted = random.Random(seed), Graph(), Graph()
+    monkeypatch.setattr(writer, "_LINE_BYTES", chance.choice([1, 100, 1 << 16]))
+    monkeypatch.setattr(writer, "_LINE_OBJECTS", chance.choice([1, 5, 1 << 16]))
+    monkeypatch.setattr(writer, "_LINE_DEPTH", chance.choice([1, 3, 30]))
+    for _ in range(25):
+        gift = chance.choice(CONSTANTS)
+        log = entry(Graph.grow.encode(chance.getrandbits(32), gift))
+        for machine in steady, restarted:
+            assert repr(Graph.grow.decode(machine.apply(log))) == repr(gift)
+        if chance.random() < 0.3:
+            restarted = restored(Graph([Link()]), restarted)
+            assert restarted.digest() == steady.digest()
+        assert survey(restarted)[0] == survey(steady)[0]
+    return steady
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_machine_that_restarts_stays_equal_to_one_that_does_not(seed, monkeypatch):
+    machine, chance = check_history(seed, monkeypatch), random.Random(seed)
+
+    foreign = [{1}, defaultdict(list), print, type("Text", (str,), {})("a"), bytearray(), 1j]
+    insert(chance.choice(survey(machine)[1][1:]), chance.choice(foreign), chance)
+    with pytest.raises(TypeError, match=r"Graph\.roots\[.*cannot be stored"):
+        machine.snapshot()
+
+
+BUGS = {
+    "shared containers part": (
+        reader.Reader.value,
+        "self._objects[number]",
+        "__import__('copy').copy(self._objects[number])",
+    ),
+    "a deque loses its limit": (writer.Writer.tree, "value.maxlen", "None"),
+    "a Counter becomes a dict": (
+        writer.Writer.tree,
+        "else [tag]",
+        "else [tag.replace('Counter', 'dict')]",
+    ),
+    "a long dict changes its order": (
+        reader.Reader.finish,
+        "self._dict_items:",
+        "self._dict_items[::-1]:",
+    ),
+    "a time loses its fold": (values._dump_time, "if value.fold", "if False"),
+    "the machine refers to its draft": (
+        reader.StateReader.fields,
+        "append(machine)",
+        "append(draft)",
+    ),
+    "a constant changes the digest": (
+        writer.DigestWriter._keeps_identity,
+        "not is_constant(record)",
+        "True",
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_that_property_catches_a_planted_bug(bug, monkeypatch):
+    function, old, new = BUGS[bug]
+    source, space = textwrap.dedent(inspect.getsource(function)), {}
+    assert source.count(old) == 1
+    exec(source.replace(old, new), vars(sys.modules[function.__module__]).copy(), space)
+    monkeypatch.setattr(function, "__code__", space[function.__name__].__code__)
+
+    with pytest.raises(AssertionError):
+        [check_history(seed, monkeypatch) for seed in SEEDS]
+
+
+def test_a_long_chain_and_a_long_list_are_written_in_short_lines():
+    chain = None
+    for _ in range(3000):
+        chain = Link(chain)
+    machine = Graph([chain, ["x" * 100] * 3000])
+
+    assert max(map(len, snapshot_bytes(machine).splitlines())) < 80_000
+    assert restored(Graph(), machine).digest() == machine.digest()
