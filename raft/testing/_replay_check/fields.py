@@ -12,9 +12,11 @@ import itertools
 import json
 import re
 import sqlite3
+import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import suppress
+from enum import Enum
 from numbers import Number
 from types import CodeType, ModuleType
 from typing import Any
@@ -24,6 +26,7 @@ from raft.sessions import ExactlyOnce
 from raft.testing.determinism import with_newest_rules
 
 _MAX_DEPTH = 12  # also ends the walk through objects that refer to each other
+_MAX_PATH_LENGTH = 4
 _VALUE_MODULES = ("datetime", "freezegun.api", "uuid")
 _STATELESS_MODULES = ("logging", "threading", "raft.node", "raft.folder", "raft.client")
 _CACHE_NAME = re.compile(r"cache|memo(ized)?$", re.IGNORECASE)
@@ -85,6 +88,23 @@ def attributes(value: object) -> dict[str, Any]:
     with suppress(TypeError):
         state = object.__getstate__(value)
     return {**(state[0] or {}), **state[1]} if isinstance(state, tuple) else dict(state or {})
+
+
+def fingerprints(owner: object, outer: tuple[object, ...] = ()) -> dict[str, int]:
+    """Hash each attribute that is not a cache, by its path through the objects that hold it."""
+    found: dict[str, int] = {}
+    outer = (*outer, owner)
+    for name, value in attributes(owner).items():
+        if _CACHE_NAME.search(name) or any(value is each for each in outer):
+            continue
+        package = type(value).__module__.partition(".")[0]
+        is_own_class = package not in (*sys.stdlib_module_names, "raft", "freezegun")
+        is_value = callable(value) or issubclass(type(value), Iterable | Number | Enum)
+        if is_own_class and not is_value and len(outer) < _MAX_PATH_LENGTH and attributes(value):
+            found |= {f"{name}.{path}": each for path, each in fingerprints(value, outer).items()}
+        else:
+            found[name] = fingerprint(value)
+    return found
 
 
 def differing_fields(one: FSM, other: FSM, control: FSM) -> list[str]:

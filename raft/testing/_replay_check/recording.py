@@ -10,6 +10,7 @@ import random
 import sys
 import tempfile
 import threading
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from types import SimpleNamespace
@@ -49,6 +50,14 @@ def _switches() -> list[str]:
 def _is_wanted() -> bool:
     """Return True if one switch is on and none is off, so that a test can override either."""
     return {_SWITCH.get(each) for each in _switches()} == {True}
+
+
+def _warn(text: str) -> None:
+    """Show a warning. It fails no test even under `-W error`, because the program may be right."""
+    try:
+        warnings.warn(text, stacklevel=1)
+    except UserWarning as warning:
+        warnings.showwarning(warning, UserWarning, __file__, 0)
 
 
 class Recording:
@@ -118,14 +127,17 @@ class Recording:
         steps = self._steps[: self._max_steps]
         steps = [i for i in steps if isinstance(i.request, Log) or not i.trace.has_used_mock()]
         steps = list(itertools.takewhile(lambda step: not step.trace.has_used_mock(), steps))
+        doubts: list[str] = []
         # Like the node's thread, the replay has a context of its own, as for `decimal`.
-        if steps and (mistake := contextvars.Context().run(self._replay, make_fsm, steps)):
+        if steps and (mistake := contextvars.Context().run(self._replay, make_fsm, steps, doubts)):
             raise NotDeterministicError(
                 f"{mistake}. (Found by RAFT_TEST_REPLAY, which a test can set to 0: see `raft help"
                 " testing`)"
             )
+        for text in dict.fromkeys(doubts):
+            _warn(f"RAFT_TEST_REPLAY found that {text}")
 
-    def _replay(self, make_fsm: Factory, steps: list[Step]) -> str:
+    def _replay(self, make_fsm: Factory, steps: list[Step], doubts: list[str]) -> str:
         with ExitStack() as cleanup, suppress(StateMismatchError):
             root = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="raft-"))
             cleanup.callback(random.setstate, random.getstate())
@@ -142,7 +154,7 @@ class Recording:
                     fsm.store_configuration(machine.configuration_index, machine.configuration)
                 return fsm
 
-            return find_mistake(make_replica, steps)
+            return find_mistake(make_replica, steps, doubts.append)
         return ""
 
 

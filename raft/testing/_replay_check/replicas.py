@@ -18,10 +18,17 @@ from raft.engine.fsm.validation import is_comparable
 from raft.interfaces import FSM
 from raft.persistent import PersistentFSM
 from raft.runtime import THREADS
-from raft.testing._replay_check.fields import LostFields, differing_fields, fingerprint, load
+from raft.testing._replay_check.fields import (
+    LostFields,
+    differing_fields,
+    fingerprint,
+    fingerprints,
+    load,
+)
 from raft.testing._replay_check.traces import Trace
 from raft.testing.determinism import Failure, outcome_of, short, snapshot_bytes
 from raft.types import Log
+from raft.util.machine_status import WithStatus
 
 _TIME_LIMIT = 5.0  # seconds after which no further step is replayed, as with a large state
 _DIGEST_TIMEOUT = 60.0  # seconds
@@ -35,14 +42,23 @@ class Step(NamedTuple):
     trace: Trace
 
 
+class _Answer(NamedTuple):
+    fingerprint: int
+    text: str
+    error: str = ""  # the name of an exception's class
+
+
 class _Finding(NamedTuple):
     text: str
     # Identifies a finding that must be confirmed, in another replay. None if it is certain.
     key: object = None
+    is_warning: bool = False  # True if the program may be correct all the same
 
 
-def find_mistake(make_fsm: Callable[[], FSM], steps: Sequence[Step]) -> str:
-    """Describe the first mistake that the steps show, or return ""."""
+def find_mistake(
+    make_fsm: Callable[[], FSM], steps: Sequence[Step], warn: Callable[[str], None]
+) -> str:
+    """Describe the first mistake that the steps show, or return "". `warn` gets the doubts."""
     replicas, deadline = _Replicas(make_fsm), THREADS.monotonic() + _TIME_LIMIT
     commands: list[Step] = []
     dismissed, place = set(), "before the first command"
@@ -51,7 +67,10 @@ def find_mistake(make_fsm: Callable[[], FSM], steps: Sequence[Step]) -> str:
         if isinstance(step.request, Log):
             commands.append(step)
             place = f"after command {len(commands)}, {short(step.request.data)}"
-        for text, key in replicas.run(step):
+        for text, key, is_warning in replicas.run(step):
+            if is_warning:
+                warn(text)
+                continue
             repeats = (_recurs(make_fsm, earlier, step, key) for _ in range(_CONFIRMATIONS))
             if key is None or (key not in dismissed and all(repeats)):
                 return f"{place}, {text}"
@@ -74,14 +93,21 @@ class _Replicas:
         self._make_fsm = make_fsm
         self._plain, self._late = make_fsm(), make_fsm()
         self._restarted = None if isinstance(self._plain, PersistentFSM) else make_fsm()
-        self._lost_fields = None if self._restarted is None else LostFields(self._plain)
+        self._is_dataclass = isinstance(self._plain, WithStatus)  # the library writes its snapshots
+        is_hand_written = self._restarted is not None and not self._is_dataclass
+        self._lost_fields = LostFields(self._plain) if is_hand_written else None
         self._lagging: FSM | None = None  # restores each snapshot over the one before
         self._changed: list[str] = []  # the attributes in which the restarted machine differs
 
     def run(self, step: Step) -> Iterator[_Finding]:
         """Pass a step to all machines, and yield what differs."""
         request, seed = step.request, random.getstate()
+        digest = self._dataclass_digest()
+        is_watched = self._lost_fields is not None and isinstance(request, Log)
+        attributes_before = fingerprints(self._restarted) if is_watched else {}
         plain = restarted = _answer(self._plain, request)
+        if self._is_dataclass:
+            yield from self._check_dataclass(request, plain, digest)
         if self._restarted is not None:
             random.setstate(seed)  # a query may return a random sample
             restarted = _answer(self._restarted, request)
@@ -94,26 +120,55 @@ class _Replicas:
                 )
                 yield _Finding(
                     f"two servers would differ in {found}. Likely cause: {cause}. Put random values"
-                    " into the command, and take the time from `log.appended_at` or `db.now`"
+                    " into the command, and take the time from `log.appended_at`, `self.now` or"
+                    " `db.now`"
                 )
             # Without a changed attribute, the machines may share a state outside themselves.
-            if self._changed and late[0] == plain[0] != restarted[0]:
+            if self._changed and late.fingerprint == plain.fingerprint != restarted.fingerprint:
                 what = "that command" if isinstance(request, Log) else f"the query {short(request)}"
-                problem = f"answers {what} with {restarted[1]} instead of {plain[1]}"
+                problem = f"answers {what} with {restarted.text} instead of {plain.text}"
                 yield _Finding(self._blame_snapshot(problem), request)
             if isinstance(request, Log):
-                yield from self._restart()
+                yield from self._restart(attributes_before)
         except Exception as error:  # noqa: BLE001 - the user's code may raise anything
             yield _Finding(f"`snapshot`, `restore` or `digest` raises {short(error)}")
 
-    def _restart(self) -> Iterator[_Finding]:
-        if self._restarted is None or self._lost_fields is None:
+    def _dataclass_digest(self) -> object:
+        """Return the digest of a `StateMachine`, or the error for a value that it cannot store."""
+        try:
+            return _digest(self._plain) if self._is_dataclass else None
+        except TypeError as error:
+            return error
+
+    def _check_dataclass(
+        self, request: Log | bytes, answer: _Answer, before: object
+    ) -> Iterator[_Finding]:
+        after = self._dataclass_digest()
+        if isinstance(after, TypeError):
+            yield _Finding(f"the state cannot be saved: {after}")
+        elif after != before and not isinstance(request, Log):
+            yield _Finding(
+                f"the query {short(request)} changes the state, but only on the server that answers"
+                " it. Make it a @command, or let it work on a copy"
+            )
+        elif after != before and isinstance(request, Log) and answer.error:
+            name = request.data.partition(b" ")[0].removeprefix(b"@").decode(errors="replace")
+            yield _Finding(
+                f"the command `{name}` raises {answer.error} after it has changed the state, and"
+                " that change stays. Unless this is intended, validate before changing anything",
+                is_warning=True,
+            )
+
+    def _restart(self, attributes_before: dict[str, int]) -> Iterator[_Finding]:
+        if self._restarted is None:
             return
         before, snapshot = self._restarted, snapshot_bytes(self._restarted)
         self._restarted = self._load(snapshot)
         self._changed = differing_fields(self._plain, self._restarted, self._late)
-        for text in self._lost_fields.describe(before, self._restarted):
-            yield _Finding(text, text)
+        if self._lost_fields is not None:
+            for text in self._lost_fields.describe(before, self._restarted):
+                yield _Finding(text, text)
+            yield from self._lost_attributes(attributes_before, before)
         if found := self._difference(self._restarted):
             yield _Finding(self._blame_snapshot(f"differs in {found}"), found)
             return
@@ -124,6 +179,19 @@ class _Replicas:
                 " adds to the state, but must replace it",
                 ("lagging", found),
             )
+
+    def _lost_attributes(self, before_command: dict[str, int], saved: FSM) -> Iterator[_Finding]:
+        """Yield a warning for each attribute that the command has changed, and the restore lost."""
+        plain, late, restored = map(fingerprints, (self._plain, self._late, self._restarted))
+        for path, value in fingerprints(saved).items():
+            is_state = plain.get(path) == late.get(path)  # and not, for example, a duration
+            if is_state and value not in (before_command.get(path), restored.get(path)):
+                yield _Finding(
+                    f"a command changes `{path}` of {type(saved).__name__}, but `snapshot` and"
+                    " `restore` do not bring all of it back, so a restart or a deployment loses"
+                    ' data. Save and load it. If it may be lost, put "cache" into its name',
+                    is_warning=True,
+                )
 
     def _load(self, snapshot: bytes) -> FSM:
         return load(self._make_fsm(), snapshot)
@@ -142,21 +210,21 @@ class _Replicas:
 
     def _blame_snapshot(self, problem: str) -> str:
         names = ", ".join(f"`{name}`" for name in self._changed)
-        return (
-            f"a server that has restarted {problem}. Likely cause: `snapshot` and `restore` forget"
-            f" or change {names or 'a field'}"
-        )
+        cause = f"`snapshot` and `restore` forget or change {names or 'a field'}"
+        if self._is_dataclass:
+            cause = "a command uses a global object, or compares constants with `is`"
+        return f"a server that has restarted {problem}. Likely cause: {cause}"
 
 
-def _answer(fsm: Any, request: Log | bytes) -> tuple[int, str]:
+def _answer(fsm: Any, request: Log | bytes) -> _Answer:
     """Return the fingerprint and the text of an answer. Of an exception, only the type counts."""
     try:
         answer = outcome_of(fsm, request) if isinstance(request, Log) else fsm.query(request)
     except Exception as error:  # noqa: BLE001 - exceptions are compared like answers
         answer = Failure(type(error).__name__, str(error))
     if isinstance(answer, Failure):
-        return hash(answer.kind), f"{answer.kind}({short(answer.text)})"
-    return fingerprint(answer, is_answer=True), short(answer)
+        return _Answer(hash(answer.kind), f"{answer.kind}({short(answer.text)})", answer.kind)
+    return _Answer(fingerprint(answer, is_answer=True), short(answer))
 
 
 def _digest(fsm: Any) -> object:

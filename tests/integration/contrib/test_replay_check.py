@@ -9,7 +9,9 @@ import sys
 import threading
 import time
 import uuid
+import warnings
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from datetime import date
 from time import time_ns
 from unittest import mock
@@ -20,6 +22,7 @@ from freezegun import freeze_time
 from raft import ExactlyOnce, InvalidConfigError, RaftClient
 from raft.contrib.testing import FreshNode
 from raft.shared import Shared, SharedMachine
+from raft.state import StateMachine, command, query
 from raft.testing.determinism import NotDeterministicError
 from raftsqlite import SQLiteFSM
 
@@ -45,8 +48,8 @@ def checked(make, *, is_copied=False):
 
 def use(make, **options):
     with checked(make, **options) as node:
-        for command in b"z", b"a", b"m":
-            node.call(command)
+        for data in b"z", b"a", b"m":
+            node.call(data)
             node.query(b"")
 
 
@@ -196,8 +199,95 @@ class GlobalState(Blog):
 
 
 @pytest.mark.parametrize("make", [Blog, PickledSet, Timed, CountedQueries, GlobalState])
-def test_harmless_differences_pass(make):
+def test_harmless_differences_pass_and_only_the_lost_statistic_gets_a_warning(make, recwarn):
+    warnings.simplefilter("error")
     use(make)
+
+    names = [str(each.message).split("`")[1] for each in recwarn]
+    assert names == ([] if make in (PickledSet, GlobalState) else ["count"])
+
+
+@dataclass
+class Shelves:
+    orders: list = field(default_factory=list)
+    gifts: dict = field(default_factory=dict)
+    cache: list = field(default_factory=list)
+
+
+def test_a_lost_attribute_is_named_however_a_query_reaches_it(recwarn):
+    class Shop:
+        def __init__(self, _):
+            self.state = Shelves()
+
+        def apply(self, log):
+            self.state.orders.append((1, 2))
+            self.state.gifts[log.data] = 25
+            self.state.cache.append(1)
+
+        def snapshot(self):
+            return json.dumps(self.state.orders).encode()
+
+        def restore(self, reader):
+            self.state = Shelves(json.load(reader))
+
+    with checked(Shop) as node:
+        node.call(b"a")
+        node.call(b"b")
+
+    assert [str(each.message).split("`")[1] for each in recwarn] == ["state.gifts"]
+
+
+@dataclass
+class Bank(StateMachine):
+    entries: list = field(default_factory=list)
+
+    @command
+    def pay(self, amount: int) -> None:
+        if amount == 0:
+            raise ValueError("nothing to pay")
+        self.entries.append([amount, self.now])
+        if amount < 0:
+            raise ValueError("negative")
+
+    @command
+    def label(self, is_random: bool) -> None:
+        self.entries.insert(0, uuid.uuid4() if is_random else set())
+
+    @query
+    def smallest(self) -> list:
+        self.entries.sort()
+        return self.entries[0]
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (lambda bank: bank.smallest(), "query b'@smallest {}' changes the state"),
+        (lambda bank: bank.label(True), "`uuid4` in Bank.label"),
+        (lambda bank: bank.label(False), r"Bank.entries\[0\]: set cannot be stored"),
+    ],
+)
+def test_a_mistake_in_a_dataclass_fails_the_test(mistake, message):
+    def run_test():
+        with checked(lambda _: Bank(), is_copied=True) as node:
+            bank = Bank.connect(node)
+            bank.pay(2)
+            bank.pay(1)
+            mistake(bank)
+
+    with pytest.raises(NotDeterministicError, match=message):
+        run_test()
+
+
+@pytest.mark.parametrize("amount", [0, -1])
+def test_a_command_that_raises_gets_a_warning_only_after_a_change(amount, recwarn):
+    with checked(lambda _: Bank()) as node:
+        Bank.connect(node).pay(1)
+        Bank.connect(node).smallest()
+        with pytest.raises(ValueError, match=r"nothing|negative"):
+            Bank.connect(node).pay(amount)
+
+    assert ["`pay` raises ValueError after" in str(i.message) for i in recwarn] == [True] * -amount
 
 
 def database(value):
