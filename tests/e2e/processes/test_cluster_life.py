@@ -8,6 +8,7 @@ import re
 import shutil
 import sqlite3
 import subprocess
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -30,11 +31,56 @@ def Shop(folder):
     return make_machine({kind!r}, folder, {rule})
 """
 
+# With the kind "dataclass", commit "a" is hand-written, "b" adopts its snapshot, "c" adds the field
+# `rule`, and "e" renames a class and a field. The ledger's clients still send the commands of "a".
+DATACLASS = """
+import json, os
+from dataclasses import dataclass, field
+from raft.state import StateMachine, command
+
+@dataclass
+class Row:
+    text: str
+    rule: str = ""  # new
+
+@dataclass
+class Shop(StateMachine):
+    rows: list[Row] = field(default_factory=list)
+
+    @command
+    def add(self, name: str) -> str:
+        rule = {rule}
+        self.rows.append(Row(name + " by " + rule))
+        self.rows[-1] = Row(name + " by ", rule)  # new logic
+        return name + " by " + rule
+
+    def apply(self, log):
+        return super().apply(log._replace(data=Shop.add.encode(log.data.decode())))
+
+    def query(self, _):
+        return [each.text + getattr(each, "rule", "") for each in self.rows]
+
+    def restore_legacy(self, reader):
+        self.rows = [Row(each) for each in json.load(reader)]
+"""
+
+
+def dataclass_code(commit, rule):
+    code = DATACLASS.format(rule=rule)
+    if commit.startswith("b"):
+        return re.sub(".*# new.*" if commit == "b" else ".*# new logic", "", code)
+    if commit >= "e":
+        renamed = {"Row": "Line", "Line.text": "title"}
+        return code.replace("Row", "Line").replace("text", "title") + f"    {renamed = }\n"
+    return code
+
 
 class Site:
     """A git repository, the hosts that run it, and the writes that they have acknowledged."""
 
     def __init__(self, folder, kind):
+        self.is_dataclass = kind == "dataclass"
+        kind = "own" if self.is_dataclass else kind
         self.folder, self.kind, self.ledger = folder, kind, Ledger(kind)
         self.addresses = {f"n{i}": free_address() for i in range(1, 5)}
         self.hosts, self.all_hosts = [], []  # the latter has the lost ones too
@@ -51,6 +97,8 @@ class Site:
     def push(self, rule, expression=None):
         """Commit code that marks its rows with `rule`, or with the value of `expression`."""
         code = SHOP.format(kind=self.kind, rule=expression or repr(rule))
+        if self.is_dataclass and rule != "a":
+            code = dataclass_code(rule, expression or repr(rule))
         (self.origin / "shop.py").write_text(code)
         self._git("add", "shop.py")
         self._git("commit", "-m", rule)
@@ -165,6 +213,25 @@ def deploy_with_a_host_down(site):
         deploy(n3)
 
 
+def revert_the_logic_of_a_dataclass(site):
+    first = site.hosts[0]
+    steps = Section("dataclasses.md", "Changing the code")
+    with site.ledger.writing(*site.hosts[1:]):
+        steps.says("the first node refuses to start and names the field")
+        first.stop_service()
+        (old := site.folder / "old").mkdir()
+        (old / "shop.py").write_text(dataclass_code("b", "'b'"))
+        variables = first.environment | {"RAFT_RELEASE": site.commits["b"][:12]}
+        serve = [sys.executable, "-m", "raft", "serve"]
+        done = subprocess.run(serve, cwd=old, env=variables, capture_output=True, timeout=60)
+        assert (done.returncode, b"Row.rule has data" in done.stderr) == (1, True), done.stderr
+
+        steps.says("Revert the logic, but keep the new fields")
+        site.push("b again")
+        deploy(*site.hosts)
+    site.switch("b again", *site.hosts)
+
+
 def roll_back(site):
     command = Section("install.md", "Deploy new code").code("deploy-node COMMIT")
     with site.ledger.writing(*site.hosts):
@@ -275,7 +342,7 @@ def lose_all_and_restore_a_backup(site):
     site.switch("g", *site.hosts)
 
 
-@pytest.fixture(params=amount(("own", "sqlite", "shared"), full=KINDS))
+@pytest.fixture(params=amount(("own", "dataclass", "sqlite", "shared"), full=(*KINDS, "dataclass")))
 def site(request):
     with tempfile.TemporaryDirectory() as folder:  # short enough for a socket's path
         site = Site(Path(folder), request.param)
@@ -293,7 +360,7 @@ def test_following_the_manual_loses_no_write_without_a_warning(site):
         pull_and_lose_power,
         deploy_host_by_host,
         deploy_with_a_host_down,
-        roll_back,
+        revert_the_logic_of_a_dataclass if site.is_dataclass else roll_back,
         repair_a_divergence,
         replace_a_server,
         kill_all_hosts_during_a_deployment,
