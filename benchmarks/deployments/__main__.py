@@ -7,6 +7,8 @@ running. A pause is the duration of one request. It counts for the restarting ho
 the time from the SIGTERM of its own node until that node is ready again. A read there fails
 if the restart takes longer than its timeout of five seconds, so use an idle machine.
 
+Before the deployments, all servers take snapshots at once, and a dataclass computes its digests.
+
 Exit status: 1 if a request failed or a lock was lost. The logs are then kept.
 """
 
@@ -27,7 +29,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from typing import NamedTuple
 
-from benchmarks.deployments.seats import ADD_MEGABYTE
+from benchmarks.deployments.seats import ADD_MEGABYTE, DataclassSeats
 from benchmarks.harness.command import exit_on_signals
 from benchmarks.harness.processes import (
     THIS_CHECKOUT,
@@ -58,17 +60,20 @@ class Request(NamedTuple):
 class Host:
     """A node and its web server."""
 
-    def __init__(self, processes: Processes, name: str, members: str, timeout: float) -> None:
+    def __init__(
+        self, processes: Processes, name: str, members: str, options: argparse.Namespace
+    ) -> None:
         self.name, self._processes, self._web = name, processes, free_address()
         socket = str(processes.folder / f"{name}.sock")
         self._variables = {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": socket}
+        self._variables["STATE"] = options.state
         self.client = RaftClient(socket)
         self.ready_at = 0.0  # infinite during a restart
         self._start_node("r0")
-        options = ["--bind", self._web, "--workers=2", "--preload"]
-        gunicorn = [sys.executable, "-m", "gunicorn", *options, "benchmarks.deployments.views:app"]
+        flags = ["--bind", self._web, "--workers=2", "--preload"]
+        gunicorn = [sys.executable, "-m", "gunicorn", *flags, "benchmarks.deployments.views:app"]
         processes.spawn(
-            f"{name}-web", gunicorn, self._variables | {"VIEW_TIMEOUT": str(timeout or "")}
+            f"{name}-web", gunicorn, self._variables | {"VIEW_TIMEOUT": str(options.timeout or "")}
         )
 
     def _start_node(self, release: str) -> None:
@@ -112,7 +117,7 @@ class Clients:
     """Runs the clients of all hosts, each on its own thread, and records their requests."""
 
     def __init__(self) -> None:
-        self.release = "r1"
+        self.release = "r0"
         self.requests: list[Request] = []
         self.ended = threading.Event()
         self.answered: set[tuple[str, str]] = set()  # the clients, by host and method
@@ -139,6 +144,11 @@ class Clients:
             self.requests.append(Request(release, seconds, begun < host.ready_at, error))
             self.answered.add((host.name, method))
 
+    def await_responses(self) -> None:
+        """Wait for a response to each client, so that no request waits through two pauses."""
+        self.answered.clear()
+        wait_for(lambda: len(self.answered) == 2 * len(NAMES), "a response to each client")
+
     def hold_lock(self, host: Host) -> bool:
         """Hold a lock with the default TTL until the end. Return False if it was lost."""
         with suppress(LockLostError):
@@ -149,31 +159,55 @@ class Clients:
         return False
 
 
+def stall(hosts: list[Host], clients: Clients, kind: str) -> None:
+    """Make all servers compute their "snapshots" or "digests" three times, and print the effect."""
+
+    def term() -> int:
+        return max(int(host.client.stats()["term"]) for host in hosts)
+
+    clients.await_responses()
+    clients.release, before = kind, term()
+    for _ in range(3):
+        if kind == "snapshots":
+            with ThreadPoolExecutor(len(hosts)) as pool:
+                list(pool.map(lambda host: host.client.snapshot(), hosts))
+        else:
+            leader = hosts[NAMES.index(hosts[0].client.wait_for_leader(TIMEOUT)[1])]
+            if leader.client.compare_replicas(TIMEOUT).different:
+                raise BenchmarkError("the states differ")
+        clients.await_responses()
+    pause = max((each.seconds for each in clients.requests if each.release == kind), default=0)
+    print(f"{kind}: longest pause {pause:.2f} s, {term() - before} elections", flush=True)
+
+
 def measure(
-    processes: Processes, releases: list[str], megabytes: int, timeout: float
+    processes: Processes, releases: list[str], options: argparse.Namespace
 ) -> tuple[list[Request], int]:
     """Deploy each release in turn. Return all requests, and the number of lost locks."""
     members = ",".join(f"{name}={free_address()}" for name in NAMES)
-    hosts, clients = [Host(processes, name, members, timeout) for name in NAMES], Clients()
+    hosts, clients = [Host(processes, name, members, options) for name in NAMES], Clients()
     with ExitStack() as opened:
         for host in hosts:
             opened.enter_context(host.client)
             wait_for(host.is_active, f"the node of {host.name}")
-        for _ in range(megabytes):
-            hosts[0].client.call(ADD_MEGABYTE, TIMEOUT)
+        is_dataclass = options.state == "dataclass"
+        grow = DataclassSeats.add_megabyte.encode() if is_dataclass else ADD_MEGABYTE
+        for _ in range(options.megabytes):
+            hosts[0].client.call(grow, TIMEOUT)
         wait_for(lambda: all(i.request("GET", "free") == (200, "") for i in hosts), "gunicorn")
         pool = opened.enter_context(ThreadPoolExecutor(3 * len(hosts)))
         opened.callback(clients.ended.set)
         locks = [pool.submit(clients.hold_lock, host) for host in hosts]
         wait_for(lambda: len(clients.holders) == len(hosts), "the locks")
         visits = [pool.submit(clients.visit, i, each) for i in hosts for each in ("POST", "GET")]
+        for kind in ("snapshots", "digests") if is_dataclass else ("snapshots",):
+            stall(hosts, clients, kind)
         orders = itertools.cycle(itertools.permutations(hosts))  # the leader restarts at any step
         for release in releases:
             clients.release = release
             times = [f"{i.name} {i.restart(release):.1f} s" for i in next(orders)]
             wait_for(lambda: all(host.is_active() for host in hosts), f"release {release}")
-            clients.answered.clear()  # so that no request waits through two deployments
-            wait_for(lambda: len(clients.answered) == len(visits), "a response to each client")
+            clients.await_responses()
             print(f"deployed {release}; restarts: {', '.join(times)}", flush=True)
     for visit in visits:
         visit.result()
@@ -202,6 +236,9 @@ def main() -> int:
     parser.add_argument(
         "--timeout", type=float, default=0, help="of apply and query, in place of 5 seconds"
     )
+    parser.add_argument(
+        "--state", choices=("json", "dataclass"), default="json", help="default: %(default)s"
+    )
     options = parser.parse_args()
     if options.deployments < 1 or min(options.megabytes, options.timeout) < 0:
         parser.error("--deployments must be at least 1, and the other options at least 0")
@@ -210,7 +247,7 @@ def main() -> int:
     processes = Processes("deployments-", str(THIS_CHECKOUT))
     print(f"logs and stores: {processes.folder}", flush=True)
     try:
-        requests, lost_locks = measure(processes, releases, options.megabytes, options.timeout)
+        requests, lost_locks = measure(processes, releases, options)
     except BenchmarkError as error:
         sys.exit(str(error))
     finally:

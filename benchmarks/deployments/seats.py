@@ -1,12 +1,15 @@
-"""A state machine like the tutorial's, whose results depend on the release that applies them."""
+"""State machines like the tutorial's, whose results depend on the release that applies them."""
 
 from __future__ import annotations
 
 import json
 import os
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 
 from raft import Log, SnapshotReader
 from raft.shared import SharedMachine
+from raft.state import StateMachine, command, query
 
 ADD_MEGABYTE = b"add a megabyte"
 
@@ -38,6 +41,41 @@ class Seats:
         self.holds = json.load(reader)
 
 
+@dataclass
+class Hold:
+    """A record of about 100 bytes in a snapshot, with its key."""
+
+    user: str
+    until: datetime
+
+
+@dataclass
+class DataclassSeats(StateMachine):
+    """The same as a dataclass, with small records."""
+
+    holds: dict[str, Hold] = field(default_factory=dict)
+
+    @command
+    def add_megabyte(self) -> None:
+        for number in range(len(self.holds), len(self.holds) + 10_000):
+            until = self.now + timedelta(seconds=number)
+            self.holds[f"seat {number:07}"] = Hold(f"user {number:07}", until)
+
+    @command
+    def reserve(self, seat: str, user: str) -> str:
+        hold = Hold(f"{user} in {os.environ['RAFT_RELEASE']}", self.now)
+        return self.holds.setdefault(seat, hold).user
+
+    @query
+    def holder(self, seat: str) -> str:
+        return self.holds[seat].user if seat in self.holds else ""
+
+
+def is_dataclass_state() -> bool:
+    """Return True if this process of the benchmark is to use `DataclassSeats`."""
+    return os.environ.get("STATE") == "dataclass"
+
+
 def machine() -> SharedMachine:
     """Return the seats together with the shared locks."""
-    return SharedMachine(Seats())
+    return SharedMachine(DataclassSeats() if is_dataclass_state() else Seats())

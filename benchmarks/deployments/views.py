@@ -7,6 +7,7 @@ import os
 
 from flask import Flask, request
 
+from benchmarks.deployments.seats import DataclassSeats, is_dataclass_state
 from raft import NotLeaderError, RaftClient
 from raft.contrib.flask import handle_errors
 
@@ -20,7 +21,10 @@ _PLAIN_TEXT = {"Content-Type": "text/plain"}
 @app.post("/seats/<seat>")
 def reserve_seat(seat: str) -> tuple[str, dict[str, str]]:
     """Reserve a seat, and return its holder."""
-    command = json.dumps([seat, request.form["user"]]).encode()
+    if is_dataclass_state():
+        command = DataclassSeats.reserve.encode(seat, request.form["user"])
+    else:
+        command = json.dumps([seat, request.form["user"]]).encode()
     try:
         holder = cluster.apply(command, timeout=_TIMEOUT).result(_TIMEOUT)
     except NotLeaderError:
@@ -31,4 +35,5 @@ def reserve_seat(seat: str) -> tuple[str, dict[str, str]]:
 @app.get("/seats/<seat>")
 def show_seat(seat: str) -> tuple[str, dict[str, str]]:
     """Return the holder of a seat."""
-    return cluster.query(seat.encode(), timeout=_TIMEOUT), _PLAIN_TEXT
+    question = DataclassSeats.holder.encode(seat) if is_dataclass_state() else seat.encode()
+    return cluster.query(question, timeout=_TIMEOUT), _PLAIN_TEXT

@@ -73,7 +73,7 @@ class Caller:
         }
 
     def _client(self, thread: int = 0) -> Client:
-        kind = CLIENTS[self._settings.system]
+        kind = CLIENTS[self._settings.machine or self._settings.system]
         thread = 0 if kind.is_shared_by_threads else thread
         if thread not in self._clients:
             self._clients[thread] = kind(self._settings, self._number % HOSTS)

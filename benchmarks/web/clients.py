@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from benchmarks.harness.processes import TIMEOUT, BenchmarkError
-from benchmarks.web.settings import OURS, Settings
+from benchmarks.web.settings import MACHINES, OURS, STATUS_KEY, Settings
 
 _REPLICA_TIMEOUT_MS = 30_000
 
@@ -61,6 +61,25 @@ class _Raft(Client):
 
     def transfer_leadership(self, host: int) -> None:
         self._connection.leadership_transfer(f"n{host}")
+
+
+class _Machine(_Raft):
+    """Calls one of the two machines of `--machines`, which have the same methods."""
+
+    def __init__(self, settings: Settings, host: int) -> None:
+        from benchmarks.web.machines import JSONProxy, Store
+
+        super().__init__(settings, host)
+        connect = Store.connect if settings.machine == "dataclass" else JSONProxy
+        self._store = connect(self._connection, timeout=TIMEOUT)
+
+    def write(self, key: bytes, value: bytes) -> None:
+        self._store.put(key.decode(), value.decode())
+
+    def read(self, key: bytes) -> object:
+        if key == STATUS_KEY:
+            return {"writes": self._store.count(), "batches": 0, "threads": []}
+        return self._store.get(key.decode()).encode()
 
 
 class _Etcd(Client):
@@ -125,6 +144,7 @@ def postgres_url(settings: Settings) -> str:
 
 CLIENTS: dict[str, type[Client]] = {
     OURS: _Raft,
+    **dict.fromkeys(MACHINES, _Machine),
     "etcd": _Etcd,
     "postgres": _Postgres,
     "redis": _Redis,

@@ -62,4 +62,9 @@ def make_node() -> Raft:
     transport = None
     if settings.relays:
         transport = TCPTransport(members[name], server_address_provider=_Routes(settings, host))
-    return open_node(name, ExactlyOnce(Store()), name, members, transport=transport)
+    machine: raft.FSM = Store()
+    if settings.machine:
+        from benchmarks.web import machines  # needs a newer library than the rest of this file
+
+        machine = machines.Store() if settings.machine == "dataclass" else machines.JSONStore()
+    return open_node(name, ExactlyOnce(machine), name, members, transport=transport)

@@ -33,6 +33,7 @@ def parse_options() -> argparse.Namespace:
         add(option, type=type(default), default=default, metavar=unit, help=meaning)
     add("--together", action="store_true", help="start the systems once, for many short rounds")
     add("--threads", action="store_true", help="show the usage of each thread of this library")
+    add("--machines", action="store_true", help="compare a dataclass with a hand-written machine")
     options = parse_with_common_options(parser)
 
     for name in ("rounds", "seconds"):
@@ -45,6 +46,10 @@ def parse_options() -> argparse.Namespace:
             parser.error(f"--{name.replace('_', '-')} must be from 0 to under {_MAX_DELAY_MS} ms")
     if options.net_delay and options.distant_follower:
         parser.error("use either --net-delay or --distant-follower")
+    if options.machines:
+        if options.systems or options.checkout:
+            parser.error("--machines cannot be combined with --systems or --checkout")
+        options.systems = [OURS]
     is_delayed = options.net_delay or options.distant_follower
     options.systems = options.systems or ([OURS] if is_delayed else list(SYSTEMS))
     if is_delayed and options.systems != [OURS]:

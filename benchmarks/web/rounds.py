@@ -9,6 +9,7 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.bench_apply import measure_fsync
@@ -18,7 +19,7 @@ from benchmarks.harness.installation import Installation
 from benchmarks.harness.processes import BenchmarkError
 from benchmarks.systems import slow_disk
 from benchmarks.web.measure import measure
-from benchmarks.web.settings import OURS, SYSTEMS, Load, Settings
+from benchmarks.web.settings import MACHINES, OURS, SYSTEMS, Load, Settings
 from benchmarks.web.summary import Report, describe
 from benchmarks.web.turn import Turn
 
@@ -123,4 +124,6 @@ def _plan_turns(systems: Sequence[str], options: Namespace) -> dict[str, Setting
             plan[name] = Settings(
                 system, checkout, options.pause, delay, bool(options.distant_follower)
             )
+    if options.machines:
+        return {each: replace(plan[OURS], machine=each) for each in MACHINES}
     return plan

@@ -16,6 +16,7 @@ DISTANT_HOST = 1  # with `--distant-follower`. Host 0 then leads, so a lone call
 CALLERS = 12  # processes; caller n is on host n % HOSTS
 LOADS = ("write:1", "write:12x1", "write:3x8", "read:1", "read:12x1", "read:3x8")
 OURS = "raft"
+MACHINES = ("dataclass", "json")  # for `--machines`
 
 CONSTANT_KEY = b"constant"  # written once, and read by the read loads
 STATUS_KEY = b"?"  # this library's state machine answers it with its counters
@@ -66,6 +67,7 @@ class Settings:
     pause: float = 0.0  # mean seconds between two calls of a thread
     net_delay: float = 0.0  # seconds for a round trip between nodes
     has_distant_follower: bool = False  # if so, only the links of DISTANT_HOST are delayed
+    machine: str = ""  # one of MACHINES, in place of the one in node.py
     folder: str = ""
     addresses: list[str] = field(default_factory=list)  # where the servers listen
     relays: list[str] = field(default_factory=list)  # where the nodes reach each other, if delayed

@@ -16,7 +16,7 @@ from benchmarks.harness.figures import (
     median_and_range,
     system_names,
 )
-from benchmarks.web.settings import OURS
+from benchmarks.web.settings import MACHINES, OURS
 
 _COLUMNS = {
     "rate": "ops/s",
@@ -93,6 +93,7 @@ def _median(rounds: Sequence[Round], name: str, load: str, key: str) -> float | 
 def _ratios(rounds: Sequence[Round], names: Sequence[str], load: str) -> Iterator[str]:
     pairs = [(name, "etcd", _RATIOS_TO_ETCD) for name in names if name != "etcd"]
     pairs += [(OURS, name, _RATIOS_TO_CHECKOUT) for name in names if name.startswith(f"{OURS} ")]
+    pairs.append((*MACHINES, _RATIOS_TO_CHECKOUT))
     for name, baseline, titles in pairs:
         if name not in names or baseline not in names:
             continue
