@@ -71,6 +71,7 @@ class IOLoop:
         self._selector = selectors.DefaultSelector()
         # Wakes the I/O thread from select().
         self._wakeup_writer, self._wakeup_reader = socket.socketpair()
+        self._wakeup_reader.setblocking(False)
         self._selector.register(self._wakeup_reader, EVENT_READ)
         # The I/O lock. The I/O thread holds it at all times, except while it waits in select().
         self._io_lock = threading.Lock()
@@ -156,7 +157,8 @@ class IOLoop:
         while not self._is_closed:
             for key, events in self._wait(seconds):
                 if key.data is None:
-                    self._wakeup_reader.recv(1)
+                    with suppress(BlockingIOError):  # select() may report a socket without data
+                        self._wakeup_reader.recv(1)
                     continue
                 if key.fileobj is not key.data.stream.sock:
                     # The process has exited, but a forked child may keep its socket open.
