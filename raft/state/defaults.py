@@ -44,7 +44,7 @@ def _describe(schema: Schema, field: Field[Any], value: object) -> str:
             "all objects would share a mutable value, but only until a restart. Use a"
             " default_factory that builds a new one, as with copy.deepcopy"
         )
-    return text.decode(errors="surrogatepass")
+    return text
 
 
 def _mutable_ids(schema: Schema, value: object) -> set[int]:

@@ -28,10 +28,10 @@ from raft.interfaces import FSMSnapshot, SnapshotSink
 from raft.logs import get_logger
 from raft.state.defaults import describe_defaults
 from raft.state.methods import DEPLOYMENT_ADVICE, Operation
-from raft.state.reader import MALFORMED, StateReader, from_json
+from raft.state.reader import MALFORMED, StateReader, from_line
 from raft.state.schema import DefinitionError, Schema, default_of, describe_undeclared
 from raft.state.search import check_storable
-from raft.state.writer import DigestWriter, StateWriter, to_json
+from raft.state.writer import DigestWriter, StateWriter, to_line
 from raft.types import Log
 from raft.util.machine_status import WithStatus
 
@@ -101,7 +101,7 @@ class StateMachine(WithStatus):
             _COMMAND: partial(node.call, timeout=timeout, operation_id=operation_id),
             _QUERY: partial(node.query, timeout=timeout, is_consistent=is_consistent),
         }
-        return cast(Self, _Proxy(cls, senders))
+        return cast(Self, _define(cls).proxy(senders))
 
     @property
     def now(self) -> datetime:
@@ -126,7 +126,7 @@ class StateMachine(WithStatus):
 
     def snapshot(self) -> FSMSnapshot:
         """Encode the whole state now, because later commands change its objects in place."""
-        defaults = to_json(_define(type(self)).defaults) + b"\n"
+        defaults = to_line(_define(type(self)).defaults)
         with self._raft_status.visiting_whole_state():
             return _Lines([_FIRST_LINE, defaults, *_write(self, StateWriter)])
 
@@ -150,6 +150,7 @@ class StateMachine(WithStatus):
                 values = _read_legacy(self, start + reader.read())
         for name, value in values.items():
             object.__setattr__(self, name, value)
+        self._raft_status.needs_rehearsal = _define(type(self)).has_own_snapshot_code
 
     def restore_legacy(self, reader: BinaryIO, /) -> None:
         """Override this to load a hand-written snapshot. The fields begin with their defaults."""
@@ -216,19 +217,25 @@ class Method(Generic[_P, _R]):
 
 
 class _Proxy:
-    __slots__ = ("_raft_class", "_raft_senders")  # so assigning to a field raises
+    """Each machine has a subclass of this, with a method for each command and query."""
 
-    def __init__(self, kind: type, senders: dict[str, Callable[[bytes], Any]]) -> None:
-        self._raft_class, self._raft_senders = kind, senders
+    __slots__ = ("_raft_senders",)  # so assigning to a field raises
 
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        operations = {} if name in self.__slots__ else _define(self._raft_class).operations
-        if (operation := operations.get(name)) is None:
-            raise AttributeError(
-                f"`{name}` is neither a @command nor a @query. To read a field, write a query"
-            )
-        send = self._raft_senders[operation.role]
-        return lambda *args, **kwargs: operation.read_result(send(operation.encode(args, kwargs)))
+    def __init__(self, senders: dict[str, Callable[[bytes], Any]]) -> None:
+        self._raft_senders = senders
+
+    def __getattr__(self, name: str) -> object:
+        raise AttributeError(
+            f"`{name}` is neither a @command nor a @query. To read a field, write a query"
+        )
+
+
+def _proxy_method(operation: Operation) -> Callable[..., Any]:
+    def call(proxy: _Proxy, /, *args: Any, **kwargs: Any) -> Any:
+        send = proxy._raft_senders[operation.role]
+        return operation.read_result(send(operation.encode(args, kwargs)))
+
+    return call
 
 
 class _Definition:
@@ -244,6 +251,7 @@ class _Definition:
             if name in vars(StateMachine) or name in _OPTIONAL_FSM_METHODS:
                 raise DefinitionError(f"{title}.{name}: the library uses that name. Choose another")
         inherited = {i for i, each in vars(StateMachine).items() if getattr(kind, i, None) is each}
+        self.has_own_snapshot_code = not {"snapshot", "restore"} <= inherited
         if "snapshot" not in inherited and not {"restore", "restore_legacy"} <= inherited:
             raise DefinitionError(
                 f"{title} has a hand-written `snapshot`, which would not save new fields. Remove"
@@ -253,7 +261,10 @@ class _Definition:
             name: Operation(schema, name, each._function, each._role)
             for name, each in methods.items()
         }
+        self.by_head = {f"@{name}".encode(): each for name, each in self.operations.items()}
         self.defaults = describe_defaults(schema)
+        calls = {name: _proxy_method(each) for name, each in self.operations.items()}
+        self.proxy = type(f"{title}Proxy", (_Proxy,), {"__slots__": (), **calls})
 
 
 _define: Callable[[type], _Definition] = cache(_Definition)
@@ -266,14 +277,11 @@ def _run(machine: StateMachine, role: str, request: bytes, time: int | None = No
     """Run a request. One that is malformed raises before it has any effect."""
     definition = _define(type(machine))
     head, _, body = request.partition(b" ")
-    if not head.startswith(b"@"):
-        raise TypeError(
-            f"{request[:40]!r} is not a {role} of a StateMachine. Send it through `connect`, or"
-            " build it with the method's `encode`"
-        )
-    operation = definition.operations.get(name := head[1:].decode(errors="replace"))
+    operation = definition.by_head.get(head)
     if operation is None or operation.role != role:
-        raise TypeError(f"{type(machine).__name__} has no {role} {name!r:.80}. {DEPLOYMENT_ADVICE}")
+        advice = DEPLOYMENT_ADVICE if head.startswith(b"@") else "Use `connect` or `encode`"
+        name = head[:80].removeprefix(b"@").decode(errors="replace")
+        raise TypeError(f"{type(machine).__name__} has no {role} {name!r}. {advice}")
     arguments = operation.read_arguments(body)
     token = _running.set((role, time))
     try:
@@ -281,7 +289,7 @@ def _run(machine: StateMachine, role: str, request: bytes, time: int | None = No
     finally:
         _running.reset(token)
         if role == _COMMAND:
-            _check_after_command(definition.schema, machine, name, arguments)
+            _check_after_command(definition.schema, machine, operation.name, arguments)
     return operation.write_result(result)
 
 
@@ -333,7 +341,7 @@ def _write(machine: StateMachine, writer: type[StateWriter]) -> Iterator[bytes]:
 def _read(machine: StateMachine, reader: BinaryIO) -> dict[str, Any]:
     schema = _define(type(machine)).schema
     try:
-        return StateReader(schema, from_json(reader.readline())).fields(reader, machine)
+        return StateReader(schema, from_line(reader.readline())).fields(reader, machine)
     except MALFORMED as error:
         raise ValueError(f"the snapshot cannot be read: {error!r}") from error
 

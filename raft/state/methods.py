@@ -6,23 +6,26 @@ Old and new servers apply the same log, so the rules by which a request is refus
 from __future__ import annotations
 
 import inspect
+import json
 import re
 import typing
 from collections.abc import Callable
 from enum import Enum
 from itertools import accumulate
+from json.encoder import encode_basestring
 from types import UnionType
 from typing import Any
 
-from raft.state.reader import MALFORMED, ArgumentReader, ResultReader, from_json
+from raft.state.reader import MALFORMED, ArgumentReader, ResultReader
 from raft.state.schema import DefinitionError, Schema, is_constant
 from raft.state.search import check_storable
-from raft.state.values import JSON_TYPES
-from raft.state.writer import ArgumentWriter, Writer, to_json
+from raft.state.values import JSON_TYPES, is_json_scalar
+from raft.state.writer import KEEP_SURROGATES, ArgumentWriter, Writer, to_json
 
 DEPLOYMENT_ADVICE = "If the caller has newer code, deploy to all nodes first"
 _MAX_NESTING = 100  # of a request's brackets. The JSON parser's own limit depends on the host
-_NOT_BRACKETS = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[^"\[\]{}]++', re.DOTALL)
+_NOT_BRACKETS = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[^"\[\]{}]++', re.DOTALL)
+_DECODER = json.JSONDecoder()
 _NAMED_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 _IS_DEFERRED = (
     inspect.iscoroutinefunction,
@@ -56,6 +59,8 @@ class Operation:
             schema.add(annotations.get(each.name, Any), f"{title}, parameter `{each.name}`")
         schema.add(annotations.get("return", Any), f"the result of {title}")
         self._signature = inspect.Signature(parameters)
+        self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
+        self._names = {each.name for each in parameters}
         self._required = {each.name for each in parameters if each.default is each.empty}
         self._types = {i.name: _outer_types(annotations.get(i.name, Any)) for i in parameters}
 
@@ -63,30 +68,42 @@ class Operation:
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return the request for a call. Raise `TypeError` for a wrong argument."""
-        try:
-            arguments = self._signature.bind(*args, **kwargs).arguments
-        except TypeError as error:
-            raise TypeError(f"{self._title}: {error}") from None
-        writer, trees = ArgumentWriter(self._schema), {}
-        for name, value in arguments.items():
+        items, writer = [], None
+        for name, value in self._bind(args, kwargs).items():
             try:
-                trees[name] = writer.tree(value)
-                self._check_type(name, value)
+                if type(value) is str:  # the usual cases need no encoder, which is slow to set up
+                    text = encode_basestring(value)
+                elif type(value) is int and is_json_scalar(value):
+                    text = str(value)
+                else:
+                    writer = writer or ArgumentWriter(self._schema)
+                    text = to_json(writer.tree(value))
+                    if _is_too_deep(f"[{text}]"):
+                        raise TypeError("the value is nested too deeply")
+                if not isinstance(value, self._types[name]):
+                    self._refuse_type(name, value)
             except TypeError as error:
                 place = name + self._refused_key(value)
                 raise TypeError(f"{self._title}, argument `{place}`: {error}") from None
-        if _is_too_deep(body := to_json(trees)):
-            name = next(i for i in trees if _is_too_deep(to_json([trees[i]])))
-            raise TypeError(f"{self._title}, argument `{name}`: the value is nested too deeply")
-        return b"@%b %b" % (self.name.encode(), body)
+            items.append(f'"{name}":{text}')
+        return f"@{self.name} {{{','.join(items)}}}".encode("utf-8", KEEP_SURROGATES)
 
-    def _check_type(self, name: str, value: object) -> None:
-        """Check the outermost type only, which catches a form's "3" in place of 3."""
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments by name, in the order of the parameters."""
+        arguments = dict(zip(self._positional, args, strict=False))
+        if kwargs:
+            arguments |= {name: kwargs[name] for name in self._types if name in kwargs}
+        if len(arguments) < len(args) + len(kwargs) or not self._required.issubset(arguments):
+            try:
+                self._signature.bind(*args, **kwargs)  # slow, but it explains the mistake
+            except TypeError as error:
+                raise TypeError(f"{self._title}: {error}") from None
+        return arguments
+
+    def _refuse_type(self, name: str, value: object) -> None:
+        """Raise for a value such as a form's "3" in place of 3, unless it is the default."""
         expected = self._types[name]
-        if (
-            not isinstance(value, expected)
-            and value is not self._signature.parameters[name].default
-        ):
+        if value is not self._signature.parameters[name].default:
             names = " or ".join(each.__name__ for each in expected)
             how = (
                 f"with {expected[0].__name__}(value)" if issubclass(expected[0], Enum) else "first"
@@ -119,11 +136,16 @@ class Operation:
 
     def read_arguments(self, body: bytes) -> dict[str, Any]:
         """Return the arguments in a request. Raise `TypeError` if the method cannot take them."""
-        if _is_too_deep(body):
-            raise TypeError(f"the arguments of {self._title} are nested too deeply")
+        arguments: dict[str, Any]
         try:
-            arguments: dict[str, Any] = from_json(body)
-            if not JSON_TYPES.issuperset(map(type, arguments.values())):
+            text = body.decode("utf-8", KEEP_SURROGATES).rstrip(" \r\n")
+            is_flat = "[" not in text and text.rfind("{") == 0  # so each tree is its own value
+            if not is_flat and _is_too_deep(text):
+                raise ValueError("they are nested too deeply")
+            arguments, end = _DECODER.raw_decode(text)
+            if end != len(text):
+                raise ValueError("other text follows them")
+            if not is_flat:
                 reader = ArgumentReader(self._schema)
                 arguments = {name: reader.value(tree) for name, tree in arguments.items()}
                 reader.finish(arguments, "arguments")
@@ -131,7 +153,7 @@ class Operation:
             raise TypeError(
                 f"the arguments of {self._title} cannot be read: {error}. {DEPLOYMENT_ADVICE}"
             ) from None
-        if not self._required <= arguments.keys() <= self._types.keys():
+        if not (self._names.issuperset(arguments) and self._required.issubset(arguments)):
             raise TypeError(
                 f"{self._title} takes {list(self._types)}, but got {list(arguments)!r:.200}."
                 f" {DEPLOYMENT_ADVICE}. If it has older code, give new parameters a default"
@@ -140,6 +162,8 @@ class Operation:
 
     def write_result(self, result: object) -> Any:
         """Return a result as plain data, which no later command can change."""
+        if is_json_scalar(result):
+            return result
         try:
             try:
                 return Writer(self._schema).tree(result)
@@ -150,10 +174,10 @@ class Operation:
             raise TypeError(f"{self._title} has run, but cannot return this: {error}") from None
 
 
-def _is_too_deep(body: bytes) -> bool:
-    if body.count(b"[") + body.count(b"{") <= _MAX_NESTING:
+def _is_too_deep(text: str) -> bool:
+    if text.count("[") + text.count("{") <= _MAX_NESTING:
         return False
-    steps = (1 if bracket in b"[{" else -1 for bracket in _NOT_BRACKETS.sub(b"", body))
+    steps = (1 if bracket in "[{" else -1 for bracket in _NOT_BRACKETS.sub("", text))
     return any(depth > _MAX_NESTING for depth in accumulate(steps))
 
 

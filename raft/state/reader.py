@@ -8,7 +8,7 @@ the setters of fields, and the hashing of keys.
 from __future__ import annotations
 
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import MISSING
 from typing import Any
@@ -16,16 +16,16 @@ from typing import Any
 from raft.state.schema import Schema, Unknown, default_of
 from raft.state.search import check_storable
 from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
-from raft.state.writer import to_json
+from raft.state.writer import KEEP_SURROGATES, to_json
 
 Defaults = dict[str, dict[str, str]]  # JSON texts, by class and field. The machine's class is ""
 MALFORMED = (TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
 """The errors that malformed input may cause, apart from `ValueError`."""
 
 
-def from_json(data: bytes) -> Any:
-    """Parse the bytes of `to_json`."""
-    return json.loads(data.decode(errors="surrogatepass"))
+def from_line(data: bytes) -> Any:
+    """Parse the bytes of `to_line`."""
+    return json.loads(data.decode("utf-8", KEEP_SURROGATES))
 
 
 class Reader:
@@ -73,13 +73,14 @@ class Reader:
         if self._unfinished:
             raise ValueError("the data is incomplete")
         for target, items in self._dict_items:
-            for key, item in zip(items[::2], items[1::2], strict=True):
-                if key in target:
-                    raise ValueError(
-                        f"two keys of the class {type(key).__name__} have become equal, so a dict"
-                        " would lose an item. Keep the fields or members in which they differ"
-                    )
-                target[key] = item
+            size = len(target) + len(items) // 2
+            update = dict.update if type(target) is Counter else type(target).update
+            update(target, zip(items[::2], items[1::2], strict=True))
+            if len(target) != size:
+                raise ValueError(
+                    f"two keys of the class {type(items[0]).__name__} have become equal, so a dict"
+                    " would lose an item. Keep the fields or members in which they differ"
+                )
         if self._has_unknown:  # that is harmless only inside a discarded field
             try:
                 check_storable(self._schema, root, name)
@@ -186,7 +187,7 @@ class StateReader(Reader):
         self._objects.append(machine)
         self._unfinished[0] = ""
         for line in lines:
-            number, *content = from_json(line)
+            number, *content = from_line(line)
             stored_type = self._unfinished.pop(number)
             target = self._objects[number] if number else draft
             if isinstance(target, list | deque | dict):
@@ -200,7 +201,7 @@ class StateReader(Reader):
         self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
     ) -> None:
         default = self._defaults.get(class_name, {}).get(name)
-        if to_json(tree).decode(errors="surrogatepass") != default:
+        if to_json(tree) != default:
             field = f"{kind.__name__}.{name}"
             raise ValueError(
                 f"{field} has data, which this code would lose. To roll back, revert the logic, but"

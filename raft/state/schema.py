@@ -59,6 +59,7 @@ class Schema:
         self.classes: dict[str, Any] = {}  # by their bare names, so that they can move
         self.fields: dict[type, dict[str, Field[Any]]] = {}
         self.default_ids: set[int] = set()  # of the frozen dataclasses that are defaults
+        self._plain_fields: dict[type, tuple[str, ...]] = {}  # of classes without slots or setters
         self._tags: dict[type, str] = {}
         self._seen_annotations: list[object] = []
         self.add(root, root.__name__)
@@ -123,6 +124,9 @@ class Schema:
         self._add_class(kind, RECORD, self.fields[kind])
         annotations = self.annotations(kind)
         _check_dataclass(kind, annotations)
+        members = [inspect.getattr_static(kind, name, None) for name in self.fields[kind]]
+        if not any(map(inspect.isdatadescriptor, members)):
+            self._plain_fields[kind] = tuple(self.fields[kind])
         for name, field in self.fields[kind].items():
             self.add(annotations[name], f"{kind.__name__}.{name}")
             if is_dataclass(field.default):
@@ -155,7 +159,9 @@ class Schema:
     def field_values(self, record: object) -> dict[str, Any]:
         """Return the fields of a dataclass. Raise `TypeError` if its attributes differ."""
         names, own = self.fields[type(record)], getattr(record, "__dict__", {})
-        if own.keys() != names.keys() and (extra := own.keys() - names - {"__orig_class__"}):
+        if tuple(own) == self._plain_fields.get(type(record)):
+            return own  # the usual case. The caller must not change it
+        if own and (extra := own.keys() - names - {"__orig_class__"}):
             raise TypeError(describe_undeclared(type(record), min(extra)))
         try:
             return {name: getattr(record, name) for name in names}

@@ -28,7 +28,6 @@ def check_storable(
     With `last`, the search takes constant time, and looks only where a command usually writes: at
     that many items at the end of each container, and at the items under `keys`.
     """
-    keys = [key for key in keys if type(key) in _KEY_TYPES]
     places: list[_Place] = [(root, None, None)]  # grows during the loop
     seen = {id(root)}
     for place in islice(places, last and last * _OBJECTS_PER_ITEM):
@@ -44,14 +43,14 @@ def check_storable(
 
 
 def _parts(
-    schema: Schema, value: Any, last: int | None, keys: list[Any]
+    schema: Schema, value: Any, last: int | None, keys: Iterable[object]
 ) -> Iterable[tuple[Any, Any]]:
     """Check one value, and return the values in it, each after its key."""
     tag = schema.tag(value)
     if tag is RECORD:
         return schema.field_values(value).items()
     if isinstance(value, dict):
-        parts = [(key, value[key]) for key in keys if key in value]
+        parts = [(key, value[key]) for key in keys if type(key) in _KEY_TYPES and key in value]
         for key, item in islice(reversed(value.items()), last):
             parts += (key, key), (key, item)
         return parts

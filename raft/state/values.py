@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import datetime as dates  # freezegun replaces its classes, so look them up at each use
+import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import is_dataclass
@@ -24,6 +25,8 @@ _known_zones = cache(available_timezones)
 def _dump_time(value: dates.datetime | dates.time) -> list[Any]:
     """Return the ISO text of a time, and a dict of anything that such a text leaves out."""
     zone = value.tzinfo
+    if zone is dates.UTC and not value.fold:  # the usual case
+        return [value.isoformat()]
     extras: dict[str, Any] = {"fold": 1} if value.fold else {}
     if type(zone) is ZoneInfo and zone.key in _known_zones():
         extras["zone"] = zone.key
@@ -86,6 +89,14 @@ _DATE_TAGS = {
     ("freezegun.api", "FakeDate"): "date",
     ("freezegun.api", "FakeDatetime"): "datetime",
 }
+
+
+def is_json_scalar(value: Any) -> bool:
+    """Return True for a value that is its own JSON tree."""
+    kind = type(value)
+    if kind is int:
+        return bool(value.bit_length() < 64)
+    return math.isfinite(value) if kind is float else kind in JSON_TYPES
 
 
 def built_in_tag(kind: type) -> str | None:

@@ -6,26 +6,27 @@ Servers compare hashes of these lines. So even the places at which lines end mus
 from __future__ import annotations
 
 import json
-import math
 from collections import deque
 from collections.abc import Iterator
 from enum import Enum
 from typing import Any
 
 from raft.state.schema import ENUM, RECORD, Schema, is_constant
-from raft.state.values import SCALARS
+from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 
 # The JSON module holds the GIL for a whole line, so lines must be short enough for heartbeats.
 _LINE_BYTES = 1 << 16  # a container continues in a later line after about this many bytes
 _LINE_OBJECTS = 1 << 16
 _LINE_DEPTH = 30  # so a long chain of objects needs no deep recursion
 _MAX_DEPTH = 130  # of what cannot continue in a later line: tuples, arguments and results
-_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
+
+KEEP_SURROGATES = "surrogatepass"  # JSON's escapes would join two lone ones into one character
+to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
 
 
-def to_json(tree: object) -> bytes:
-    """Encode a tree on one line."""
-    return _ENCODER.encode(tree).encode(errors="surrogatepass")
+def to_line(tree: object) -> bytes:
+    """Encode a tree as a line of a snapshot."""
+    return f"{to_json(tree)}\n".encode("utf-8", KEEP_SURROGATES)
 
 
 class Writer:
@@ -41,9 +42,7 @@ class Writer:
         """Return a value as JSON data. Raise `TypeError` if it cannot be stored."""
         kind = type(value)
         self._size += len(value) + 8 if kind is str or kind is bytes else 16
-        if kind is str or kind is bool or value is None:
-            return value
-        if (kind is int and value.bit_length() < 64) or (kind is float and math.isfinite(value)):
+        if kind is str or (kind in JSON_TYPES and is_json_scalar(value)):
             return value
         try:
             tag = self._schema.tag(value)
@@ -123,7 +122,7 @@ class StateWriter(Writer):
                 content = [self._fields(number, value, 0)]
             else:
                 content = self._items(number, value, items, 0)
-            yield to_json([number, *content]) + b"\n"
+            yield to_line([number, *content])
 
     def _fields(self, number: int, record: object, depth: int) -> dict[str, Any] | None:
         if depth < _LINE_DEPTH and number < self._line_end:

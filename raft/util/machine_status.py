@@ -17,6 +17,7 @@ class MachineStatus:
     """The FSM thread writes this, and any thread may read it."""
 
     has_node = False
+    needs_rehearsal = True  # False if a restore proves that the state can be saved again
     problem = ""  # a finding for `raft doctor`
     is_digest_slow = False  # if so, it is computed only on request, or when results differ
 

@@ -39,6 +39,7 @@ from raft.errors import RaftError, SnapshotError
 from raft.interfaces import take_fsm_snapshot
 from raft.messages import SnapshotReader
 from raft.types import SnapshotMeta
+from raft.util.machine_status import status_of
 
 # The snapshots of equal states may differ in size, but do not grow this many times in a row.
 _MAX_GROWING_RESTORES = 10
@@ -93,9 +94,12 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
         return
     is_edited = has_same_name and last_source not in ("", source)
     if writer != release.own and not has_same_name:
-        _rehearse(core, newest, label)
+        if is_rehearsed := _needs_rehearsal(core):
+            _rehearse(core, newest, label)
         if core.membership.latest.has_other_voter(core.local_id):
             core.snapshotter.kept_states.keep_own(newest)
+        if not is_rehearsed:
+            return
     elif writer == release.own and is_edited and _can_save(core):
         restored = _rehearse(core, newest, label)
         newest = _recover_from_log(core, newest, restored) or newest
@@ -103,6 +107,13 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
         return
     if standby is None:  # this state is used, so it must be exactly what other servers restore
         core.fsm.start_from(newest, read=True)
+
+
+def _needs_rehearsal(core: Core) -> bool:
+    """Return False if none of the user's code takes part in snapshots, as with most dataclasses."""
+    *wrappers, application = core.fsm_layers
+    has_own_wrapper = any(not type(each).__module__.startswith("raft.") for each in wrappers)
+    return has_own_wrapper or status_of(application).needs_rehearsal
 
 
 def _can_save(core: Core) -> bool:

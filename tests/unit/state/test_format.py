@@ -72,7 +72,13 @@ def test_a_snapshot_that_lacks_its_last_lines_is_refused():
 
 MALFORMED = [
     *(b"", b"3", b"@", b"@add", b"@add []", b"@add {}", b"@add \xff", b"@\xff {}"),
-    *(b"@snapshot {}", b"@__init__ {}", b'@add {"order":1,"self":2}'),
+    *(
+        b"@snapshot {}",
+        b"@__init__ {}",
+        b'@add {"order":1} 2',
+        b'@add "{"',
+        b'@add {"order":1,"self":2}',
+    ),
     *(
         b'@add {"order":%b}' % tree
         for tree in (
