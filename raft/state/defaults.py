@@ -11,7 +11,7 @@ from typing import Any
 from raft.state.reader import Defaults
 from raft.state.schema import DefinitionError, Schema, default_of, is_constant
 from raft.state.search import check_storable
-from raft.state.values import CONTAINERS
+from raft.state.values import CONTAINERS, check_not_from_clock
 from raft.state.writer import Writer, to_json
 
 
@@ -36,9 +36,11 @@ def _describe(schema: Schema, field: Field[Any], value: object) -> str:
     is_scalar = type(value) not in (*schema.fields, *CONTAINERS.values())
     if text != other_text or (is_scalar and field.default_factory not in (MISSING, type(value))):
         raise TypeError(
-            "its factory may give each server another value. Use a constant as the default, or set"
-            " the field in the command: from an argument, a counter or `self.now`"
+            "its factory may give each server another value. Write a fixed value after `=`, without"
+            " default_factory. Set an id or a time in the command: from an argument, a counter or"
+            " `self.now`"
         )
+    check_not_from_clock(value)
     if _mutable_ids(schema, value) & _mutable_ids(schema, again):
         raise TypeError(
             "all objects would share a mutable value, but only until a restart. Use a"

@@ -191,7 +191,7 @@ class Method(Generic[_P, _R]):
     def __get__(self, machine: Any, owner: type) -> Any:
         if machine is None:  # a subclass may know more classes than the one that has the method
             return Method(self._function, self._role, owner, self._name)
-        return partial(self._call, machine)
+        return partial(self, machine)
 
     def encode(self, /, *args: _P.args, **kwargs: _P.kwargs) -> bytes:
         """Return the bytes for a node's `apply`, `call` or `query`, or raise `TypeError`."""
@@ -201,7 +201,7 @@ class Method(Generic[_P, _R]):
         """Turn the result of those bytes into the value that the method has returned."""
         return cast(_R, _define(self._owner).operations[self._name].read_result(result))
 
-    def _call(self, machine: StateMachine, /, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, machine: StateMachine, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         if (running := _running.get()) is not None:  # another marked method is the caller
             if (running[0], self._role) == (_QUERY, _COMMAND):
                 raise TypeError(f"a query must not call the command {self._name}")
@@ -213,7 +213,8 @@ class Method(Generic[_P, _R]):
             )
         # Copy the arguments and the result as a node does, so that a unit test shows the same.
         operation = _define(type(machine)).operations[self._name]
-        return operation.read_result(_run(machine, self._role, operation.encode(args, kwargs)))
+        result = _run(machine, self._role, operation.encode(args, kwargs))
+        return cast(_R, operation.read_result(result))
 
 
 class _Proxy:
@@ -245,7 +246,7 @@ class _Definition:
         title, renamed = kind.__name__, getattr(kind, "renamed", {})
         if not is_dataclass(cast(object, kind)):
             raise DefinitionError(f"{title} needs the decorator @dataclass")
-        methods = {name: i for name, i in inspect.getmembers_static(kind) if isinstance(i, Method)}
+        methods = dict(_marked_methods(kind))
         self.schema = schema = Schema(kind, renamed)
         for name in (*methods, *schema.fields[kind]):
             if name in vars(StateMachine) or name in _OPTIONAL_FSM_METHODS:
@@ -265,6 +266,18 @@ class _Definition:
         self.defaults = describe_defaults(schema)
         calls = {name: _proxy_method(each) for name, each in self.operations.items()}
         self.proxy = type(f"{title}Proxy", (_Proxy,), {"__slots__": (), **calls})
+
+
+def _marked_methods(kind: type) -> Iterator[tuple[str, Method[..., Any]]]:
+    for name, member in inspect.getmembers_static(kind):
+        inner = member.fget if isinstance(member, property) else None
+        if isinstance(member, Method):
+            yield name, member
+        elif isinstance(inspect.getattr_static(member, "__wrapped__", inner), Method):
+            raise DefinitionError(
+                f"{kind.__name__}.{name}: @command or @query must be the topmost decorator, and"
+                " cannot mark a property"
+            )
 
 
 _define: Callable[[type], _Definition] = cache(_Definition)
@@ -311,8 +324,8 @@ def _check_after_command(
             status.problem = (
                 f"Since the command `{name}`, the state cannot be saved: {error}. No write is lost,"
                 " but snapshots and deployments fail. Deploy a fix under the same release name"
-                " (`raft help fixing a broken release`), or overwrite the value and take a"
-                " snapshot."
+                " (`raft help fixing a broken release`), or overwrite the value and run"
+                " `raft snapshot` on every host."
             )
             _log.error("%s", status.problem)
 

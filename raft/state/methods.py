@@ -19,10 +19,14 @@ from typing import Any
 from raft.state.reader import MALFORMED, ArgumentReader, ResultReader
 from raft.state.schema import DefinitionError, Schema, is_constant
 from raft.state.search import check_storable
-from raft.state.values import JSON_TYPES, is_json_scalar
+from raft.state.values import JSON_TYPES, check_not_from_clock, is_json_scalar
 from raft.state.writer import KEEP_SURROGATES, ArgumentWriter, Writer, to_json
 
-DEPLOYMENT_ADVICE = "If the caller has newer code, deploy to all nodes first"
+DEPLOYMENT_ADVICE = (
+    "If the caller has newer code, deploy to all nodes first. An older caller needs the old names,"
+    " and defaults for new parameters. So does a restart without RAFT_RELEASE, which replays"
+    " the log"
+)
 _MAX_NESTING = 100  # of a request's brackets. The JSON parser's own limit depends on the host
 _NOT_BRACKETS = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[^"\[\]{}]++', re.DOTALL)
 _DECODER = json.JSONDecoder()
@@ -46,17 +50,12 @@ class Operation:
         _, *parameters = inspect.signature(function).parameters.values()
         annotations = schema.annotations(function)
         for each in parameters:
-            if each.kind not in _NAMED_KINDS:
-                raise DefinitionError(
-                    f"{title}: arguments are sent by name, so `{each.name}` must be an ordinary"
-                    " parameter. In place of *args or **kwargs, take a list or a dict"
-                )
-            if each.default is not each.empty and not is_constant(each.default):
-                raise DefinitionError(
-                    f"{title}: all calls would share the default of `{each.name}`, which is not"
-                    " saved. Use None"
-                )
-            schema.add(annotations.get(each.name, Any), f"{title}, parameter `{each.name}`")
+            place = f"{title}, parameter `{each.name}`"
+            try:
+                _check_parameter(each)
+            except TypeError as error:
+                raise DefinitionError(f"{place}: {error}") from None
+            schema.add(annotations.get(each.name, Any), place)
         schema.add(annotations.get("return", Any), f"the result of {title}")
         self._signature = inspect.Signature(parameters)
         self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
@@ -156,7 +155,7 @@ class Operation:
         if not (self._names.issuperset(arguments) and self._required.issubset(arguments)):
             raise TypeError(
                 f"{self._title} takes {list(self._types)}, but got {list(arguments)!r:.200}."
-                f" {DEPLOYMENT_ADVICE}. If it has older code, give new parameters a default"
+                f" {DEPLOYMENT_ADVICE}"
             )
         return arguments
 
@@ -172,6 +171,16 @@ class Operation:
                 raise
         except TypeError as error:
             raise TypeError(f"{self._title} has run, but cannot return this: {error}") from None
+
+
+def _check_parameter(parameter: inspect.Parameter) -> None:
+    if parameter.kind not in _NAMED_KINDS:
+        raise TypeError(
+            "arguments are sent by name. In place of *args or **kwargs, take a list or a dict"
+        )
+    if parameter.default is not parameter.empty and not is_constant(parameter.default):
+        raise TypeError("all calls would share its default, which is not saved. Use None")
+    check_not_from_clock(parameter.default)
 
 
 def _is_too_deep(text: str) -> bool:

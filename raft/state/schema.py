@@ -69,8 +69,11 @@ class Schema:
     def annotations(self, owner: Any) -> dict[str, Any]:
         """Evaluate the annotations of a class or function."""
         local = {name: i for name, i in self.classes.items() if "<locals>" in i.__qualname__}
+        if isinstance(owner, type):  # its other members may hide types, as a query `list` does
+            members = inspect.getmembers_static(owner)
+            local |= {name: each for name, each in members if isinstance(each, type)}
         try:
-            return typing.get_type_hints(owner, localns=local or None)
+            return typing.get_type_hints(owner, localns=local)
         except NameError as error:
             raise DefinitionError(
                 f"an annotation of {owner.__qualname__} cannot be read: {error}. Define or import"

@@ -136,3 +136,13 @@ def refusal(kind: type) -> TypeError:
     if is_dataclass(kind):
         advice = f"{_ALTERNATIVES['Enum']}. For a subclass, write `Base | {kind.__name__}`"
     return TypeError(f"{kind.__name__} cannot be stored. {advice}")
+
+
+def check_not_from_clock(default: Any) -> None:
+    """Raise `TypeError` for a default such as `datetime.now()`, which each server has evaluated."""
+    is_time = built_in_tag(type(default)) in ("datetime", "time")
+    if is_time and default.microsecond not in (0, dates.time.max.microsecond):
+        raise TypeError(
+            "a time with microseconds is refused, because `datetime.now()` differs between servers."
+            " Make None the default, and use `self.now` in the command"
+        )

@@ -56,7 +56,7 @@ def test_a_subclass_can_extend_a_command():
     class Loud(Shop):
         @command
         def put(self, key: str) -> Link:
-            return super().put(key, key.upper())
+            return super().put(key, Shop.ask(self, "'A'"))
 
     assert Loud().put("a").target == "A"
 
