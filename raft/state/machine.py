@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import inspect
 import io
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import MISSING, is_dataclass
 from datetime import UTC, datetime, timedelta
@@ -127,20 +129,20 @@ class StateMachine(WithStatus):
     def snapshot(self) -> FSMSnapshot:
         """Encode the whole state now, because later commands change its objects in place."""
         defaults = to_line(_define(type(self)).defaults)
-        with self._raft_status.visiting_whole_state():
+        with self._raft_status.visiting_whole_state(), _collector_paused():
             return _Lines([_FIRST_LINE, defaults, *_write(self, StateWriter)])
 
     def digest(self) -> bytes:
         """Return a hash of the state, by which the servers are compared."""
         digest = hashlib.sha256()
-        with self._raft_status.visiting_whole_state():
+        with self._raft_status.visiting_whole_state(), _collector_paused():
             for line in _write(self, DigestWriter):
                 digest.update(line)
         return digest.digest()
 
     def restore(self, reader: BinaryIO, /) -> None:
         """Replace the state. Raise `ValueError`, and change nothing, if data would be lost."""
-        with self._raft_status.visiting_whole_state():
+        with self._raft_status.visiting_whole_state(), _collector_paused():
             start = reader.read(len(_FIRST_LINE))
             if start == _FIRST_LINE:
                 values = _read(self, reader)
@@ -331,6 +333,19 @@ def _check_after_command(
 
 
 # ---- snapshots ----
+
+
+@contextmanager
+def _collector_paused() -> Iterator[None]:
+    """Pause the garbage collector. It would scan the state many times, and stop all threads."""
+    was_enabled = gc.isenabled()
+    if was_enabled:  # or else another node of this process may be about to enable it
+        gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class _Lines(list[bytes]):

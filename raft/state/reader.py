@@ -72,6 +72,14 @@ class Reader:
         """Complete the values, all of which are in `root`. Raise `ValueError` if data is lost."""
         if self._unfinished:
             raise ValueError("the data is incomplete")
+        self._fill_dicts()
+        if self._has_unknown:  # that is harmless only inside a discarded field
+            try:
+                check_storable(self._schema, root, name)
+            except TypeError as error:
+                raise ValueError(str(error)) from None
+
+    def _fill_dicts(self) -> None:
         for target, items in self._dict_items:
             size = len(target) + len(items) // 2
             update = dict.update if type(target) is Counter else type(target).update
@@ -81,11 +89,7 @@ class Reader:
                     f"two keys of the class {type(items[0]).__name__} have become equal, so a dict"
                     " would lose an item. Keep the fields or members in which they differ"
                 )
-        if self._has_unknown:  # that is harmless only inside a discarded field
-            try:
-                check_storable(self._schema, root, name)
-            except TypeError as error:
-                raise ValueError(str(error)) from None
+        self._dict_items.clear()
 
     def _scalar(self, tag: str, items: list[Any]) -> Any:
         return SCALARS[tag].load(*items)
@@ -109,6 +113,8 @@ class Reader:
             container.extend(items)
         elif items:
             self._dict_items.append((container, items))
+            if len(self._dict_items) == 1 and JSON_TYPES.issuperset(map(type, items[::2])):
+                self._fill_dicts()  # these keys are complete, so the list need not be kept
 
     def _set_fields(self, record: object, class_name: str, trees: dict[str, Any]) -> None:
         # Even a discarded value is read, because a `ref` elsewhere may repeat a part of it.

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raft import ExactlyOnce, SnapshotError
+from examples.kv.tour import free_address
+from raft import Config, ExactlyOnce, SnapshotError, open_node
 from raft.endpoint import Endpoint
 from raft.state import StateMachine, command, query
 from raft.testing import Cluster
@@ -104,6 +105,26 @@ def test_a_slow_digest_is_computed_only_on_request(monkeypatch):
 
         index = node.last_index()
         assert tuple(node.compare_replicas()) == (index + 1, (), ())
+
+
+@pytest.mark.slow
+def test_a_conversion_is_rehearsed_before_it_takes_the_state_over(tmp_path):
+    class Converting(Notes):
+        def restore(self, reader):
+            super().restore(reader)
+            self.notes["all"] = set(self.notes)
+
+    def start(kind, release):
+        return open_node(tmp_path, kind(), "n1", members, config=Config(release=release))
+
+    members = {"n1": free_address()}
+    with start(Notes, "a") as node:
+        Notes.connect(node).put("a", "b")
+
+    with pytest.raises(SnapshotError, match="set cannot be stored"):
+        start(Converting, "b")
+    with start(Notes, "c") as node:
+        assert Notes.connect(node).get("a") == "b"
 
 
 def run_python(folder, *arguments):

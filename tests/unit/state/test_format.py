@@ -1,5 +1,6 @@
 """The released format, and input that is not in it. Never change the vectors."""
 
+import gc
 import json
 import random
 import re
@@ -68,6 +69,7 @@ def test_a_snapshot_that_lacks_its_last_lines_is_refused():
     for count in range(2, len(lines)):
         with pytest.raises(ValueError, match="incomplete"):
             restored(Graph(), b"".join(lines[:count]))
+    assert gc.isenabled()
 
 
 MALFORMED = [

@@ -56,7 +56,7 @@ BUGS = {
         "else [tag.replace('Counter', 'dict')]",
     ),
     "a long dict changes its order": (
-        reader.Reader.finish,
+        reader.Reader._fill_dicts,
         "self._dict_items:",
         "self._dict_items[::-1]:",
     ),
