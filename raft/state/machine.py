@@ -211,7 +211,8 @@ class Method(Generic[_P, _R]):
         if self._role == _COMMAND and machine._raft_status.has_node:
             raise TypeError(
                 "a node runs this machine, and a direct call would not be replicated. Call"
-                f" {type(machine).__name__}.connect(node).{self._name}(...) instead"
+                f" {type(machine).__name__}.connect(node).{self._name}(...) instead. In"
+                " `restore`, call a method without @command"
             )
         # Copy the arguments and the result as a node does, so that a unit test shows the same.
         operation = _define(type(machine)).operations[self._name]
@@ -280,6 +281,8 @@ def _marked_methods(kind: type) -> Iterator[tuple[str, Method[..., Any]]]:
                 f"{kind.__name__}.{name}: @command or @query must be the topmost decorator, and"
                 " cannot mark a property"
             )
+        elif any(isinstance(vars(base).get(name), Method) for base in kind.__mro__):
+            raise DefinitionError(f"{kind.__name__}.{name} overrides a marked method. Mark it too")
 
 
 _define: Callable[[type], _Definition] = cache(_Definition)

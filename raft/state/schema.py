@@ -12,7 +12,7 @@ from dataclasses import MISSING, Field, InitVar, fields, is_dataclass
 from enum import Enum, Flag
 from functools import cached_property
 from types import MemberDescriptorType, UnionType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from raft.errors import RaftError
 from raft.state.values import BUILT_IN_TYPES, CONTAINERS, built_in_tag, refusal
@@ -132,6 +132,14 @@ class Schema:
             self._plain_fields[kind] = tuple(self.fields[kind])
         for name, field in self.fields[kind].items():
             self.add(annotations[name], f"{kind.__name__}.{name}")
+            if kind is self.root and Final in (
+                annotations[name],
+                typing.get_origin(annotations[name]),
+            ):
+                raise DefinitionError(
+                    f"{kind.__name__}.{name} is a field in spite of Final, so a restore would bring"
+                    " its old value back. Use ClassVar"
+                )
             if is_dataclass(field.default):
                 self.default_ids.add(id(field.default))
 
@@ -176,7 +184,7 @@ def describe_undeclared(kind: type, name: str) -> str:
     """Return the refusal of an attribute that is not a field."""
     return (
         f"{kind.__name__}.{name} would not be saved. Declare it as a field of the @dataclass, with"
-        " an annotation"
+        " an annotation. If it is a constant, a logger or a lock, make it a ClassVar"
     )
 
 
@@ -205,11 +213,10 @@ def _check_dataclass(kind: Any, annotations: dict[str, Any]) -> None:
         is_declared = name in field_names or annotation is ClassVar or type(annotation) is InitVar
         if is_declared or name.startswith(_INTERNAL_PREFIXES):
             continue
+        if name in annotations and "__dataclass_fields__" not in vars(kind):
+            raise DefinitionError(f"{kind.__name__} needs the decorator @dataclass, like its base")
         if isinstance(value, cached_property):
             raise DefinitionError(f"{kind.__name__}.{name} would not be saved. Use @property")
         is_code = callable(value) or hasattr(type(value), "__get__")
         if isinstance(value, MemberDescriptorType) or not (is_code or is_constant(value)):
-            raise DefinitionError(
-                f"{describe_undeclared(kind, name)}. If no command changes it, annotate it with"
-                " ClassVar instead"
-            )
+            raise DefinitionError(describe_undeclared(kind, name))

@@ -120,6 +120,7 @@ _ALTERNATIVES = {
     "defaultdict": "A query that reads it would change one server. Use Counter or dict.setdefault",
     "dict": "Use a plain dict",
     "tuple": "Use a plain tuple, or a @dataclass(frozen=True)",
+    "property": "Give the field another name than the property, such as one with an underscore",
     "bytearray": "Use bytes",
     "PurePath": "Use a str",
     "Flag": "Use an int, or a list of the members of an Enum",

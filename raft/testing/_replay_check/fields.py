@@ -24,6 +24,7 @@ from typing import Any
 from raft.interfaces import FSM, PartsFSM, fsm_layers
 from raft.sessions import ExactlyOnce
 from raft.testing.determinism import with_newest_rules
+from raft.util.machine_status import status_of
 
 _MAX_DEPTH = 12  # also ends the walk through objects that refer to each other
 _MAX_PATH_LENGTH = 4
@@ -40,6 +41,7 @@ def application_of(fsm: FSM) -> FSM:
 
 def load(fsm: FSM, snapshot: bytes) -> FSM:
     """Restore a snapshot into `fsm`, and return it."""
+    status_of(fsm).has_node = True  # so that it refuses what it would refuse on a node
     fsm.restore(io.BufferedReader(io.BytesIO(snapshot)))
     return with_newest_rules(fsm)
 
@@ -152,7 +154,7 @@ class LostFields:
             if is_changed and (name not in after or fingerprint(after[name]) == empty):
                 yield (
                     f"`snapshot` and `restore` forget the field `{name}`. Save and load it. If it"
-                    " is only a cache or a statistic, reset it in `restore`"
+                    ' may be lost, put "cache" into its name'
                 )
 
 

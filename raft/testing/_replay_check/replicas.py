@@ -187,9 +187,9 @@ class _Replicas:
             is_state = plain.get(path) == late.get(path)  # and not, for example, a duration
             if is_state and value not in (before_command.get(path), restored.get(path)):
                 yield _Finding(
-                    f"a command changes `{path}` of {type(saved).__name__}, but `snapshot` and"
-                    " `restore` do not bring all of it back, so a restart or a deployment loses"
-                    ' data. Save and load it. If it may be lost, put "cache" into its name',
+                    f"a command changes `{path}` of {type(saved).__name__}, which differs after"
+                    " `snapshot` and `restore`, so a restart or a deployment may lose data. Save"
+                    ' and load all of it. If the difference is harmless, put "cache" into its name',
                     is_warning=True,
                 )
 
@@ -212,7 +212,7 @@ class _Replicas:
         names = ", ".join(f"`{name}`" for name in self._changed)
         cause = f"`snapshot` and `restore` forget or change {names or 'a field'}"
         if self._is_dataclass:
-            cause = "a command uses a global object, or compares constants with `is`"
+            cause = "a command stores a global list or dict without copying it, or uses `is`"
         return f"a server that has restarted {problem}. Likely cause: {cause}"
 
 

@@ -356,3 +356,14 @@ def test_a_wrong_value_is_refused(monkeypatch):
 
     with pytest.raises(InvalidConfigError, match="must be 1 or 0"):
         use(Blog)
+
+
+def test_a_restore_that_calls_a_command_fails_as_it_would_on_a_node():
+    class Paying(Bank):
+        def restore(self, reader):
+            super().restore(reader)
+            self.pay(1)
+
+    bank = checked(lambda _: Paying())
+    with pytest.raises(NotDeterministicError, match="a method without @command"), bank as node:
+        Bank.connect(node).pay(1)

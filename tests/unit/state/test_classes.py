@@ -61,6 +61,13 @@ ROWS = "rows: list[Row] = field(default_factory=list)"
         ("@command\ndef buy(self, at=datetime(1, 1, 1, 0, 0, 0, 7)): pass", "", "`at`.*self.now"),
         ("@functools.cache\n@query\ndef sold(self): pass", "", "Shop.sold.* topmost"),
         ("@property\n@query\ndef sold(self): pass", "", "Shop.sold.* a property"),
+        ("LIMIT: Final[int] = 3", "", "Shop.LIMIT .* Use ClassVar"),
+        (ROWS, row("pass", name="A") + "class Row(A): n: int = 0", "Row needs the decorator"),
+        (
+            "def buy(self): pass",
+            row("buy = command(id)", "", "StateMachine(StateMachine)"),
+            "Mark it",
+        ),
         ("orders = []", "", "Shop.orders would not be saved.* ClassVar"),
         ("ids = itertools.count()", "", "Shop.ids would not be saved"),
         ("settings = Row()", row("n: int = 0"), "Shop.settings would not be saved"),
