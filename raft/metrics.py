@@ -199,6 +199,8 @@ METRICS: Mapping[str, Metric] = {
     # The remaining metrics do not exist in hashicorp/raft.
     "raft.role": _gauge("the node's role: 0 follower, 1 candidate, 2 leader, 3 shut down"),
     "raft.halted": _counter("times that an error halted this node"),
+    "raft.takesWrites": _gauge("1 on the leader while the cluster takes writes, otherwise 0"),
+    "raft.failureTolerance": _gauge("on the leader, how many more servers may fail; otherwise 0"),
     "raft.leaderKnown": _gauge("1 if this node knows a leader, otherwise 0"),
     "raft.certificate.secondsLeft": _gauge(
         "seconds until this server's certificate or revocation list expires"

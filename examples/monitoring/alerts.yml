@@ -2,6 +2,13 @@
 groups:
   - name: raft
     rules:
+      - alert: RaftNoWrites  # whatever the cause, even if every server is down
+        expr: count by (job) (up{job="raft"}) unless max by (job) (raft_takes_writes) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Cluster {{ $labels.job }} takes no writes. `raft doctor` says why."
+
       - alert: RaftNoLeader
         expr: max by (job) (raft_leader_known) == 0
         for: 1m
@@ -76,6 +83,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node_id }} has seen two results of one command. `raft doctor` names the entry."
+
+      - alert: RaftBackupOld  # for daily backups; a new cluster has 26 hours for its first
+        expr: >
+          min by (job) (raft_backup_age_seconds) > 26 * 3600
+          or count by (job) (raft_term and raft_term offset 26h) unless count by (job) (raft_backup_age_seconds)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.job }} has had no backup for 26 hours. Check the job that runs `raft backup`."
 
       - alert: RaftCertificateEnds
         expr: raft_certificate_seconds_left < 14 * 86400

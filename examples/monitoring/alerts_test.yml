@@ -125,3 +125,36 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raft, instance: a, node_id: n1}
             exp_annotations: {summary: "The certificate of n1, or its list of revoked ones, ends in 1d 0h 0m 0s. Renew it."}
+
+  - name: writes stop although there is a leader, and later no server answers
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raft", instance="a"}', values: 1x10 0x20}
+      - {series: 'raft_takes_writes{job="raft", instance="a", node_id="n1"}', values: 1 0 1 1 1 0x5}
+      - {series: 'raft_takes_writes{job="raft", instance="b", node_id="n2"}', values: 0x10}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: RaftNoWrites, exp_alerts: []}
+      - {eval_time: 4m, alertname: RaftNoWrites, exp_alerts: []}
+      - eval_time: 7m
+        alertname: RaftNoWrites
+        exp_alerts: &no_writes
+          - exp_labels: {severity: critical, job: raft}
+            exp_annotations: {summary: "Cluster raft takes no writes. `raft doctor` says why."}
+      - {eval_time: 25m, alertname: RaftNoWrites, exp_alerts: *no_writes}
+
+  - name: one cluster has an old backup, one has none, and one a new one
+    interval: 4m
+    input_series:
+      - {series: 'raft_backup_age_seconds{job="old"}', values: 0+240x410}
+      - {series: 'raft_term{job="never"}', values: 1x410}
+      - {series: 'raft_term{job="new"}', values: 1x410}
+      - {series: 'raft_backup_age_seconds{job="new"}', values: 60x410}
+    alert_rule_test:
+      - {eval_time: 25h, alertname: RaftBackupOld, exp_alerts: []}
+      - eval_time: 27h
+        alertname: RaftBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning, job: old}
+            exp_annotations: {summary: "Cluster old has had no backup for 26 hours. Check the job that runs `raft backup`."}
+          - exp_labels: {severity: warning, job: never}
+            exp_annotations: {summary: "Cluster never has had no backup for 26 hours. Check the job that runs `raft backup`."}

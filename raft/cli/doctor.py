@@ -24,11 +24,12 @@ from raft.cli.admin import (
     check_node_reachable,
     format_write_latency,
 )
+from raft.cli.cluster_output import format_findings, view_as_json
 from raft.client import RaftClient
-from raft.encoding.sql_control import MIGRATION_FAILURE
-from raft.engine.diagnostics.explain import BACKUP_OVERDUE
 from raft.errors import RaftError
-from raft.service.operations import advise_on_socket, describe_releases, wait_for
+from raft.service.cluster_view import ClusterView, ask_leader
+from raft.service.findings import Finding, merge_findings
+from raft.service.operations import advise_on_socket, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.inspection import diagnose_functions
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
@@ -40,22 +41,19 @@ _QUERY_TIMEOUT = 1.0  # seconds to wait for each query about durable functions
 _SLOW_WRITE_THRESHOLD = 0.5
 _MIN_FAULT_TOLERANT_VOTERS = 3  # the fewest voters that can tolerate one failure
 _MAX_CLOCK_SKEW = 5.0  # seconds of clock skew tolerated between servers
-_OF_THE_CLUSTER = (BACKUP_OVERDUE, MIGRATION_FAILURE)  # findings that all servers report alike
 
 
 class NodeReport(NamedTuple):
     """Diagnostics collected from one node. Empty `stats` means that the node did not respond."""
 
     id: str
-    troubles: list[str]
+    troubles: list[str]  # those that the node does not report itself
     stats: dict[str, str] = {}  # noqa: RUF012 - never mutated
     leader: ServerID = ""
     peers: Sequence[Peer] = ()
     clock_offset: float = 0.0  # seconds by which the node's wall clock is ahead of the local clock
     timeouts: tuple[float, float] = (0.0, 0.0)  # heartbeat_timeout and election_timeout
-    # Problems reported by this node's leader, if it was queried.
-    leader_problems: Sequence[str] | None = None
-    voters: int = 0  # number of voters in the node's configuration
+    view: ClusterView | None = None
     function_problems: Sequence[str] = ()  # from replicated state, so the same on all nodes
 
     def is_leader(self) -> bool:
@@ -66,45 +64,51 @@ class NodeReport(NamedTuple):
 def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Check the cluster's health, diagnose problems and suggest fixes."""
     with ThreadPoolExecutor(len(options.sockets)) as threads:
-        views = list(threads.map(_collect_report, options.sockets))
-    leader = next((view for view in views if view.leader), None)
-    problems = [(view.id, trouble) for view in views for trouble in view.troubles]
-    asked = next((view for view in views if view.leader_problems is not None), None)
-    if asked is not None and not any(view.is_leader() for view in views):
-        # Skip problems that the leader only relays from nodes that were queried directly.
-        relayed_prefixes = tuple(f"{view.id} says: " for view in views if view.stats)
-        more = [
-            trouble
-            for trouble in asked.leader_problems or ()
-            if not trouble.startswith(relayed_prefixes)
-        ]
-        problems += [(asked.leader, trouble) for trouble in more]
-    common = dict.fromkeys(("", text) for _, text in problems if text.startswith(_OF_THE_CLUSTER))
-    problems = [*(each for each in problems if not each[1].startswith(_OF_THE_CLUSTER)), *common]
-    problems += [("", trouble) for trouble in compare([view for view in views if view.stats])]
-    of_functions = next((view.function_problems for view in views if view.function_problems), ())
-    problems += [("", trouble) for trouble in of_functions]
-    own = views[0].id if len(views) == 1 else ""
-    lines = [one_line(text if who in ("", own) else f"{who}: {text}") for who, text in problems]
-    if leader is not None:
-        lines.insert(0, f"{leader.leader} leads in term {leader.stats['term']}.")
-        if releases := leader.stats.get("releases"):
-            lines.insert(1, one_line(f"Releases: {releases}."))
-        if not problems:
-            lines.append("Nothing is wrong, as far as is known here.")
-            if leader.voters < _MIN_FAULT_TOLERANT_VOTERS:
-                lines.append("But if one server fails, no command works. Three servers are safe.")
-        if asked is None and not any(view.is_leader() for view in views):
-            lines.append(f"The leader knows more: run this on the host of {leader.leader}, too.")
+        reports = list(threads.map(_collect_report, options.sockets))
+    views = [each.view for each in reports if each.view]
+    view = max(views, key=lambda i: (i.of_leader is not None, bool(i.leader)), default=None)
+    problems = _collect_problems(reports, view)
+    findings = view.findings(problems) if view else merge_findings(problems, ())
+    lines = [*(_summarize(view, findings) if view else ()), *format_findings(findings)]
     data = {
-        "leader": leader.leader if leader is not None else None,
+        "leader": (view and view.leader) or None,
         "troubles": [{"server": who or None, "text": text} for who, text in problems],
+        **view_as_json(view, findings),
     }
-    if leader is not None:
-        status = EXIT_UNHEALTHY if problems else EXIT_OK
-    else:
-        status = EXIT_NO_LEADER if any(view.stats for view in views) else EXIT_FAILED
-    return CommandResult("\n".join(lines), data, status)
+    status = _exit_status(view, bool(problems))
+    return CommandResult("\n".join(lines).strip(), data, status, has_warning=bool(findings))
+
+
+def _collect_problems(reports: list[NodeReport], view: ClusterView | None) -> list[tuple[str, str]]:
+    """Return each problem after the server that reports it, or after "" for the whole cluster."""
+    others = [each.view.own for each in reports if each.view and each.view is not view]
+    of_functions = next((each.function_problems for each in reports if each.function_problems), ())
+    of_cluster = *compare([each for each in reports if each.stats]), *of_functions
+    return [
+        *(view.troubles(others) if view else ()),
+        *((each.id, text) for each in reports for text in each.troubles),
+        *(("", text) for text in of_cluster),
+    ]
+
+
+def _summarize(view: ClusterView, findings: list[Finding]) -> Iterator[str]:
+    yield one_line(view.headline(findings))
+    if view.leader:
+        yield f"{view.leader} leads in term {view.own.stats['term']}."
+        if all(each.is_forecast for each in findings) and view.takes_writes is not False:
+            yield "Nothing is wrong, as far as is known here."
+            if len(view.members.voters()) < _MIN_FAULT_TOLERANT_VOTERS:
+                yield "But if one server fails, no command works. Three servers are safe."
+        if view.of_leader is None:
+            yield f"The leader knows more: run this on the host of {view.leader}, too."
+
+
+def _exit_status(view: ClusterView | None, has_problems: bool) -> int:
+    if view is None:
+        return EXIT_FAILED
+    if not view.leader:
+        return EXIT_NO_LEADER
+    return EXIT_UNHEALTHY if has_problems or view.takes_writes is False else EXIT_OK
 
 
 def _is_voter(peer: Peer) -> bool:
@@ -123,26 +127,19 @@ def _collect_report(address: str) -> NodeReport:
                 lambda: int(client.stats()["term"]) > int(before["term"]) + 1, _SAMPLE_INTERVAL
             )
             stats, clock = client.stats(), time.time()
-            peers, leader = client.peers(), client.leader_with_id()[1]
-            settings, voters = client.reloadable_config(), client.get_configuration().voters()
-            troubles = [*client.explain(), *_check_progress(before, stats, peers)]
-            of_leader: Sequence[str] | None = None
-            if leader == stats["server_id"]:
+            view, settings = ClusterView(client, ask_leader(client)), client.reloadable_config()
+            peers, leader = view.own.peers, view.leader
+            troubles = list(_check_progress(before, stats, peers))
+            if leader == view.own.id:
                 troubles += _check_write_latency(client)
-            elif leader:
-                # The leader may be unreachable from this node.
-                with suppress(RaftError, TimeoutError):
-                    of_leader = client.explain(of_leader=True)
-            stats["releases"] = describe_releases(client, stats)
             of_functions = _check_functions(client, stats) if leader else []
     except (RaftError, TimeoutError) as error:
         return NodeReport(address, [f"{advise_on_socket(error)}."])
     ahead = float(stats["wall_clock"]) - clock
     timeouts = settings.heartbeat_timeout, settings.election_timeout
-    report = NodeReport(
-        stats["server_id"], troubles, stats, leader, peers, ahead, timeouts, of_leader, len(voters)
+    return NodeReport(
+        view.own.id, troubles, stats, leader, peers, ahead, timeouts, view, of_functions
     )
-    return report._replace(function_problems=of_functions)
 
 
 def _check_functions(client: RaftClient, stats: dict[str, str]) -> list[str]:
@@ -183,10 +180,10 @@ def _check_progress(
             )
 
 
-def compare(views: Sequence[NodeReport]) -> Iterator[str]:
+def compare(nodes: Sequence[NodeReport]) -> Iterator[str]:
     """Yield problems found by comparing nodes, such as two leaders or clock skew."""
     leaders = sorted(
-        (view for view in views if view.is_leader()), key=lambda v: int(v.stats["term"])
+        (node for node in nodes if node.is_leader()), key=lambda v: int(v.stats["term"])
     )
     for old, new in pairwise(leaders):
         if old.stats["cluster_id"] == new.stats["cluster_id"]:
@@ -194,23 +191,23 @@ def compare(views: Sequence[NodeReport]) -> Iterator[str]:
                 f"{old.id} and {new.id} both claim to lead. {new.id} has the later term. {old.id}"
                 " cannot commit, and will step down when it detects that it has no quorum."
             )
-    running = {view.id for view in views}
-    for view in views:
-        for peer in view.peers:
+    running = {node.id for node in nodes}
+    for node in nodes:
+        for peer in node.peers:
             if peer.failures and peer.id in running:
                 yield (
-                    f"{peer.id} runs, but {view.id} does not reach it at {peer.address}. Look at"
+                    f"{peer.id} runs, but {node.id} does not reach it at {peer.address}. Look at"
                     " the network between them, firewalls included."
                 )
-    for one, other in pairwise(sorted(views, key=lambda view: view.clock_offset)):
+    for one, other in pairwise(sorted(nodes, key=lambda node: node.clock_offset)):
         if other.clock_offset - one.clock_offset > _MAX_CLOCK_SKEW:
             yield (
                 f"The clock of {other.id} is {other.clock_offset - one.clock_offset:.0f} s ahead of"
                 " that of"
                 f" {one.id}. Correct it: certificates and sessions depend on it."
             )
-    yield from _compare_timeouts(views)
-    clusters = {view.stats["cluster_id"]: view.id for view in views if view.stats["cluster_id"]}
+    yield from _compare_timeouts(nodes)
+    clusters = {node.stats["cluster_id"]: node.id for node in nodes if node.stats["cluster_id"]}
     if len(clusters) > 1:
         yield (
             f"{' and '.join(clusters.values())} belong to different clusters. One of them has a"
@@ -218,11 +215,11 @@ def compare(views: Sequence[NodeReport]) -> Iterator[str]:
         )
 
 
-def _compare_timeouts(views: Sequence[NodeReport]) -> Iterator[str]:
-    if len({view.timeouts for view in views}) > 1:
-        found = "; ".join(f"{v.id}: {v.timeouts[0]:g} and {v.timeouts[1]:g} s" for v in views)
+def _compare_timeouts(nodes: Sequence[NodeReport]) -> Iterator[str]:
+    if len({node.timeouts for node in nodes}) > 1:
+        found = "; ".join(f"{v.id}: {v.timeouts[0]:g} and {v.timeouts[1]:g} s" for v in nodes)
         # Every server accepts the longest ones, whatever its `leader_lease_timeout`.
-        heartbeat, election = map(max, zip(*(view.timeouts for view in views), strict=True))
+        heartbeat, election = map(max, zip(*(node.timeouts for node in nodes), strict=True))
         yield (
             f"heartbeat_timeout and election_timeout differ ({found}), so the servers do not agree"
             " on when a leader is missing. Use the same on all: `raft config set-all"

@@ -15,6 +15,7 @@ from statistics import median
 from typing import NamedTuple
 
 from raft.cli.admin import CommandResult
+from raft.cli.cluster_output import align
 from raft.cli.output import dump_json
 from raft.client import RaftClient
 from raft.errors import RaftError
@@ -158,9 +159,7 @@ def format_table(now: StatusSample, before: StatusSample | None) -> Iterator[str
         ("server", "address", "role", "lacks", "heard", "round trip", "")
     ]
     rows += [_row(now, server) for server in now.servers]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+    yield from align(rows)
     if now.troubles:
         yield ""
         yield from now.troubles

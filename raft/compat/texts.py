@@ -39,6 +39,18 @@ FAILING_STEP_PATTERN = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
 SNAPSHOT_FAILED = "The last snapshot of this server failed"
 """The start of a finding that a standby server looks for in its leader's header."""
 
+FINDING_SEPARATOR = "  "
+"""Separates the findings in `RPCHeader.troubles`. Versions up to 0.4.0 send only one space."""
+
+RELAYED_FINDING = re.compile(r"(.+?) (?:says|said last): (.*)")
+"""Matches the leader's finding that repeats a peer's `RPCHeader.troubles`."""
+
+# By these, `raft status`, `raft doctor` and the web page recognize the findings of other servers.
+FORECAST = "Forecast:"
+DEPLOYING = "The cluster runs release"
+STANDS_BY = "and the cluster does not. It stands by"
+BARE_QUORUM = "If one more server fails, no command works."
+
 
 def names_a_leader(rejection: str) -> bool:
     """Return True if a vote was rejected because the voter has a leader."""

@@ -15,6 +15,9 @@ from raft.types import Peer, ServerID
 class Leadership(Protocol):
     """This server's leadership during one term. Any thread may call these methods."""
 
+    write_obstacle: str
+    """Why this leader cannot commit commands, or ""."""
+
     def peer_states(self) -> tuple[Peer, ...]:
         """Return the replication state of each peer."""
 

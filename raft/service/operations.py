@@ -123,15 +123,6 @@ def check_remaining_quorum(members: Configuration, peers: Mapping[str, Peer], le
         )
 
 
-def describe_releases(client: RaftClient, stats: Mapping[str, str]) -> str:
-    """Return each server's release as the leader knows it, or else the one in a node's `stats`."""
-    known = stats.get("releases", "")
-    if known and stats["state"] == "Follower":
-        with suppress(RaftError, TimeoutError):
-            return str(client._request_status("stats", of_leader=True).get("releases", known))
-    return known
-
-
 def parse_releases(text: str) -> dict[str, dict[str, str]]:
     """Return the release and its state for each server in the statistic `releases`."""
     found = re.findall(r"(.+?) (\S+) ([a-z]+)(?:; |$)", text)

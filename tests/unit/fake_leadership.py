@@ -14,6 +14,7 @@ class FakeLeadership:
     peers: Sequence[Peer] = ()
     headers: Sequence[RPCHeader] = ()
     target: str = ""
+    write_obstacle: str = ""
 
     def peer_states(self):
         return tuple(self.peers)

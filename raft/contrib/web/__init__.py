@@ -38,7 +38,7 @@ from werkzeug.wrappers import Response
 
 from raft.client import RaftClient
 from raft.contrib.web.actions import ACTIONS, perform_action
-from raft.contrib.web.cluster import ClusterMonitor, ClusterView
+from raft.contrib.web.cluster import ClusterMonitor, PageStatus
 from raft.contrib.web.filters import FILTERS
 from raft.contrib.web.primitives import LocalReader, lock_list_context, overview_context
 from raft.contrib.web.runs import find_run, run_detail_context, run_list_context
@@ -267,7 +267,7 @@ class _AdminPage:
         function, state, wanted = (request.args.get(n, "") for n in ("function", "state", "find"))
         limit = request.args.get("most", 0, int)
 
-        def read(connection: LocalReader, cluster: ClusterView) -> dict[str, Any]:
+        def read(connection: LocalReader, cluster: PageStatus) -> dict[str, Any]:
             if wanted.strip() and (number := find_run(connection, function, wanted)):
                 abort(redirect(url_for("run", number=number), 303))
             return run_list_context(connection, cluster, function, state, limit)
@@ -286,7 +286,7 @@ class _AdminPage:
         )
 
     def _render_view(
-        self, view: str, read: Callable[[LocalReader, ClusterView], dict[str, Any]], **more: Any
+        self, view: str, read: Callable[[LocalReader, PageStatus], dict[str, Any]], **more: Any
     ) -> ResponseReturnValue:
         """Render a view with the cluster's status and the template variables returned by `read`.
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from raft.contrib.web.cluster import ClusterView
+from raft.contrib.web.cluster import PageStatus
 from raft.contrib.web.filters import format_count, truncate_line
 from raft.contrib.web.primitives import LocalReader
 from raft.shared.durable.handles import RunInfo, describe_run, dropped_change_warning, list_records
@@ -54,7 +54,7 @@ class RunView(NamedTuple):
 
 
 def run_list_context(
-    connection: LocalReader, cluster: ClusterView, function: str, state: str, limit: int
+    connection: LocalReader, cluster: PageStatus, function: str, state: str, limit: int
 ) -> dict[str, Any]:
     """Return the template variables for the list of runs.
 
@@ -81,9 +81,7 @@ def run_list_context(
     }
 
 
-def run_detail_context(
-    connection: LocalReader, cluster: ClusterView, number: int
-) -> dict[str, Any]:
+def run_detail_context(connection: LocalReader, cluster: PageStatus, number: int) -> dict[str, Any]:
     """Return the template variables for a run's detail page, or raise `RunNotFoundError`."""
     record = read_run(connection, number)
     (view,) = _build_run_views(connection, cluster, connection.query_runs("functions"), [record])
@@ -117,7 +115,7 @@ def find_run(connection: LocalReader, function: str, wanted: str) -> int:
 
 def _build_run_views(
     connection: LocalReader,
-    cluster: ClusterView,
+    cluster: PageStatus,
     functions: Mapping[str, Any],
     runs: Sequence[RunRecord],
 ) -> list[RunView]:
@@ -145,9 +143,9 @@ def _build_run_views(
                 _awaited_run(run),
                 seconds,
                 _awaited_message(run),
-                can_cancel=bool(cluster.leader) and run.state not in FINAL_STATES,
-                can_delete=bool(cluster.leader) and run.state in FINAL_STATES,
-                repeat_label=_repeat_button_label(run) if cluster.leader else "",
+                can_cancel=cluster.can_write and run.state not in FINAL_STATES,
+                can_delete=cluster.can_write and run.state in FINAL_STATES,
+                repeat_label=_repeat_button_label(run) if cluster.can_write else "",
             )
         )
     return views

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from raft.engine.core import Core
+from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.stats import seconds_until_tls_expiry
 from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
@@ -57,6 +58,9 @@ class Gauges:
         now = core.state.published()
         emit("raft.role", now.role)
         emit("raft.leaderKnown", float(bool(now.leader_id)))
+        health = assess_health(core)
+        emit("raft.takesWrites", float(health.get("obstacle") == ""))
+        emit("raft.failureTolerance", health.get("failure_tolerance", 0))
         lags = {peer.id: peer.lag for peer in core.peers() if peer.lag is not None}
         for peer, lag in (dict.fromkeys(self._lags, 0) | lags).items():
             emit("raft.replication.lag", lag, (("peer_id", peer),))

@@ -20,6 +20,7 @@ class ApplyLag:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
+        self.seconds = 0.0  # the latest measurement, which any thread may read
         self._tracked_index = NO_INDEX  # the committed entry that is being tracked
         # When tracking of the entry began, and when it was last seen waiting.
         self._tracked_since = self._seen_at = 0.0
@@ -32,4 +33,5 @@ class ApplyLag:
             self._previous_wait = self._seen_at - self._tracked_since
             self._tracked_index, self._tracked_since = committed, now
         self._seen_at = now
-        return max(self._previous_wait, now - self._tracked_since)
+        self.seconds = max(self._previous_wait, now - self._tracked_since)
+        return self.seconds

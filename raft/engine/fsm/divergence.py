@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Callable
 from functools import partial
 
+from raft.engine.fsm.timings import Timings
 from raft.engine.fsm.validation import is_comparable
 from raft.futures import AnyFuture
 from raft.interfaces import FSM
@@ -28,9 +29,9 @@ class DigestReporter:
     nothing. `raft/engine/diagnostics/divergence.py` compares the digests.
     """
 
-    def __init__(self, fsm: FSM, logger: Logger) -> None:
+    def __init__(self, fsm: FSM, logger: Logger, timings: Timings) -> None:
         self._fsm = fsm if is_comparable(fsm) else None
-        self._logger = logger
+        self._logger, self._timings = logger, timings
         self._has_reported = False
         self.on_digest: Callable[[int, bytes], None] = lambda _index, _digest: None
         # The last log index at startup. Entries up to this index that request a digest are ignored:
@@ -51,7 +52,8 @@ class DigestReporter:
         """Compute and report the digest if `log`, the entry just applied, requests one."""
         if self._fsm is None or not self._requests_digest(log):
             return
-        self._report(log.index, self._fsm.digest)
+        with self._timings.timing("digest"):
+            self._report(log.index, self._fsm.digest)
 
     def _report(self, index: int, compute: Callable[[], object]) -> None:
         """Report the digest that `compute` returns. A future's result is reported on its thread."""

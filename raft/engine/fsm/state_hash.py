@@ -17,6 +17,7 @@ from typing import Any
 
 from raft.encoding.results import IMMUTABLE_TYPES
 from raft.engine.fsm.application_locks import is_locked
+from raft.engine.fsm.timings import Timings
 from raft.engine.fsm.validation import is_comparable
 from raft.futures import AnyFuture
 from raft.interfaces import FSM, SnapshotStore, fsm_layers, take_fsm_snapshot
@@ -41,11 +42,18 @@ def are_comparable(one: int, other: int) -> bool:
 class StateHasher:
     """Hashes the state of one machine. FSM thread only."""
 
-    def __init__(self, fsm: FSM, snapshots: SnapshotStore, *, keeps_state: bool = False) -> None:
+    def __init__(
+        self,
+        fsm: FSM,
+        snapshots: SnapshotStore,
+        *,
+        keeps_state: bool = False,
+        timings: Timings | None = None,
+    ) -> None:
         """With `keeps_state`, no snapshot is taken for a stop, because it may dump a database."""
         self._digest = fsm.digest if is_comparable(fsm) else None
         *_, self._application = fsm_layers(fsm)
-        self._snapshots = snapshots
+        self._snapshots, self.timings = snapshots, timings or Timings()
         self._keeps_state = keeps_state
         # A state machine may rely on one snapshot being released before it is asked for the next.
         self.is_taking_snapshot: Callable[[], bool] = lambda: False
@@ -69,7 +77,8 @@ class StateHasher:
             result.set_result(value)
 
         if self._digest is not None and like >> 56 != ord(_OF_SNAPSHOT):
-            complete(self._digest)
+            with self.timings.timing("digest"):
+                complete(self._digest)
         elif self.is_taking_snapshot():
             result.set_result(BUSY)
         else:

@@ -27,7 +27,7 @@ from raft.errors import (
     describe_error,
 )
 from raft.futures import Future, FutureHost, SnapshotFuture
-from raft.interfaces import SnapshotStore
+from raft.interfaces import SnapshotSink, SnapshotStore
 from raft.metrics import count, measure
 from raft.runtime import random_timeout
 from raft.types import NO_INDEX, SnapshotMeta
@@ -314,12 +314,12 @@ class Snapshotter:
         last, configuration = view.last, view.configuration
         meta = SnapshotMeta("", last.index, last.term, configuration, view.configuration_index)
         count_bytes = self._count_bytes if self._world.config.release else None
-        return write_snapshot(
-            self._snapshots,
-            meta,
-            lambda sink: persist(view.snapshot, sink, count_bytes),
-            self._world.metrics,
-        )
+
+        def fill(sink: SnapshotSink) -> None:
+            with self._fsm.timings.timing("persist"):
+                persist(view.snapshot, sink, count_bytes)
+
+        return write_snapshot(self._snapshots, meta, fill, self._world.metrics)
 
     def _count_bytes(self, count: int) -> None:
         self.written_bytes += count

@@ -186,16 +186,15 @@ def test_tcp_clients_notice_no_failing_import_no_deployment_and_no_rollback(site
 
 
 def check_tools_of_standby_node(site, n1):
-    releases = "n1 b standby; n2 a active; n3 a active"
-    printed(n1, f"releases: {releases}", "status")
-    printed(n1, f"(?s)Releases: {releases}.*switch to release b waits for 2 voters", "doctor")
+    printed(n1, r"n1 .*  b \(standby\) .*\nn2 .*  a  .*\nn3 .*  a  ", "status")
+    printed(n1, "runs release a, while n1 stands by with release b", "doctor")
     with RaftClient(n1.address) as client:
         browser = make_page(client, is_operator=lambda _: True).test_client()
 
         def shown():
             return re.findall("<dt>Release</dt><dd>(.*?)</dd>", browser.get("/").text)
 
-        n1.wait_for(lambda: shown() == ["b, standby", "a, active", "a, active"], "the page")
+        n1.wait_for(lambda: shown() == ["b (standby)", "a", "a"], "the page")
 
     path = site.folder / "saved.raft"
     advised = printed(n1, r"stands by.* on the host of n(\d)", "backup", str(path))

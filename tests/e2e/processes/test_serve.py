@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -103,11 +104,11 @@ def test_an_operator_sees_and_changes_the_cluster(services: dict[str, Host]) -> 
     other, third = (name for name in services if name != leader)
     run = services[leader].command
 
-    assert run("status").startswith(f"{leader}: Leader in term ")
-    assert f"  {other}@" in run("status")
+    assert f"\n{leader}: Leader in term " in run("status")
+    assert re.search(rf"\n{other} +\S+ +follower +yes ", run("status"))
     assert "there is no server 'n9': the members are" in run("transfer", "n9")
     assert services[other].command("demote", other) == f"{other} has no vote\n"  # by the leader
-    address = re.search(rf"{other}@(\S+):NONVOTER", run("status"))
+    address = re.search(rf"\n{other} +(\S+) +\w+ +no ", run("status"))
     assert address is not None
     assert run("remove", other).startswith(f"{other} is removed")
     assert f"{other} is not a member" in services[other].command("status")
@@ -152,7 +153,7 @@ def test_a_server_without_a_cluster_says_what_it_waits_for(tmp_path: Path) -> No
                     lambda reason=reason, client=client: reason in client.stats()["waits_for"],
                     what=reason,
                 )
-            said = service.command("status").splitlines()[1]
+            said = json.loads(service.command("status", "--json"))["troubles"][0]
             assert f"It waits for {reason}" in said
             assert said.endswith(advice)
         finally:

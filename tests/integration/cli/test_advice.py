@@ -148,8 +148,8 @@ class Message:
 
 
 def message(hosts, host, words, command="raft doctor"):
-    """Repeat a command until a line of its output has `words`, and return that line."""
-    lines = hosts.read(host, words, command).splitlines()
+    """Repeat a command until a line of its output has `words`, and return it with its steps."""
+    lines = re.sub(r"\n  \d+\. ", " ", hosts.read(host, words, command)).splitlines()
     return Message(hosts, host, next(line for line in lines if words in line))
 
 

@@ -1,5 +1,7 @@
 """Test that `raft ping` and the log keep a deployment from going wrong."""
 
+import re
+
 import pytest
 
 from raft import Config
@@ -18,7 +20,7 @@ def deploy(hosts, release, *names):
 def test_ping_fails_until_a_broken_snapshot_is_fixed_under_the_old_name(hosts):
     hosts.form()
     deploy(hosts, "a", "n1", "n2", "n3")
-    hosts.read("n3", "n1 a active; n2 a active; n3 a active", "raft status")
+    hosts.until("n3", "raft status --json", lambda _, text: text.count('"active"') == 3)
     hosts.nodes["n3"]._core.fsm_layers[-1].snapshot = lambda: 1 / 0
     deploy(hosts, "b", "n1")
     hosts.succeed("n1", "raft ping")
@@ -30,7 +32,7 @@ def test_ping_fails_until_a_broken_snapshot_is_fixed_under_the_old_name(hosts):
     deploy(hosts, "a", "n3")
 
     hosts.succeed("n2", "raft ping")
-    hosts.read("n2", "n2 b active", "raft status")
+    hosts.until("n2", "raft status", lambda _, text: re.search(r"\nn2 .*  b  ", text))
 
 
 def test_a_node_warns_if_it_ignores_the_variable(tmp_path, monkeypatch, caplog):

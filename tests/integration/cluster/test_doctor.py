@@ -67,6 +67,7 @@ def test_a_healthy_cluster(doctor: Doctor) -> None:
 
         assert doctor(leader.node) == (
             EXIT_OK,
+            "The cluster is up and takes writes. One server may fail.\n"
             f"{leader.id} leads in term {leader.node.current_term()}.\n"
             "Nothing is wrong, as far as is known here.\n",
         )
@@ -151,9 +152,8 @@ def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
     status, said = doctor(nodes["n1"])
 
     assert status == EXIT_NO_LEADER
-    assert said.startswith(
-        "No leader is known here, so no command works on this host.\nn1 got 1 of 3 votes"
-    )
+    assert said.startswith("The cluster is down, as seen from this host")
+    assert "no command works on this host.\n\nn1 got 1 of 3 votes" in said
     assert said.count("Nothing listens there: start its service.") == 2
 
 
@@ -352,10 +352,46 @@ def test_the_sockets_may_stand_before_the_command(
     assert main(["--socket", sockets[0], "--socket", sockets[1], "doctor"]) == EXIT_FAILED
 
     said = capsys.readouterr().out
-    assert all(f"{each}: no node serves" in said for each in sockets)
+    assert all(f"no node serves {each}" in said for each in sockets)
 
 
 def test_a_node_that_does_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", 0.1)
 
     assert main(["doctor", "--socket", f"unix://{tmp_path}/raft.sock"]) == EXIT_FAILED
+
+
+@pytest.mark.slow
+def test_a_forecast_is_shown_on_every_host_and_changes_no_status(
+    doctor: Doctor, tmp_path: Path
+) -> None:
+    with Cluster(3) as cluster:
+        leader, (slow, other) = cluster.leader(), cluster.followers()
+        slow.node.call(b"x", ANSWER)
+        slow.node.snapshot().result(ANSWER)
+        seconds = slow.node._core.fsm.timings.seconds
+        assert seconds["snapshot"] > 0 < seconds["persist"]
+        seconds["snapshot"] = 99.0
+
+        def is_shown() -> bool:
+            status, said = doctor(other.node)
+            return status == EXIT_OK and f"{slow.id}: Forecast: `snapshot` took 99.0 s" in said
+
+        with Endpoint(leader.node, f"unix://{tmp_path}/leader.sock"):
+            wait_for(is_shown)
+
+
+def test_a_sole_server_is_not_ready_during_its_replay() -> None:
+    PoorFSM.is_free.set()
+    with Cluster(1, make_fsm=PoorFSM) as cluster:
+        member = cluster.leader()
+        member.node.call(b"wait", ANSWER)
+        cluster.stop(member)
+        PoorFSM.is_free.clear()
+        try:
+            node = cluster.restart(member).node
+            node.wait_for_leader(ANSWER)
+            assert not node.is_ready()
+        finally:
+            PoorFSM.is_free.set()
+        wait_for(node.is_ready)

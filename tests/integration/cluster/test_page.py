@@ -118,7 +118,7 @@ def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: 
         assert f"{other.id} is now a non-voter." in press(visitor, "demote", id=other.id)
 
         cluster.stop(other)  # only the leader notices
-        cluster.wait_for(lambda: f"{leader.id} reports: {other.id} " in visitor.get("/").text)
+        cluster.wait_for(lambda: f"{other.id} has been missing" in visitor.get("/").text)
         assert "Promote" not in visitor.get("/").text
 
 
@@ -130,7 +130,7 @@ def test_a_host_that_cannot_ask_the_leader_offers_no_change(
     with Endpoint(cluster.followers()[0].node, address), RaftClient(address) as client:
         page = log_in(make_page(client, token=TOKEN).test_client())
 
-    assert "<h1>The cluster is up" in page
+    assert "it is unknown here whether the cluster takes writes.</h1>" in page
     assert "This host cannot query the leader" in page
     assert re.findall('action="/do/(.*?)"', page) == ["snapshot"]
 

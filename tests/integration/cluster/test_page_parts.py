@@ -163,7 +163,7 @@ def test_a_ready_run_says_what_it_lacks(visitor: FlaskClient, shared: Shared) ->
     other = shared.durable(lambda: None, name="other")
     first, second = single.start(), single.start()
     assert "No worker is running this function" in read(visitor, first)
-    assert "The cluster is up, but needs attention." in read(visitor, "/")
+    assert "The cluster is up and takes writes, but needs attention." in read(visitor, "/")
 
     with shared.work(1), ExitStack() as ending:
         ending.callback(go_on.set)
@@ -444,4 +444,5 @@ def test_a_full_disk_of_the_leader_is_the_heading(
     always = property(lambda _: True, lambda *_: None)
     monkeypatch.setattr(type(cluster.leader().node._core.disk), "is_full", always, raising=False)
 
-    assert "has a leader, but its disk is too full to accept writes." in read(visitor, "/")
+    heading = "The cluster takes no writes, because the disk of n1 is almost full"
+    cluster.wait_for(lambda: heading in read(visitor, "/"))

@@ -157,7 +157,7 @@ def test_the_cluster_switches_at_the_second_of_three_hosts():
         site.roll_out("b", [n1])
         assert site.write(n1) == "a"
         leader = site.cluster.leader()
-        wait_for(lambda: "release b waits for 2 voters that run it, and has 1" in findings(leader))
+        wait_for(lambda: "stands by with release b. Finish the deployment" in findings(leader))
         assert n1.node.stats().items() >= {"release": "b", "release_state": "standby"}.items()
         assert leader.node.stats()["releases"] == "n1 b standby; n2 a active; n3 a active"
 

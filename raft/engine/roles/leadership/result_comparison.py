@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from itertools import combinations
 
@@ -40,7 +41,7 @@ class ResultComparison:
         self._pause = _MIN_PAUSE
         self._agreeing: Reports = {}  # each peer's latest report that showed no difference
         self._situation: object = None
-        core.result_finding = ""
+        core.result_finding, core.disputing_servers = "", ()
 
     def on_tick(self, now: float, *, is_refused: bool) -> None:
         """Look at the latest report of each server, and append a barrier if one is due."""
@@ -127,6 +128,9 @@ class ResultComparison:
     def _publish(self, entry: int, marks: dict[ServerID, int]) -> None:
         core = self._core
         finding = _describe(entry, marks, core.features.release.is_used) if entry else ""
+        counts = Counter(marks.values())
+        odd = [i for i, mark in marks.items() if 2 * counts[mark] <= len(marks)]
+        core.disputing_servers = tuple(odd or marks)
         before, core.result_finding = core.result_finding, finding
         if entry and core.result_finding != before:
             core.logger.error("%s", core.result_finding)
@@ -156,8 +160,9 @@ def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> st
         f" has its own in before-switch/disputed-{entry}.raft, which lacks the later writes."
     )
     return (
-        f"Entry {entry} had one result on {servers}, so their states seem to differ. They run"
-        f" different code, or `apply` is not deterministic: `raft log {entry}` shows the command."
+        f"Entry {entry} had one result on {servers}, so their states seem to differ. Check"
+        " whether they run different code, or `apply` is not deterministic:"
+        f" `raft log {entry}` shows the command."
         f" {REPAIR_ADVICE}{after_switch if uses_releases else ''} If only the results differ, as by"
         " a host name, give the state machine a `digest` method. `raft accept-results` ends this"
         " finding, and changes no state."

@@ -1,0 +1,56 @@
+"""Forecasts: warnings that the state is outgrowing its machine, before any request fails.
+
+A forecast is no problem yet. So `Raft.explain` omits it, and it changes no exit status.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raft.compat.texts import FORECAST
+from raft.engine.core import Core
+from raft.util.machine_status import WithStatus
+
+_VIEW_TIMEOUT = 5.0  # seconds, as in the manual's views. `call` and `query` wait twice as long
+_WARNING_FRACTION = 0.5  # of a limit
+_MIN_SECONDS = 0.25  # a busy machine may delay any call this long
+_PROCESS_START_SECONDS = 1.0
+# The snapshots and restores for which the host that completes a switch waits, one after another.
+_SWITCH_STEPS, _REHEARSAL_STEPS = 5, 4
+_ON_DISK_ADVICE = "If the state keeps growing, move it to a SQLiteFSM (`raft help sqlite`)."
+_PIECES_ADVICE = "Write the state in pieces, in `persist` (`raft help state-machines`)."
+_DIGEST_ADVICE = "Hash the state in pieces on another thread (`raft help state-machines`)."
+
+
+def forecasts(core: Core) -> Iterator[str]:
+    """Yield this server's forecasts. Thread-safe and lock-free."""
+    timings, timeout = core.fsm.timings, core.config.heartbeat_timeout
+    is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
+    is_in_memory = core.fsm.persistent is None
+    way_out = f" {_ON_DISK_ADVICE}" if is_in_memory else ""
+    for method in ("snapshot", "persist", "digest"):
+        seconds = timings.seconds[method]
+        # A hand-written method is usually one long call such as `json.dumps`, which holds the GIL.
+        # The others work in pieces, so for them only an observed stall counts.
+        is_one_call = is_in_memory and not is_dataclass and method != "persist"
+        stall = seconds if is_one_call else timings.stalls[method]
+        start = f"{FORECAST} `{method}` took {max(seconds, stall):.1f} s"
+        if stall > max(_MIN_SECONDS, _WARNING_FRACTION * timeout) and not is_dataclass:
+            advice = _DIGEST_ADVICE if method == "digest" else _PIECES_ADVICE
+            yield f"{start}, and a stall of {timeout:g} s costs an election. {advice}{way_out}"
+        elif seconds > _WARNING_FRACTION * _VIEW_TIMEOUT and method != "persist":
+            yield f"{start}, for which this server's callers had to wait.{way_out}"
+
+    # The state may have grown since either was measured, and they usually cost about the same.
+    seconds, method = max(
+        (timings.seconds["snapshot"] + timings.seconds["persist"], "snapshot"),
+        (timings.seconds["restore"], "restore"),
+    )
+    steps = _SWITCH_STEPS + (_REHEARSAL_STEPS if is_in_memory and not is_dataclass else 0)
+    pause, release = _PROCESS_START_SECONDS + steps * seconds, core.features.release
+    if release.own and not release.is_neutral and pause > _WARNING_FRACTION * _VIEW_TIMEOUT:
+        yield (
+            f"{FORECAST} `{method}` took {seconds:.1f} s, so a deployment may pause a host for"
+            f" {pause:.0f} s, and requests usually time out after 5 or 10 s. Raise the timeouts of"
+            f" your views, or deploy without releases (`raft help releases`).{way_out}"
+        )

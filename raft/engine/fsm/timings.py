@@ -1,0 +1,40 @@
+"""The latest durations of the state machine's methods that grow with its state."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raft.runtime import THREADS, Runtime
+
+_METHODS = ("snapshot", "persist", "restore", "digest")
+
+
+class Timings:
+    """The thread that calls a method records it. Any thread may read."""
+
+    def __init__(self, runtime: Runtime = THREADS) -> None:
+        self._now = runtime.monotonic
+        self.seconds = dict.fromkeys(_METHODS, 0.0)
+        self.stalls = dict.fromkeys(_METHODS, 0.0)  # how long that call has stalled the process
+        self._spans = dict.fromkeys(_METHODS, (-math.inf, -math.inf))
+
+    @contextmanager
+    def timing(self, method: str) -> Iterator[None]:
+        """Record the duration of the block, which calls `method`."""
+        began = self._now()
+        self._spans[method], self.stalls[method] = (began, math.inf), 0.0
+        try:
+            yield
+        finally:
+            self._spans[method], self.seconds[method] = (began, self._now()), self._now() - began
+
+    def blame(self, seconds: float) -> str:
+        """Return the method that ran for most of a stall that has just ended, or ""."""
+        now = self._now()
+        for method, (began, ended) in self._spans.items():
+            if min(ended, now) - max(began, now - seconds) > seconds / 2:
+                self.stalls[method] = seconds
+                return method
+        return ""
