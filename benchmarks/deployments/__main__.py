@@ -8,6 +8,8 @@ the time from the SIGTERM of its own node until that node is ready again. A read
 if the restart takes longer than its timeout of five seconds, so use an idle machine.
 
 Before the deployments, all servers take snapshots at once, and a dataclass computes its digests.
+Then `raft doctor` gives its forecasts. The state "json" has texts of 1 KB, and "records" has lists
+of 50 bytes. Both are saved by one `json.dumps`.
 
 Exit status: 1 if a request failed or a lock was lost. The logs are then kept.
 """
@@ -17,11 +19,13 @@ from __future__ import annotations
 import argparse
 import http.client
 import itertools
+import json
 import math
 import os
 import random
 import shutil
 import statistics
+import subprocess
 import sys
 import threading
 import time
@@ -100,6 +104,14 @@ class Host:
     def is_active(self) -> bool:
         """Return True if the node is ready, and applies commands itself."""
         return self._is_ready() and self.client.stats()["release_state"] == "active"
+
+    def forecasts(self) -> list[str]:
+        """Run `raft doctor`, and return its forecasts."""
+        doctor = [sys.executable, "-m", "raft", "doctor", "--json"]
+        done = subprocess.run(
+            doctor, env=os.environ | self._variables, capture_output=True, timeout=TIMEOUT
+        )
+        return [i["summary"] for i in json.loads(done.stdout)["findings"] if i["is_forecast"]]
 
     def request(self, method: str, seat: str) -> tuple[int, str]:
         """Return the status and the body of a response. The status is 0 if there is none."""
@@ -202,6 +214,7 @@ def measure(
         visits = [pool.submit(clients.visit, i, each) for i in hosts for each in ("POST", "GET")]
         for kind in ("snapshots", "digests") if is_dataclass else ("snapshots",):
             stall(hosts, clients, kind)
+        print(*hosts[0].forecasts() or ["doctor has no forecast"], sep="\n", flush=True)
         orders = itertools.cycle(itertools.permutations(hosts))  # the leader restarts at any step
         for release in releases:
             clients.release = release
@@ -237,7 +250,10 @@ def main() -> int:
         "--timeout", type=float, default=0, help="of apply and query, in place of 5 seconds"
     )
     parser.add_argument(
-        "--state", choices=("json", "dataclass"), default="json", help="default: %(default)s"
+        "--state",
+        choices=("json", "records", "dataclass"),
+        default="json",
+        help="default: %(default)s",
     )
     options = parser.parse_args()
     if options.deployments < 1 or min(options.megabytes, options.timeout) < 0:

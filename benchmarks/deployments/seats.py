@@ -18,17 +18,23 @@ class Seats:
     """The holder of each seat. Its snapshot is one JSON document."""
 
     def __init__(self) -> None:
-        self.holds: dict[str, str] = {}
+        self.holds: dict[str, object] = {}
 
-    def apply(self, log: Log) -> str:
+    def apply(self, log: Log) -> object:
         """Reserve a seat if it is free, and return its holder."""
         if log.data == ADD_MEGABYTE:
-            self.holds |= {f"{log.index}.{number}": "x" * 985 for number in range(1000)}
+            if os.environ.get("STATE") == "records":  # of 50 bytes, with a user and an expiry
+                self.holds |= {
+                    f"{log.index:04}.{i:05}": [f"user{i:05}", log.appended_at + i]
+                    for i in range(20_000)
+                }
+            else:
+                self.holds |= {f"{log.index}.{i}": "x" * 985 for i in range(1000)}
             return ""
         seat, user = json.loads(log.data)
         return self.holds.setdefault(seat, f"{user} in {os.environ['RAFT_RELEASE']}")
 
-    def query(self, question: bytes) -> str:
+    def query(self, question: bytes) -> object:
         """Return the holder of one seat."""
         return self.holds.get(question.decode(), "")
 
