@@ -13,7 +13,7 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from raft.cli.main import _parser
+from raft.cli.main import _COMMANDS_BY_TASK, _parser
 from raft.config import _MAX_PRIORITY
 from raft.contrib.web import MIN_TOKEN_LENGTH
 from raft.metrics import METRICS, Kind, Unit
@@ -148,12 +148,15 @@ def table(header: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
 def commands() -> str:
     parser = _parser()
     (action,) = (each for each in parser._actions if isinstance(each, argparse._SubParsersAction))
-    rows = []
+    rows = {}
     for name, command in action.choices.items():
         line = f"{name} {ARGUMENTS.get(name, '')}".rstrip()
         parser.parse_args(shlex.split(line))  # exits if the example is not valid
-        rows.append((f"`raft {line}`", command.description))
-    return table(("command", "what it does"), rows)
+        rows[name] = f"`raft {line}`", command.description
+    return "\n".join(
+        table((task, "what it does"), [rows[name] for name in names.split()])
+        for task, names in _COMMANDS_BY_TASK.items()
+    )
 
 
 def variables() -> str:

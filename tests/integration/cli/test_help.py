@@ -180,3 +180,13 @@ def test_the_docs_of_another_package_are_not_the_manual(tmp_path, monkeypatch):
     monkeypatch.setattr("raft.cli.help.__file__", str(tmp_path / "raft/cli/help.py"))
 
     assert "elephants" not in find_pages()
+
+
+def test_the_usage_lists_each_command_once_under_its_task(monkeypatch):
+    monkeypatch.setenv("NO_COLOR", "1")
+    text = _parser().format_help()
+    commands = [name for name, _ in _usages(_parser()) if " " not in name]
+
+    assert sorted(re.findall(r"^ {2,4}(\w\S*)", text, re.MULTILINE)) == sorted(commands)
+    assert re.search(r"\nback up and recover:\n  backup +back up the cluster", text)
+    assert "COMMAND ..." in text
