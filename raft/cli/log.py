@@ -28,6 +28,7 @@ from raft.types import Log, LogType, one_line
 from raftsqlite import plain
 
 _LATEST_COMMANDS = 20
+_TIME_WIDTH = len("2026-03-01T14:05:09.120533+01:00")
 _OUTCOMES = {0: "unknown", RAISED: "raised", NOT_APPLIED: "skipped"}
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -112,16 +113,24 @@ def describe_entry(log: Log) -> list[str]:
 
 def show_log(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Show the latest commands or a range of the log, with their times and outcomes."""
-    for log, recorded in _select(open_node_log(client), options):
+    committed = open_node_log(client)
+    entries = _select(committed, options)
+    index_width, time_width, success = 1, 1, "returned"  # scripts parse this format
+    if sys.stdout.isatty() and not options.json:
+        index_width, time_width = max(len("INDEX"), len(str(committed.last))), _TIME_WIDTH
+        success = "ok"  # in "returned 100", the command would read as its result
+        print(f"{'INDEX':{index_width}} {'TIME':{time_width}} OUTCOME  COMMAND")
+    for log, recorded in entries:
         kind, at, lines = _kind_of(log), format_time(log), describe_entry(log)
-        outcome = _OUTCOMES.get(recorded, "returned") if kind == "command" else None
+        outcome = _OUTCOMES.get(recorded, success) if kind == "command" else None
         if options.json:
             head = {"index": log.index, "term": log.term, "type": kind, "time": at or None}
             exact = {"data": text_or_bytes(log.data), "extensions": text_or_bytes(log.extensions)}
             print(dump_json({**head, "outcome": outcome, "text": "\n".join(lines), **exact}))
         else:
+            columns = f"{log.index:<{index_width}} {at or '-':{time_width}} {outcome or '-':8}"
             for line in lines:
-                print(f"{log.index} {at or '-'} {outcome or '-':8} {one_line(line)}")
+                print(columns, one_line(line))
     sys.stdout.flush()  # so that the caller sees a closed pipe
     if options.first is None and not client.leader_with_id()[1]:
         warning = "no leader is known here, so the latest acknowledged commands may be missing"

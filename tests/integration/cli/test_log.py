@@ -460,3 +460,14 @@ def test_a_log_that_no_leader_has_confirmed_comes_with_a_warning(hosts):
     hosts.start("n1")
 
     assert "commands may be missing" in hosts.succeed("n1", "raft log --all --json")
+
+
+def test_a_terminal_gets_a_header_and_no_command_that_reads_as_a_result(hosts, node, monkeypatch):
+    node.call(b"100")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+
+    header, *_, row = run(hosts, "log").splitlines()
+
+    assert header.split() == ["INDEX", "TIME", "OUTCOME", "COMMAND"]
+    assert row[header.index("OUTCOME") :] == "ok       100"
+    assert json.loads(run(hosts, f"log {row.split()[0]} --json"))["outcome"] == "returned"
