@@ -28,6 +28,7 @@ from raft.types import Log, LogType, one_line
 from raftsqlite import plain
 
 _LATEST_COMMANDS = 20
+_PIECE_LENGTH = 8192
 _TIME_WIDTH = len("2026-03-01T14:05:09.120533+01:00")
 _OUTCOMES = {0: "unknown", RAISED: "raised", NOT_APPLIED: "skipped"}
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -130,12 +131,20 @@ def show_log(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         else:
             columns = f"{log.index:<{index_width}} {at or '-':{time_width}} {outcome or '-':8}"
             for line in lines:
-                print(columns, one_line(line))
+                _print_row(columns, line)
     sys.stdout.flush()  # so that the caller sees a closed pipe
     if options.first is None and not client.leader_with_id()[1]:
         warning = "no leader is known here, so the latest acknowledged commands may be missing"
         print(f"raft: {warning}", file=sys.stderr)
     return CommandResult("")
+
+
+def _print_row(columns: str, text: str) -> None:
+    """Escape and print `text` in pieces, because escaping takes about 60 bytes per character."""
+    print(columns, end=" ")
+    for start in range(0, len(text), _PIECE_LENGTH):
+        print(one_line(text[start : start + _PIECE_LENGTH]), end="")
+    print()
 
 
 def _select(log: CommittedLog, options: argparse.Namespace) -> Iterable[Entry]:
@@ -158,9 +167,10 @@ def _latest_commands(log: CommittedLog) -> Iterable[Entry]:
     while True:
         count *= 2
         entries = log.entries(log.last - count, log.last)
-        found = deque((i for i in entries if _kind_of(i[0]) == "command"), _LATEST_COMMANDS)
+        found = deque((i.index for i, _ in entries if _kind_of(i) == "command"), _LATEST_COMMANDS)
         if len(found) == _LATEST_COMMANDS or log.last - count <= log.first:
-            return found
+            # Read them again one by one, because together they may not fit in memory.
+            return (entry for index in found for entry in log.entries(index, index))
 
 
 def _kind_of(log: Log) -> str:

@@ -8,8 +8,9 @@ import sqlite3
 import sys
 import threading
 import time
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, redirect_stdout, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -471,3 +472,22 @@ def test_a_terminal_gets_a_header_and_no_command_that_reads_as_a_result(hosts, n
     assert header.split() == ["INDEX", "TIME", "OUTCOME", "COMMAND"]
     assert row[header.index("OUTCOME") :] == "ok       100"
     assert json.loads(run(hosts, f"log {row.split()[0]} --json"))["outcome"] == "returned"
+
+
+@pytest.mark.parametrize(("byte", "count"), [(b"\0", 1), (b"x", 20)])
+def test_the_log_needs_memory_for_only_a_few_commands(hosts, node, byte, count):
+    command = byte * 500_000
+    run(hosts, "log")  # imports the modules
+    for _ in range(count):
+        node.call(command)
+
+    with open("log.txt", "w") as file, redirect_stdout(file):
+        tracemalloc.start()
+        try:
+            run(hosts, "log")
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+
+    assert peak < 20 * len(command)
+    assert Path("log.txt").read_text().count(f" returned {repr(command)[2:-1]}\n") == count
