@@ -24,6 +24,8 @@ from raft.engine.fsm.releases import SEALED, parse_release_entry
 from raft.engine.fsm.versions import parse_version_entry
 from raft.errors import LogNotFoundError, NotAppliedError, ProtocolError, RaftError
 from raft.sessions import opens_session
+from raft.shared.fsm.machine import _STOP_NAMESPACE
+from raft.shared.fsm.run_commands import UNREACHABLE_MARKER
 from raft.types import Log, LogType, one_line
 from raftsqlite import plain
 
@@ -109,6 +111,8 @@ def describe_entry(log: Log) -> list[str]:
         opened = f"release {labels[0]} opens" if labels[0] else "releases end"
         return [f"(release {labels[1]} is sealed)" if labels[0] == SEALED else f"({opened})"]
     kind = _kind_of(log)
+    if kind == "command" and _is_internal(log.data):
+        return [f"(internal: {line})" for line in _describe_command(log.data)]
     return _describe_command(log.data) if kind == "command" else [f"({kind})"]
 
 
@@ -167,7 +171,8 @@ def _latest_commands(log: CommittedLog) -> Iterable[Entry]:
     while True:
         count *= 2
         entries = log.entries(log.last - count, log.last)
-        found = deque((i.index for i, _ in entries if _kind_of(i) == "command"), _LATEST_COMMANDS)
+        commands = (each for each, _ in entries if _kind_of(each) == "command")
+        found = deque((i.index for i in commands if not _is_internal(i.data)), _LATEST_COMMANDS)
         if len(found) == _LATEST_COMMANDS or log.last - count <= log.first:
             # Read them again one by one, because together they may not fit in memory.
             return (entry for index in found for entry in log.entries(index, index))
@@ -180,6 +185,19 @@ def _kind_of(log: Log) -> str:
         return "release"
     is_session = log.type is LogType.COMMAND and opens_session(log.extensions)
     return "session" if is_session else log.type.name.lower()
+
+
+def _is_internal(data: bytes) -> bool:
+    """Return True for a command that `raft.shared` sends by itself, such as a timer's no-op."""
+    with suppress(ValueError, ProtocolError):
+        match shared_version_of(data) and load_value(data.partition(b"\n")[2]):
+            case ["above" | "enable" | "work" | "next" | "quit", *_]:
+                return True
+            case ["leave", _] | ["keep", _, _, int(), _]:  # a client's exit, or a lease's renewal
+                return True
+            case ["delete" | "leave" | "set", first, second, *_]:
+                return first in ("", _STOP_NAMESPACE) or second == UNREACHABLE_MARKER
+    return False
 
 
 def _describe_command(data: bytes) -> list[str]:

@@ -20,9 +20,10 @@ import pytest
 from raft import ExactlyOnce, PersistentFSM, Raft, RaftClient, RaftError, VersionedFSM, open_node
 from raft.cli import point_in_time
 from raft.cli.arguments import index_or_time
-from raft.cli.log import CommittedLog
+from raft.cli.log import CommittedLog, describe_entry
 from raft.ipc import admin, node_internals
 from raft.shared import Shared, SharedMachine
+from raft.shared.fsm import commands
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import wait_for
@@ -491,3 +492,34 @@ def test_the_log_needs_memory_for_only_a_few_commands(hosts, node, byte, count):
 
     assert peak < 20 * len(command)
     assert Path("log.txt").read_text().count(f" returned {repr(command)[2:-1]}\n") == count
+
+
+def test_the_latest_commands_omit_the_timers_of_the_library(hosts):
+    hosts.make_fsm, hosts.write = SharedMachine, hosts.leader
+    hosts.form(1)
+    flags = Shared(hosts.nodes["n1"]).dict("flags")
+    flags.set("dark", True, ttl=0.01)
+    wait_for(lambda: flags.get("dark") is None)
+
+    (line,) = run(hosts, "log").splitlines()
+
+    assert "returned raft.shared ['set', 'dict/flags'" in line
+    assert "(internal: raft.shared ['delete', ''" in run(hosts, "log --all")
+
+
+@pytest.mark.parametrize(
+    ("command", "is_internal"),
+    [
+        (commands.ReleaseLeases(b"session"), True),
+        (commands.ReleaseLeases(b"owner", "lock/report"), False),
+        (commands.SetTTL("lock/report", "0", 7, 30.0), True),
+        (commands.SetTTL("dict/flags", "dark", None, 30.0), False),
+        (commands.DeleteKeys("dict/flags", None, None), False),
+        (commands.RenewWorker(1, "host", {}, 1, 1, []), True),
+        (commands.EnableV4(), True),
+    ],
+)
+def test_only_commands_that_no_application_asked_for_are_internal(command, is_internal):
+    (line,) = describe_entry(Log(1, 1, data=commands.encode(command)))
+
+    assert line.startswith("(internal: ") == is_internal
