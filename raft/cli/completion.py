@@ -18,6 +18,7 @@ from raft.errors import RaftError
 from raft.ipc.discovery import find_address
 from raft.shared import Shared
 from raft.shared.client.connection import SharedConnection
+from raft.shared.inspection import LOCK_PREFIXES
 from raft.types import Server, ServerSuffrage
 
 _COMPLETION_TIMEOUT = 1.0  # seconds that a completion request waits for the node
@@ -40,7 +41,7 @@ def complete(parser: argparse.ArgumentParser) -> None:
         ("transfer", "id"): _voter_ids,
         ("config", "settings"): _setting_names,
         ("shared", "part"): lambda options: _primitive_names(options, "dict/", "counter/"),
-        ("shared", "free"): lambda options: _primitive_names(options, "lock/", "semaphore/"),
+        ("shared", "free"): lambda options: _primitive_names(options, *LOCK_PREFIXES, "queue/"),
         ("runs", "function"): _function_names,
         ("help", "topic"): lambda _: [*_subcommands(parser), *find_pages()],
     }

@@ -96,6 +96,8 @@ def test_shared_parts_are_offered(cluster: Cluster, tab: Tab) -> None:
     with shared.lock("report"):
         assert tab("raft shared ") == ["dict/flags"]
         assert tab("raft shared --free ") == ["lock/report"]
+    shared.queue("mails").put(1)
+    assert tab("raft shared --free q") == ["queue/mails"]
 
 
 def test_files_are_offered_only_for_files(tab: Tab, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,8 @@ from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import RaftError
 from raft.shared import Shared, SharedMachine
-from raft.shared.fsm.commands import AcquireLease, SetKeys
+from raft.shared.client.connection import SharedConnection
+from raft.shared.fsm.commands import AcquireLease, DeleteKeys, Enqueue, SetKeys, SetTTL
 from raft.testing.cluster import Cluster
 
 Run = Callable[..., tuple[int, str, str]]
@@ -215,3 +216,45 @@ def test_a_job_of_8be7f14_has_no_due_time(run: Run, address: str) -> None:
 
     assert "job clean: done, due time unknown" in run("shared")[1]
     assert json.loads(run("shared", "--json")[1])["jobs"]["clean"]["due"] is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ttl", [None, 600.0])
+def test_freeing_a_queue_requeues_its_leased_items_out_of_their_owners_reach(
+    run: Run, address: str, ttl: float | None
+) -> None:
+    shared = Shared(address)
+    mails, other = shared.queue("mails"), shared.queue("mails2")
+    mails.put("leased")
+    mails.put("waiting")
+    other.put("other")
+    _, token, key, *_ = shared._parts.apply(AcquireLease("queue/mails", b"owner", ttl, 0))
+
+    with other.take():
+        assert json.loads(run("shared", "--free", "queue/mails", "--json")[1]) == {"freed": 1}
+
+    assert not shared._parts.apply(SetTTL("queue/mails", key, token, 0.0))  # a late renewal
+    for expected in ("waiting", "leased"):
+        with mails.take(wait=0) as work:
+            assert work.value == expected
+    assert len(mails) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("failing", "left"), [(Enqueue, 1), (DeleteKeys, 2)])
+def test_a_failure_while_freeing_a_queue_loses_no_item(
+    run: Run, address: str, monkeypatch: pytest.MonkeyPatch, failing: type, left: int
+) -> None:
+    shared, apply = Shared(address), SharedConnection.apply
+    shared.queue("mails").put("leased")
+    shared._parts.apply(AcquireLease("queue/mails", b"owner", None, 0))
+
+    def apply_or_fail(connection: SharedConnection, command: Enqueue | DeleteKeys) -> int:
+        if isinstance(command, failing):
+            raise RaftError("the node has stopped")
+        return apply(connection, command)
+
+    monkeypatch.setattr(SharedConnection, "apply", apply_or_fail)
+
+    assert run("shared", "--free", "queue/mails")[0] == 1
+    assert len(shared.queue("mails")) == left
