@@ -20,6 +20,7 @@ from raft.shared import Shared, SharedMachine
 from raft.shared.client.connection import SharedConnection
 from raft.shared.fsm.commands import AcquireLease, DeleteKeys, Enqueue, SetKeys, SetTTL
 from raft.testing.cluster import Cluster
+from tests.integration.cli.hosts import Hosts, Ledger
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -258,3 +259,17 @@ def test_a_failure_while_freeing_a_queue_loses_no_item(
 
     assert run("shared", "--free", "queue/mails")[0] == 1
     assert len(shared.queue("mails")) == left
+
+
+@pytest.mark.slow
+def test_a_missing_quorum_is_named(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raft.cli.shared._LEADER_TIMEOUT", 0.0)
+    hosts.make_fsm = lambda: SharedMachine(Ledger())
+    hosts.form(2)
+    hosts.crash("n1", "n2")
+    hosts.start("n1")
+
+    status, output = hosts.run("n1", "raft shared")
+
+    assert status == 1
+    assert "needs a quorum. No leader is known here: run `raft doctor`" in output
