@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-from raft.client import RaftClient
+from raft.client import _CREDENTIALS_ADVICE, RaftClient
 from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
 from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
@@ -23,7 +23,7 @@ _POLL_INTERVAL = 0.2  # seconds
 def advise_on_socket(error: Exception) -> str:
     """Return the message of a connection error, followed by advice on how to fix it."""
     text = str(error)
-    if TOO_MANY_CLIENTS in text:
+    if TOO_MANY_CLIENTS in text or _CREDENTIALS_ADVICE in text:
         return text
     if "Permission denied" in text:
         return f"{text}. Run this command as the user that runs the node"
