@@ -31,7 +31,10 @@ _REMOVE_ADVICE = "SQLiteFSM has only those that are built into SQLite. Remove it
 _ADVICE = {
     sqlite3.SQLITE_BUSY: "Try again when no program is writing to it",
     sqlite3.SQLITE_FULL: "Set TMPDIR to a directory with room for a copy",
-    sqlite3.SQLITE_CORRUPT: "Salvage it with `.recover` in the sqlite3 shell",
+    sqlite3.SQLITE_CORRUPT: (
+        "Copy its readable rows with `.clone new.db` in the sqlite3 shell, check which are missing,"
+        " and import new.db"
+    ),
 }
 _DEFAULT_ADVICE = (
     "Check that you may read it, and that `pragma integrity_check` passes in the sqlite3 shell"
@@ -85,6 +88,8 @@ def make_state(
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         if code == sqlite3.SQLITE_INTERRUPT:  # SQLite has swallowed the exception of a signal
             raise KeyboardInterrupt from None
+        if str(error).startswith("it is damaged"):  # `copy_compactly` sets no code
+            code = sqlite3.SQLITE_CORRUPT
         advice = _ADVICE.get(code, _DEFAULT_ADVICE)
         if _UNKNOWN.search(str(error)):  # the shell would skip that object, or all its rows
             advice = _REMOVE_ADVICE

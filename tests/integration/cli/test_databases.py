@@ -2,7 +2,9 @@
 
 import json
 import os
+import shutil
 import sqlite3
+import subprocess
 import tarfile
 from contextlib import closing, suppress
 from pathlib import Path
@@ -392,6 +394,25 @@ def test_a_dump_sets_only_the_pragmas_that_belong_to_its_data(tmp_path):
 def test_a_damaged_backup_is_not_taken_for_a_dump(tmp_path, start):
     (path := tmp_path / "a.raft").write_bytes(start and start + DUMP.encode())
     assert not databases.is_database(str(path))
+
+
+@pytest.mark.skipif(not shutil.which("sqlite3"), reason="needs the sqlite3 shell")
+def test_the_advice_for_a_damaged_page_saves_the_other_rows(tmp_path):
+    damaged, state = tmp_path / "app.db", tmp_path / "state.db"
+    with closing(sqlite3.connect(damaged)) as db, db:
+        db.execute("create table notes (text)")
+        db.executemany("insert into notes values (?)", [["x" * 100]] * 1000)
+    with damaged.open("r+b") as file:
+        file.seek(10 * 4096)
+        file.write(b"\xff" * 4096)
+    with pytest.raises(SnapshotError) as caught:
+        make_state(damaged, tmp_path / "refused.db", Settings(0), lambda *_: None)
+
+    command = str(caught.value).split("`")[1]
+    subprocess.run(["sqlite3", damaged, command], cwd=tmp_path, check=False, timeout=60)
+
+    make_state(tmp_path / "new.db", state, Settings(0), lambda *_: None)
+    assert 900 < len(query(state, "select * from notes")) < 1000
 
 
 # ---- raft export ----
