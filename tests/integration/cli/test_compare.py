@@ -20,7 +20,7 @@ def test_a_standby_says_why_it_cannot_be_compared(hosts):
     hosts.start("n3")
     wait_for(lambda: hosts.nodes["n3"].stats()["release_state"] == "standby", PATIENCE)
 
-    status, output = hosts.run("n3", "raft compare --timeout 2")
-
-    assert status == 1
-    assert "n3 stands by" in output
+    for name in "n1", "n3":  # the command's own timeout is far longer than the test's
+        hosts.until(
+            name, "raft compare", lambda status, text: status == 1 and "n3 stands by" in text
+        )
