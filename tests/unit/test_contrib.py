@@ -74,7 +74,7 @@ def manage(*arguments: str, **environment: str) -> str:
         (["check"], "n1:7000", "RAFT_SOCKET is invalid"),
         (["migrate", "--plan"], "", "RAFT_SOCKET is not set, and no development node is running"),
         (["check", "--deploy"], "unix:///nowhere/raft.sock", "no node is listening at /nowhere"),
-        (["raft", "--help"], "unix:///nowhere/raft.sock", "show the node's state"),
+        (["raft", "--help"], "unix:///nowhere/raft.sock", "show whether the cluster"),
     ],
 )
 def test_django_looks_before_it_starts(arguments: list[str], address: str, text: str) -> None:
