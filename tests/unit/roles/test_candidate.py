@@ -487,7 +487,8 @@ def test_a_pre_vote_that_is_refused_carries_the_reason(caplog):
     node = node_with(pre_vote=True)
     known = RequestPreVoteResponse(header("n2"), TERM, reason="leader n3 is known")
 
-    node.play(Candidate, pre(node, n2=known, n3=RPCTimeoutError("timed out")), DEADLINE)
+    refusals = pre(node, n2=known, n3=RPCTimeoutError("timed out"))
+    node.play(Candidate, Pause(0.06), refusals, DEADLINE)  # too late for a quiet, early retry
 
     (said,) = lost_rounds(caplog)
     assert "1 of 3 votes: n2 leader n3 is known, n3 timed out" in said

@@ -111,4 +111,20 @@ BUGS = (
         "return False and 2 * len(",
         caught_by="tests/unit/roles/test_held_changes.py::test_a_sole_voter_keeps_working_until_the_second_one_responds",
     ),
+    bug(
+        "loser of an election retries at once",
+        "its next term deposes the winner before the first heartbeat",
+        "Candidate._retry_early_if_lost",
+        "len(heard - tally.granted) >= tally.quorum",
+        "False",
+        caught_by="tests/unit/roles/test_split_vote.py::test_any_other_election_lasts_for_its_timeout",
+    ),
+    bug(
+        "early retries never slow down",
+        "a server that is cut off from the leader alone floods the others with pre-votes",
+        "Candidate._retry_early_if_lost",
+        "now - self._began_at",
+        "0.0",
+        caught_by="tests/unit/roles/test_split_vote.py::test_a_server_that_is_always_refused_returns_to_the_election_timeout",
+    ),
 )
