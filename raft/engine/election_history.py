@@ -114,7 +114,7 @@ class ElectionHistory:
     def record_shorter_log(self, leaderless_seconds: float) -> None:
         """Record that this node has refused a candidate only because of its shorter log."""
         now = self._runtime.monotonic()
-        if not self._has_recent_refusal(leaderless_seconds):
+        if not self.has_recent_refusal(leaderless_seconds):
             self._first_refusal_at = now
         self._latest_refusal_at = now
 
@@ -122,9 +122,9 @@ class ElectionHistory:
         """Return True if this node has refused shorter logs for a while, and nobody was elected."""
         waited = self._runtime.monotonic() - self._first_refusal_at
         is_overdue = waited >= _CARETAKER_WAIT_TIMEOUTS * self._config.election_timeout
-        return is_overdue and self._has_recent_refusal(leaderless_seconds)
+        return is_overdue and self.has_recent_refusal(leaderless_seconds)
 
-    def _has_recent_refusal(self, leaderless_seconds: float) -> bool:
+    def has_recent_refusal(self, leaderless_seconds: float) -> bool:
         """Return True if the latest refusal has not expired, and no leader was known since."""
         age = self._runtime.monotonic() - self._latest_refusal_at
         expiry = _REFUSAL_EXPIRY_TIMEOUTS * self._config.election_timeout

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from raft.engine.fsm.releases import OtherReleaseError
 from raft.engine.inbox_messages import FSMRestoreFailed
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
@@ -99,6 +100,25 @@ def test_it_wins_with_the_vote_of_the_server_that_it_refused():
     node.start(Candidate)
 
     assert node.core.state.role is RaftState.LEADER
+
+
+@pytest.mark.parametrize(
+    ("requests", "role"),
+    [
+        ([SHORTER], RaftState.CANDIDATE),
+        ([replace(SHORTER, last_log_index=2)], RaftState.FOLLOWER),
+        ([AppendEntriesRequest(header("n2"), 1), SHORTER], RaftState.FOLLOWER),
+        ([RequestVoteRequest(header("n3"), 2, 2, 1), SHORTER], RaftState.FOLLOWER),
+    ],
+    ids=["shorter log", "equal log", "a leader is known", "it has just voted"],
+)
+def test_a_standby_node_campaigns_at_once_only_if_it_obstructs_the_election(requests, role):
+    node = follower(OtherReleaseError("another release"))
+
+    for request in requests:
+        node.deliver(request)
+
+    assert node.core.state.role is role
 
 
 # ---- leading ----

@@ -127,4 +127,12 @@ BUGS = (
         "0.0",
         caught_by="tests/unit/roles/test_split_vote.py::test_a_server_that_is_always_refused_returns_to_the_election_timeout",
     ),
+    bug(
+        "standby node campaigns right after its vote",
+        "it deposes the server that it has just elected",
+        "Follower.on_rpc",
+        "vote_age < core.config.election_timeout",
+        "False",
+        caught_by="tests/unit/roles/test_caretaker.py::test_a_standby_node_campaigns_at_once_only_if_it_obstructs_the_election",
+    ),
 )
