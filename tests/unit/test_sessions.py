@@ -2,6 +2,8 @@
 
 import io
 import pickle
+import time
+import timeit
 
 import pytest
 
@@ -478,3 +480,26 @@ def test_a_lifetime_beyond_the_encoding_does_not_depend_on_the_replica(lifetime,
         replica.now += MINUTE
 
         assert (replica.do(b"5", 1) == 5) is is_kept
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_expired_operation_ids_do_not_slow_commands_down(is_restored):
+    replica = Replica(lifetime=60)
+    replica.open()
+    replica = replica.restarted() if is_restored else replica
+
+    def write(key=""):
+        assert isinstance(replica.do(b"1", replica.index, replica.index, key), int)
+
+    def cost():
+        return min(timeit.repeat(write, timer=time.thread_time, number=5000, repeat=3))
+
+    for number in range(100_000):
+        write(f"order-{number}")
+    before = cost()
+    for key in ("recent", "latest"):
+        replica.now += 40 * SECOND
+        write(key)
+
+    assert cost() < 4 * max(before, 0.016)  # one tick of the clock on Windows

@@ -66,8 +66,7 @@ BUGS = (
         "restore keeps the sessions that were there",
         "a user restored another state, to which the answers do not belong",
         "ExactlyOnce._load_rows",
-        "        self._now, self._last_timestamp, self._sessions, self._operation_ids = 0, 0, {},"
-        " {}\n",
+        "        self._sessions, self._operation_ids = OrderedDict(), OrderedDict()\n",
         "",
         caught_by="tests/unit/test_sessions.py::test_a_restore_brings_other_sessions",
     ),
