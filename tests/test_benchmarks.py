@@ -169,3 +169,16 @@ def test_the_pause_summary_compares_each_round_with_the_median_of_etcd():
     assert re.search(r"raft +50.0 \(20.0 to 150\) +3 failed calls in 30 writes", summary)
     assert re.search(r"raft / etcd +0.050; 2 of 3 rounds under a tenth", summary)
     assert re.search(r"raft / raft old +0.025", summary)
+
+
+def test_the_pause_summary_counts_long_rounds_and_compares_moving_with_staying():
+    def figures(**pauses):
+        return {name: {"pause_ms": ms, "failed": 0, "writes": 1} for name, ms in pauses.items()}
+
+    rounds = [{"raft": figures(restart=1000, move=20), "etcd": figures(restart=300, move=10)}]
+    options = {"events": ["move"], "entries": 1}
+
+    summary = "\n".join(pauses.summarize(pauses.Report(options, {}, rounds, [])))
+
+    assert "and 1 over a quarter" in summary
+    assert re.search(r"raft / one address +0.020", summary)

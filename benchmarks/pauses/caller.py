@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -46,8 +46,11 @@ class Caller:
         self._writer = ThreadPoolExecutor(1)
         self._figures: Future[Figures] = Future()
 
-    def check(self) -> int:
-        """Wait until all servers serve reads in one term, and check them. Return the leader."""
+    def check(self, standby: int | None) -> int:
+        """Wait until all servers serve reads in one term, and check them. Return the leader.
+
+        The host `standby`, and no other, must stand by as a follower.
+        """
 
         def find_leaders() -> list[int]:
             statuses = [
@@ -55,7 +58,9 @@ class Caller:
                 for host in range(len(self._settings.addresses))
             ]
             is_agreed = len({each.term for each in statuses}) == 1
-            return [host for host, each in enumerate(statuses) if is_agreed and each.is_leader]
+            is_agreed &= all(each.is_standby == (n == standby) for n, each in enumerate(statuses))
+            leaders = [n for n, each in enumerate(statuses) if each.is_leader and n != standby]
+            return leaders if is_agreed else []
 
         return wait_for(find_leaders, "a leader")[0]
 
@@ -63,8 +68,8 @@ class Caller:
         with closing(self._connect(host)) as client, ThreadPoolExecutor(_FILL_THREADS) as pool:
             list(pool.map(client.put, (f"fill/{n % _FILL_KEYS}" for n in range(entries))))
 
-    def begin(self, host: int) -> None:
-        client = self._connect(host)
+    def begin(self, host: int, addresses: list[str]) -> None:
+        client = self._connect(host, addresses[host:] + addresses[:host])
         client.put("warm-up")  # opens the connections and the session
         self._event_is_over.clear()
         self._figures = self._writer.submit(self._write, client)
@@ -74,8 +79,9 @@ class Caller:
         self._event_is_over.set()
         return self._figures.result()
 
-    def _connect(self, host: int) -> OurClient | EtcdClient:
-        return (OurClient if self._settings.system == OURS else EtcdClient)(self._settings, host)
+    def _connect(self, host: int, addresses: Sequence[str] = ()) -> OurClient | EtcdClient:
+        kind = OurClient if self._settings.system == OURS else EtcdClient
+        return kind(self._settings, host, addresses)
 
     def _check_server(self, host: int) -> Status | None:
         with closing(self._connect(host)) as client, suppress(*client.errors):

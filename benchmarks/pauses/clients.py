@@ -1,15 +1,20 @@
-"""A client of one server, for each system. A process imports only its own system's package."""
+"""A client for each system. A process imports only its own system's package."""
 
 from __future__ import annotations
 
 import importlib
+import itertools
 import time
+from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from benchmarks.harness.processes import TIMEOUT, BenchmarkError
 from benchmarks.web.settings import Settings
+
+SECRET_FILE = "secret"  # in the cluster's folder
 
 _READ_TIMEOUT = 0.5  # seconds; reads only check the cluster, and are retried
 _ETCD_RESEND_INTERVAL = 0.01
@@ -21,17 +26,22 @@ class Status(NamedTuple):
 
     is_leader: bool
     term: int
+    is_standby: bool = False
 
 
 class OurClient:
-    """A `RaftClient` with default settings."""
+    """A `RaftClient` with default settings. It uses `addresses`, or else the host's socket."""
 
-    def __init__(self, settings: Settings, host: int) -> None:
+    def __init__(self, settings: Settings, host: int, addresses: Sequence[str]) -> None:
         import raft
 
         settings.check_origin(raft.__file__)
         self._settings = settings
-        self._client = raft.RaftClient(f"unix://{settings.socket(host)}")
+        if addresses:
+            secret = Path(settings.folder, SECRET_FILE).read_bytes()
+            self._client = raft.RaftClient([f"tcp://{each}" for each in addresses], secret=secret)
+        else:
+            self._client = raft.RaftClient(f"unix://{settings.socket(host)}")
         self.errors: tuple[type[Exception], ...] = (raft.RaftError, OSError)
 
     def put(self, key: str) -> None:
@@ -51,7 +61,8 @@ class OurClient:
 
     def status(self) -> Status:
         stats = self._client.stats()
-        return Status(stats["state"].lower() == "leader", int(stats["term"]))
+        is_standby = stats.get("release_state") == "standby"
+        return Status(stats["state"].lower() == "leader", int(stats["term"]), is_standby)
 
     def close(self) -> None:
         self._client.close()
@@ -60,17 +71,17 @@ class OurClient:
 class EtcdClient:
     """The same methods for etcd, tuned so that a pause is the servers' and not the client's."""
 
-    def __init__(self, settings: Settings, host: int) -> None:
+    def __init__(self, settings: Settings, host: int, addresses: Sequence[str]) -> None:
         self._grpc = importlib.import_module("grpc")
         self._rpc = importlib.import_module("pyetcd.etcdrpc")
-        self._address = settings.addresses[host]
+        self._addresses = itertools.cycle(addresses or [settings.addresses[host]])
         self.errors: tuple[type[Exception], ...] = (self._grpc.RpcError,)
         self._connect()
 
     def _connect(self) -> None:
         # A channel with its own pool dials at once, whatever the backoff of earlier channels.
         options = [("grpc.use_local_subchannel_pool", 1)]
-        self._channel = self._grpc.insecure_channel(self._address, options)
+        self._channel = self._grpc.insecure_channel(next(self._addresses), options)
         self._kv = self._rpc.KVStub(self._channel)
 
     def put(self, key: str) -> None:

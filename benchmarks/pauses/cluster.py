@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import random
+import secrets
 import shutil
 import signal
 import sys
@@ -14,7 +15,8 @@ from typing import Any
 from benchmarks.harness.figures import Figures
 from benchmarks.harness.installation import Installation
 from benchmarks.harness.pipes import receive_result
-from benchmarks.harness.processes import Process, Processes, wait_for
+from benchmarks.harness.processes import TIMEOUT, Process, Processes, wait_for
+from benchmarks.pauses.clients import SECRET_FILE
 from benchmarks.pauses.events import Event
 from benchmarks.web.servers import etcd_commands
 from benchmarks.web.settings import OURS, SYSTEMS, Settings
@@ -47,6 +49,12 @@ class Cluster:
             self._commands = [command] * event.servers
         else:
             self._commands = etcd_commands(installation.program("etcd"), addresses)
+        self._client_addresses = addresses if event.has_all_addresses else []
+        if event.has_all_addresses and settings.system == OURS:
+            self._client_addresses = [free_address() for _ in addresses]
+            (self.folder / SECRET_FILE).touch(0o600)
+            (self.folder / SECRET_FILE).write_text(secrets.token_hex(32))
+        self._standby: int | None = None
         self._servers: dict[int, Process] = {}
         self._pipe, self._callers_pipe = Pipe()
         self._settled_at = 0.0
@@ -63,19 +71,26 @@ class Cluster:
     def prepare(self, entries: int) -> None:
         """Wait for the servers. If the event is a restart, fill their logs with `entries`."""
         if self._event.is_restart:
-            self._ask("fill", self._ask("check"), entries)
+            self._ask("fill", self._check(), entries)
+        if self._event.has_standby and self._settings.system == OURS:
+            leader = self._check()
+            self._ask("fill", leader, 1)  # succeeds once the first release is open
+            self._standby = (leader + 1) % self._event.servers
+            self._servers[self._standby].terminate()
+            self._servers[self._standby].wait(TIMEOUT)
+            self._start_server(self._standby)
         self._await_health()
 
     def measure(self) -> Figures:
         """Cause the event while the caller writes. Then repair the cluster, and check its data."""
         # Usually, this time has passed during the turns of the other systems.
         time.sleep(max(0.0, self._settled_at - time.monotonic()))
-        event, leader = self._event, self._ask("check")
+        event, leader = self._event, self._check()
         followers = [host for host in self._servers if host != leader]
         # If the same node always restarts, it never runs for long enough to take a snapshot.
         own = followers[0] if event.is_restart else random.choice(followers)
         victim = self._servers[own if event.is_restart else leader]
-        self._ask("begin", own)
+        self._ask("begin", own, self._client_addresses)
         time.sleep(random.uniform(*_LEAD_TIME))
 
         victim.send_signal(event.signal)
@@ -99,8 +114,11 @@ class Cluster:
         if not self.has_failed:
             shutil.rmtree(self.folder, ignore_errors=True)
 
+    def _check(self) -> int:
+        return int(self._ask("check", self._standby))
+
     def _await_health(self) -> None:
-        self._ask("check")
+        self._check()
         self._settled_at = time.monotonic() + _SETTLE_TIME
 
     def _start_server(self, host: int) -> None:
@@ -111,6 +129,10 @@ class Cluster:
             "FOLDER": f"n{host}",
             "RAFT_SOCKET": f"unix://{settings.socket(host)}",
         }
+        if self._event.has_standby:
+            variables["RAFT_RELEASE"] = "new" if host == self._standby else "old"
+        if self._client_addresses:
+            variables |= {"RAFT_CLIENTS": self._client_addresses[host], "SECRET_FILE": SECRET_FILE}
         self._servers[host] = self._processes.spawn(f"n{host}", self._commands[host], variables)
 
     def _ask(self, *request: object) -> Any:

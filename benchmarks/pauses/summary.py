@@ -42,7 +42,7 @@ def summarize(report: Report) -> Iterator[str]:
 
 
 def _describe_event(rounds: Sequence[Round], event: str) -> Iterator[str]:
-    def values(name: str, key: str) -> list[float]:
+    def values(name: str, key: str, event: str = event) -> list[float]:
         return Row(key, Figure(event, key)).values(rounds, name)
 
     pauses = {name: found for name in system_names(rounds) if (found := values(name, "pause_ms"))}
@@ -59,4 +59,8 @@ def _describe_event(rounds: Sequence[Round], event: str) -> Iterator[str]:
             if other == "etcd":
                 short = sum(pause < baseline / 10 for pause in own)
                 line += f"; {short} of {len(own)} rounds under a tenth of etcd's median"
+                line += f", and {sum(pause > baseline / 4 for pause in own)} over a quarter"
             yield line
+    for name, own in pauses.items():
+        if event == "move" and (staying := values(name, "pause_ms", "restart")):
+            yield f"  {f'{name} / one address':22} {median(own) / median(staying):.3f}"
