@@ -112,8 +112,9 @@ class ClusterView:
         elif self.is_deploying:
             remark = ", while a deployment is in progress"
         count = self.failure_tolerance or 0
-        servers = {0: "No further server", 1: "One server"}.get(count, f"{count} servers")
-        return f"The cluster is up and takes writes{remark}. {servers} may fail."
+        servers = "one server" if count == 1 else f"{count} servers"
+        margin = f"can tolerate the loss of {servers}" if count else "has no server to spare"
+        return f"The cluster is up and takes writes{remark}. It {margin}."
 
     # ---- findings ----
 

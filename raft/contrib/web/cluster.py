@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from raft.client import RaftClient
-from raft.compat.texts import voters_without
+from raft.compat.texts import DEVELOPMENT_ADDRESS, voters_without
 from raft.errors import RaftError
 from raft.runtime import THREADS, start_thread
 from raft.service.cluster_view import ClusterView, Report, ServerRow, ask_leader, is_fault
@@ -63,6 +63,7 @@ class PageStatus:
     can_write: bool
     """False if a command would certainly fail."""
     can_snapshot: bool
+    can_grow: bool
     servers: list[ServerView]
     has_leader_report: bool
     """True if the leader sent its status. Otherwise this host cannot submit membership changes."""
@@ -143,7 +144,10 @@ class ClusterMonitor:
             severity=severity,
             findings=findings,
             can_write=view.takes_writes is not False,
-            can_snapshot=has_news and stats.get("release_state") not in ("standby", "failed"),
+            can_snapshot=has_news
+            and not read.failure
+            and stats.get("release_state") not in ("standby", "failed"),
+            can_grow=view.of_leader is not None and view.leader_address != DEVELOPMENT_ADDRESS,
             servers=[
                 ServerView(row, view.peers.get(row.id), _available_actions(view, row))
                 for row in view.rows()
@@ -193,7 +197,7 @@ def _summarize_health(
     view: ClusterView, read: _ProbeResult, findings: list[Finding]
 ) -> tuple[str, str]:
     """Return the page's heading, and the CSS class for its severity."""
-    if read.failure and view.takes_writes is not False:
+    if read.failure and view.is_ready and view.takes_writes is not False:
         return f"The cluster has a leader, but {read.failure}.", "bad"
     if view.takes_writes is False or view.health.get("diverged") or not view.is_ready:
         return view.headline(findings), "bad"

@@ -27,6 +27,7 @@ def forecasts(core: Core) -> Iterator[str]:
     timings, timeout = core.fsm.timings, core.config.heartbeat_timeout
     is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
     is_in_memory = core.fsm.persistent is None
+    has_rivals = core.state.published().configuration.has_other_voter(core.local_id)
     way_out = f" {_ON_DISK_ADVICE}" if is_in_memory else ""
     for method in ("snapshot", "persist", "digest"):
         seconds = timings.seconds[method]
@@ -35,7 +36,11 @@ def forecasts(core: Core) -> Iterator[str]:
         is_one_call = is_in_memory and not is_dataclass and method != "persist"
         stall = seconds if is_one_call else timings.stalls[method]
         start = f"{FORECAST} `{method}` took {max(seconds, stall):.1f} s"
-        if stall > max(_MIN_SECONDS, _WARNING_FRACTION * timeout) and not is_dataclass:
+        if (
+            stall > max(_MIN_SECONDS, _WARNING_FRACTION * timeout)
+            and has_rivals
+            and not is_dataclass
+        ):
             advice = _DIGEST_ADVICE if method == "digest" else _PIECES_ADVICE
             yield f"{start}, and a stall of {timeout:g} s costs an election. {advice}{way_out}"
         elif seconds > _WARNING_FRACTION * _VIEW_TIMEOUT and method != "persist":

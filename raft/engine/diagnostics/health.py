@@ -38,7 +38,9 @@ def assess_health(core: Core) -> Health:
     # A server that stands by still counts toward the quorum, but some survivor must apply commands.
     unfit = {each.id for each in headers if each.lacks_room}
     successors = [each for each in voters if each not in unfit]
-    spare_votes = 1 + len(voters) - core.state.published().configuration.quorum()
+    # A new leader knows nothing of a peer until that has acknowledged an entry.
+    votes = 1 + sum(peer.id in voters for peer in peers if peer.match_index)
+    spare_votes = votes - core.state.published().configuration.quorum()
 
     obstacle = leadership.write_obstacle
     if not successors and core.apply_lag.seconds > core.config.disk_stall_timeout / 2:

@@ -43,6 +43,11 @@ _ADVICE = (
     ("certificate", "Check the certificates of both servers."),
     ("No space left|disk", "Check the disk of that server."),
     (
+        "no progress on the connection",
+        "Look at its log, because it may still be starting. Check that machine, and the network and"
+        " firewalls in between.",
+    ),
+    (
         _UNREACHABLE_PATTERN,  # "Connection refused" never gets here, because it matches above
         "Check that machine, and the network and firewalls in between.",
     ),

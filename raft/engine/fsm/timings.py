@@ -30,6 +30,11 @@ class Timings:
         finally:
             self._spans[method], self.seconds[method] = (began, self._now()), self._now() - began
 
+    def running_since(self, method: str) -> float | None:
+        """Return when the current call of `method` began, or None if there is none."""
+        began, ended = self._spans[method]
+        return began if ended == math.inf else None
+
     def blame(self, seconds: float) -> str:
         """Return the method that ran for most of a stall that has just ended, or ""."""
         now = self._now()

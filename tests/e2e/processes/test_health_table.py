@@ -96,7 +96,7 @@ UP, NO_WRITES = "The cluster is up and takes writes", "The cluster takes no writ
 ATTENTION, GONE = "needs attention", "unreachable"
 DEAD_FOLLOWER = Row(
     lambda *hosts: kill(hosts[2]),
-    f"{UP}, but {ATTENTION}. No further server may fail.",
+    f"{UP}, but {ATTENTION}. It has no server to spare.",
     0,
     "poor",
     ["", "", GONE],
@@ -104,7 +104,15 @@ DEAD_FOLLOWER = Row(
     "ServerDown",
 )
 TABLE = {
-    "healthy": Row(lambda *_: None, f"{UP}. One server may fail.", 1, "well", [""] * 3, "", ""),
+    "healthy": Row(
+        lambda *_: None,
+        f"{UP}. It can tolerate the loss of one server.",
+        1,
+        "well",
+        [""] * 3,
+        "",
+        "",
+    ),
     "dead follower": DEAD_FOLLOWER,
     "no quorum": Row(
         lambda _, *others: kill(*others),
@@ -148,7 +156,7 @@ TABLE = {
     ),
     "failing snapshot": Row(
         break_snapshots,
-        f"{UP}, but {ATTENTION}. One",
+        f"{UP}, but {ATTENTION}. It can",
         1,
         "poor",
         [ATTENTION] * 3,

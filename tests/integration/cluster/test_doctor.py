@@ -6,6 +6,7 @@ import errno
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -64,10 +65,11 @@ def test_a_healthy_cluster(doctor: Doctor) -> None:
         leader, follower = cluster.leader(), cluster.followers()[0]
         apply_count(leader, 3)
         wait_for(lambda: not leader.node.explain())
+        wait_for(lambda: all(peer.match_index for peer in leader.node.peers()))
 
         assert doctor(leader.node) == (
             EXIT_OK,
-            "The cluster is up and takes writes. One server may fail.\n"
+            "The cluster is up and takes writes. It can tolerate the loss of one server.\n"
             f"{leader.id} leads in term {leader.node.current_term()}.\n"
             "Nothing is wrong, as far as is known here.\n",
         )
@@ -394,4 +396,22 @@ def test_a_sole_server_is_not_ready_during_its_replay() -> None:
             assert not node.is_ready()
         finally:
             PoorFSM.is_free.set()
+        wait_for(node.is_ready)
+
+
+@pytest.mark.parametrize("method", ["query", "snapshot", "digest"])
+def test_any_method_that_hangs_is_named(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raft.engine.diagnostics.explain._STUCK_APPLY_SECONDS", 0.01)
+    is_free = threading.Event()
+    hanging = type("Hanging", (RecordingFSM,), {method: lambda *_: bytes(is_free.wait(ANSWER))})
+    with Cluster(1, make_fsm=lambda: hanging()) as cluster, ThreadPoolExecutor() as pool:
+        node = cluster.leader().node
+        node.call(b"x", ANSWER)
+        calls = {"query": lambda: node.query(b""), "digest": node.compare_replicas}
+        pool.submit(calls.get(method, node.snapshot))
+        try:
+            says(node, f"busy for .* with `{method}`")
+            assert not node.is_ready()
+        finally:
+            is_free.set()
         wait_for(node.is_ready)

@@ -19,6 +19,7 @@ from tests.unit.engine.test_explain import leader_with
         ({}, [], 2),
         ({"failures": 1}, [], 1),
         ({"last_contact": 3.0}, [], 1),  # frozen, and no request has timed out yet
+        ({"match_index": 0}, [], 1),
         ({"counts": False}, [], 1),
         ({}, ["n2", "n3"], 2),
         ({}, ["n2", "n3", "n4"], 1),
@@ -56,7 +57,7 @@ def test_a_forecast_names_the_method_and_is_no_problem(seconds, release, expecte
 
 
 def test_the_leader_has_the_forecasts_of_its_peers_apart_from_their_problems():
-    peer, core = leader_with(), leader_with(n2={})
+    peer, core = leader_with(n3={}), leader_with(n2={})
     peer.fsm.timings.stalls["persist"], peer.snapshotter.failure = 2.0, "it is  broken"
     core.leadership.headers = [
         replace(peer.header, id="n2", troubles=describe_local_problems(peer))
