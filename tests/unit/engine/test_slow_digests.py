@@ -31,6 +31,9 @@ class FakeCore:
     def monotonic(self) -> float:
         return self.now
 
+    def peer_headers(self) -> list[object]:
+        return []
+
     def wait(self, seconds: float) -> bool:
         self.now += seconds
         return False
