@@ -76,7 +76,7 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
         **view_as_json(view, findings),
     }
     status = _exit_status(view, bool(problems))
-    return CommandResult("\n".join(lines).strip(), data, status, has_warning=bool(findings))
+    return CommandResult("\n".join(lines).strip(), data, status)
 
 
 def _collect_problems(reports: list[NodeReport], view: ClusterView | None) -> list[tuple[str, str]]:

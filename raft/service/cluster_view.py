@@ -96,6 +96,8 @@ class ClusterView:
 
     def headline(self, findings: Sequence[Finding]) -> str:
         """Answer both questions, and name a divergence or a deployment."""
+        if not self.leader and self.members.server(self.own.id) is None:
+            return "This host takes no writes, because its server is not in a cluster."
         if not self.leader:
             return "The cluster is down, as seen from this host: there is no leader to take writes."
         if self.takes_writes is None:

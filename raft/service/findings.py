@@ -18,7 +18,8 @@ _FIRST_WORDS_OF_STEPS = (
     "|Nothing listens|Pause|Raise|Remove|Renew|Restart|Run|Start|Stop|Then|To|Unless|Upgrade|Use"
     "|Wrap|Write"
 )
-_BEFORE_STEP = re.compile(rf"(?<=\.) (?=(?:{_FIRST_WORDS_OF_STEPS}) (?!not\b))")
+_OUTSIDE_EXCEPTION = r"""(?![^(]*["']\))"""  # whose text may have sentences of its own
+_BEFORE_STEP = re.compile(rf"(?<=\.) {_OUTSIDE_EXCEPTION}(?=(?:{_FIRST_WORDS_OF_STEPS}) (?!not\b))")
 _ABOUT_REPORTER = re.compile(r"\bthis (server|host|node|process)\b", re.IGNORECASE)
 # The figures in which the servers' reports of one problem differ.
 _VARYING = re.compile(r"\b[\d.]+ (ms|s|min|h)\b|(state at|with) entry \d+")

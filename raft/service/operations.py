@@ -25,14 +25,15 @@ def advise_on_socket(error: Exception) -> str:
     text = str(error)
     if TOO_MANY_CLIENTS in text or _CREDENTIALS_ADVICE in text:
         return text
+    # The client's own advice fits only a node that is not running.
+    text, _, for_embedded_nodes = text.partition(". Start a node with `raft serve`")
     if "Permission denied" in text:
         return f"{text}. Run this command as the user that runs the node"
     if "refused" in text or "No such file" in text:
-        text = text.replace(". Start a node with `raft serve`", "")  # the client's shorter advice
         return (
             f"{text}. Start the node's service, or run `raft serve` with that service's variables,"
             " or pass the node's address with --socket. If the node exits right after it starts,"
-            f" read its log{_advise_on_folder()}"
+            f" read its log{_advise_on_folder()}{for_embedded_nodes}"
         )
     return f"{text}. The node may be overloaded or stuck: check its log"
 

@@ -13,7 +13,13 @@ from raft.contrib.web.cluster import QUERY_TIMEOUT
 from raft.contrib.web.filters import truncate_line
 from raft.contrib.web.primitives import LocalReader
 from raft.contrib.web.runs import read_run
-from raft.errors import InvalidConfigError, NotAppliedError, NothingNewToSnapshotError, RaftError
+from raft.errors import (
+    InvalidConfigError,
+    NotAppliedError,
+    NothingNewToSnapshotError,
+    RaftError,
+    SnapshotError,
+)
 from raft.service.operations import check_id_unused, check_majority, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.durable.handles import Run
@@ -69,6 +75,8 @@ def _take_snapshot(client: RaftClient, _: Form) -> str:
         return f"Took snapshot {client.snapshot()}."
     except NothingNewToSnapshotError:
         return "Nothing was applied since the last snapshot."
+    except SnapshotError as error:
+        return f"The snapshot has failed: {error}"
 
 
 def _add_server(client: RaftClient, form: Form) -> str:

@@ -355,6 +355,7 @@ def test_the_sockets_may_stand_before_the_command(
 
     said = capsys.readouterr().out
     assert all(f"no node serves {each}" in said for each in sockets)
+    assert said.count("1. Start the node's service") == 2
 
 
 def test_a_node_that_does_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -415,3 +416,11 @@ def test_any_method_that_hangs_is_named(method: str, monkeypatch: pytest.MonkeyP
         finally:
             is_free.set()
         wait_for(node.is_ready)
+
+
+def test_a_server_outside_any_cluster_announces_no_outage(doctor: Doctor) -> None:
+    with Cluster(1, bootstrap=False) as cluster:
+        status, said = doctor(cluster["n1"].node)
+
+    assert status == EXIT_NO_LEADER
+    assert said.startswith("This host takes no writes, because its server is not in a cluster.")

@@ -96,3 +96,9 @@ def test_each_finding_appears_once_with_its_servers_and_steps():
         ("n2: Entry 7 is lost.", ["n2"], []),
         ("n10 is missing, it says: no.", ["n10"], ["Start it."]),
     ]
+
+
+def test_the_text_of_an_exception_is_not_split_into_steps():
+    (found,) = merge_findings([("n1", "It raised TypeError('No. Use a list'). Fix it.")], ["n1"])
+
+    assert found.steps == ["Fix it."]
