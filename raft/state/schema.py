@@ -79,6 +79,11 @@ class Schema:
                 f"an annotation of {owner.__qualname__} cannot be read: {error}. Define or import"
                 " that name at the top level of the module, and not under TYPE_CHECKING"
             ) from None
+        except TypeError as error:  # since Python 3.14, even a later member can hide a type
+            raise DefinitionError(
+                f"an annotation of {owner.__qualname__} cannot be read: {error}. If a member hides"
+                " a type of the same name, such as `list`, put the annotation in quotes"
+            ) from None
 
     def add(self, annotation: Any, place: str) -> None:
         """Add the classes in an annotation. Raise `DefinitionError` if one cannot be stored."""

@@ -68,6 +68,7 @@ ROWS = "rows: list[Row] = field(default_factory=list)"
             row("buy = command(id)", "", "StateMachine(StateMachine)"),
             "Mark it",
         ),
+        ("a: 'Row[str]' = None", "Row = 1", "annotation of Shop .* hides"),
         ("orders = []", "", "Shop.orders would not be saved.* ClassVar"),
         ("ids = itertools.count()", "", "Shop.ids would not be saved"),
         ("settings = Row()", row("n: int = 0"), "Shop.settings would not be saved"),
@@ -100,7 +101,7 @@ def holding(value, kind="Row"):
     ("body", "before"),
     [
         ("PRICES: ClassVar[dict] = {}\nLIMIT = Decimal(1)\nNAMES = frozenset('a')", ""),
-        ("a: list[str] = None\nb: datetime = datetime.max\n@query\ndef list(self): pass", ""),
+        ("a: 'list[str]' = None\nb: datetime = datetime.max\n@query\ndef list(self): pass", ""),
         ("class Kind(Enum): A = 1\nkind: Kind = Kind.A", ""),
         ("a: Decimal = field(default_factory=Decimal)\nb: InitVar[list] = []", ""),
         (holding("[Row()]", "Sequence[Annotated[Row, 1]]"), row("next: 'Row | None' = None")),
