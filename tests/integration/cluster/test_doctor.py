@@ -20,6 +20,7 @@ from raft.cli.admin import EXIT_FAILED, EXIT_NO_LEADER, EXIT_OK, EXIT_UNHEALTHY
 from raft.cli.doctor import NodeReport, compare
 from raft.cli.main import main
 from raft.endpoint import Endpoint
+from raft.engine.roles.leadership.membership_changes import MembershipChanges
 from raft.errors import SnapshotError
 from raft.folder import open_node
 from raft.stores import InmemStore
@@ -98,8 +99,10 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Raft]]:
 
 @pytest.mark.slow
 def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
-    start: Callable[..., Raft], doctor: Doctor
+    start: Callable[..., Raft], doctor: Doctor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A readmission would end the finding, possibly before this test has seen it.
+    monkeypatch.setattr(MembershipChanges, "readmit_wiped_voter", lambda _: None)
     members = {name: free_address() for name in ("n1", "n2", "n3")}
     strangers = {name: {name: free_address()} for name in ("m1", "m2")}  # clusters of their own
     nodes = {name: start(name, members) for name in members}
