@@ -159,4 +159,4 @@ def test_a_stall_while_a_snapshot_is_written_names_the_likely_cause(
             node.snapshot().result(ANSWER)
         finally:
             sys.setswitchinterval(interval)
-        cluster.wait_for(lambda: "likely_cause=FSMSnapshot.persist or FSM.snapshot" in caplog.text)
+        cluster.wait_for(lambda: f"likely_cause=`{method}` held the interpreter" in caplog.text)
