@@ -30,6 +30,7 @@ from raft.engine.roles.leadership.consent import Consent
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.sql_coordinator import SQLCoordinator
 from raft.engine.roles.leadership.timers import LeaderTimers
+from raft.errors import NotAppliedError
 from raft.futures import IndexFuture
 from raft.interfaces import PartsFSM
 from raft.messages import ForwardRequest, RPCHeader
@@ -85,6 +86,18 @@ class Upgrades:
     def is_holding(self) -> bool:
         """Return True while commands must wait, because a `SQLiteFSM` is about to migrate."""
         return self.sql is not None and self.sql.is_holding()
+
+    def hold(self, applies: list[Apply]) -> bool:
+        """Keep requests until `is_holding` ends. Return True if they were kept."""
+        if self.sql is None or not self.sql.is_holding():
+            return False
+        self.sql.hold(applies)
+        return True
+
+    def schema_rejection(self) -> NotAppliedError | None:
+        """Return the error for commands if a `SQLiteFSM` has failed to get its first schema."""
+        reason = self.sql and self.sql.refusal()
+        return NotAppliedError(reason) if reason else None
 
     def first_entries(self) -> list[Apply]:
         """Start a new cluster at the newest FSM version that its electors support.
