@@ -66,9 +66,10 @@ class StateMachine(WithStatus):
     __slots__ = ()
 
     renamed: ClassVar[Mapping[str, str | None]] = {}
-    """Maps stored names to today's, as in `{"Order": "Sale", "Sale.item": "sku"}`.
+    """Maps stored names to today's.
 
-    None as the new name of a field discards its data.
+    An example is `{"Order": "Sale", "Sale.item": "sku"}`. None as the new name of a field discards
+    its data.
     """
 
     if not TYPE_CHECKING:  # or type checkers would accept any arguments and attributes
