@@ -29,11 +29,13 @@ class DigestReporter:
     nothing. `raft/engine/diagnostics/divergence.py` compares the digests.
     """
 
-    def __init__(self, fsm: FSM, logger: Logger, timings: Timings) -> None:
+    def __init__(
+        self, fsm: FSM, logger: Logger, timings: Timings, on_digest: Callable[[int, bytes], None]
+    ) -> None:
         self._fsm = fsm if is_comparable(fsm) else None
         self._logger, self._timings = logger, timings
         self._has_reported = False
-        self.on_digest: Callable[[int, bytes], None] = lambda _index, _digest: None
+        self._on_digest = on_digest
         # The last log index at startup. Entries up to this index that request a digest are ignored:
         # no comparison is waiting for those digests, and there may be thousands of them.
         self.startup_index = _UNREACHABLE_INDEX
@@ -42,7 +44,7 @@ class DigestReporter:
         """Stop reporting the last digest, because the state was replaced or has been accepted."""
         if self._has_reported:
             self._has_reported = False
-            self.on_digest(NO_INDEX, b"")
+            self._on_digest(NO_INDEX, b"")
 
     def _requests_digest(self, log: Log) -> bool:
         is_asked = log.type is LogType.BARRIER and log.extensions == DIGEST_REQUEST
@@ -76,7 +78,7 @@ class DigestReporter:
             self._logger.exception("failed to compute state machine digest index=%d", index)
         else:
             self._has_reported = True
-            self.on_digest(index, digest)
+            self._on_digest(index, digest)
 
 
 def is_digest(report: bytes) -> bool:

@@ -25,12 +25,19 @@ class ReplayCheck:
     """Compares replayed entries with the record. FSM thread only, except for `describe`."""
 
     def __init__(
-        self, server_id: ServerID, record: ResultRecord, hasher: StateHasher, logger: Logger
+        self,
+        server_id: ServerID,
+        record: ResultRecord,
+        hasher: StateHasher,
+        logger: Logger,
+        *,
+        keep_copy: Callable[[], str],
+        is_development: bool,
     ) -> None:
         self._server_id, self._record = server_id, record
         self._hasher, self._logger = hasher, logger
-        self.keep_copy: Callable[[], str] = str  # copies the stores, and returns the folder
-        self.is_development = False  # there the code changes all day, so only log
+        self.keep_copy = keep_copy  # copies the stores, and returns the folder
+        self.is_development = is_development  # there the code changes all day, so only log
         self.has_acknowledged = False
         self.suspects: list[int] = []  # the changed entries that have not been judged yet
         self._has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False

@@ -28,7 +28,6 @@ from raft.engine.fsm.result_record import WINDOW, ResultRecord
 from raft.engine.fsm.state_hash import BUSY, PENDING, StateHasher
 from raft.errors import ProtocolError
 from raft.futures import AnyFuture
-from raft.logs import Logger
 from raft.types import NO_INDEX, Log, LogType, ServerID, SnapshotMeta
 
 # The extensions of the barriers. Their data is a list of the arguments of their handlers.
@@ -87,11 +86,16 @@ class ResultChecks:
     """Records one server's results, and answers the leader's barriers."""
 
     def __init__(
-        self, server_id: ServerID, record: ResultRecord, hasher: StateHasher, logger: Logger
+        self,
+        server_id: ServerID,
+        record: ResultRecord,
+        hasher: StateHasher,
+        replay: ReplayCheck,
+        on_news: Callable[[], None],
     ) -> None:
         self._server_id, self.record, self.hasher = server_id, record, hasher
-        self.replay = ReplayCheck(server_id, record, hasher, logger)
-        self.on_news: Callable[[], None] = lambda: None  # makes the node send a new report
+        self.replay = replay
+        self.on_news = on_news  # makes the node send a new report
         # Returns True if the machine has not really applied a replayed entry with this mark.
         self.was_skipped: Callable[[int, int], bool] = lambda _index, _mark: False
         self.startup_index = NO_INDEX  # the last entry that may have been applied before the start
