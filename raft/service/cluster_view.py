@@ -25,7 +25,7 @@ _OF_THE_CLUSTER = (BACKUP_OVERDUE, MIGRATION_FAILURE)  # findings that all serve
 
 
 class Report(NamedTuple):
-    """What one node says about itself and its peers."""
+    """The status of one node and its peers, as that node reports it."""
 
     id: ServerID
     stats: dict[str, str]
