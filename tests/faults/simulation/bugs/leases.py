@@ -24,8 +24,8 @@ BUGS = (
     bug(
         "promise ignored for votes",
         "a voter that has forgotten its leader elects another at once",
-        "request_vote._candidate_rejection",
-        "    if core.lease_promise.forbids_vote_for(candidate.id) and not is_transfer:",
+        "request_vote._known_leader_rejection",
+        "    if core.lease_promise.forbids_vote_for(request.header.id):",
         "    if False:",
         caught_by="tests/unit/engine/test_lease_promise.py::test_a_promise_forbids_to_elect_another_until_it_is_over",
     ),
