@@ -31,7 +31,10 @@ class ByteBudget:
     the same free space, which makes this a soft limit.
     """
 
-    def __init__(self, runtime: Runtime, limit: int) -> None:
+    def __init__(
+        self, runtime: Runtime, limit: int, unwritten_bytes: Callable[[], int] = int
+    ) -> None:
+        """`unwritten_bytes` returns the size of the log entries that are not on disk yet."""
         self._limit = limit
         self._waiters = Waiters(runtime)
         self._used = 0
@@ -40,14 +43,11 @@ class ByteBudget:
         # Simulations update the total on every change, to exercise the races around that update.
         self._max_queued_changes = _MAX_QUEUED_CHANGES if isinstance(runtime, ThreadRuntime) else 0
         self._closed = False
-        self._unwritten_bytes: Callable[[], int] = int
+        self._unwritten_bytes, self._limits_unwritten = unwritten_bytes, False
 
-    def track_unwritten(self, unwritten_bytes: Callable[[], int] = int) -> None:
-        """Apply the limit also to the log entries that are not on disk yet.
-
-        `unwritten_bytes` returns the size of those entries. Omit it to stop limiting them.
-        """
-        self._unwritten_bytes = unwritten_bytes
+    def limit_unwritten(self, *, is_on: bool) -> None:
+        """Start or stop applying the limit also to the log entries that are not on disk yet."""
+        self._limits_unwritten = is_on
         self.wake_waiters()
 
     def wake_waiters(self) -> None:
@@ -74,8 +74,8 @@ class ByteBudget:
 
     def _is_full(self, size: int) -> bool:
         room = self._limit - size
-        is_full = (
-            0 < self._used + sum(self._changes.items) > room or 0 < self._unwritten_bytes() > room
+        is_full = 0 < self._used + sum(self._changes.items) > room or (
+            self._limits_unwritten and 0 < self._unwritten_bytes() > room
         )
         return is_full and not self._closed
 

@@ -118,7 +118,7 @@ def repair_log(core: Core, error: LogCorruptError, write: BlockingWrite) -> None
         write("end of damaged log", lambda: _end_log_before(core, index))
     else:
         if remedy is CorruptionRemedy.SNAPSHOT:
-            core.snapshotter.take_now(lambda _: None)
+            core.snapshotter.take_now()
         raise error
 
 

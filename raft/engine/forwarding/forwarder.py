@@ -70,7 +70,11 @@ class Forwarder:
     """Forwards one node's commands to the leader from a dedicated thread. Thread-safe."""
 
     def __init__(
-        self, context: NodeContext, leader_client: LeaderClient, lifetime: float | None = None
+        self,
+        context: NodeContext,
+        leader_client: LeaderClient,
+        is_standing_by: Callable[[], object],
+        lifetime: float | None = None,
     ) -> None:
         """Create a forwarder.
 
@@ -100,7 +104,7 @@ class Forwarder:
         self._stopped = False
         self.calls = ForwardedCalls(self._send_again, self.wake)
         self.relay = RelayClient(context, leader_client, self.calls, self._wakeup.open)
-        self.is_standing_by: Callable[[], object] = bool
+        self._is_standing_by = is_standing_by
         self._session = (
             None
             if lifetime is None
@@ -295,7 +299,7 @@ class Forwarder:
 
     def _forward(self, batch: list[ForwardedCall]) -> bool:
         """Send a batch to the leader. Return False if the commands were requeued for a retry."""
-        is_relayed = bool(self.is_standing_by())
+        is_relayed = bool(self._is_standing_by())
         for call in batch:
             call.is_relayed = is_relayed
         try:

@@ -92,12 +92,13 @@ class ResultChecks:
         hasher: StateHasher,
         replay: ReplayCheck,
         on_news: Callable[[], None],
+        was_skipped: Callable[[int, int], bool],
     ) -> None:
         self._server_id, self.record, self.hasher = server_id, record, hasher
         self.replay = replay
         self.on_news = on_news  # makes the node send a new report
         # Returns True if the machine has not really applied a replayed entry with this mark.
-        self.was_skipped: Callable[[int, int], bool] = lambda _index, _mark: False
+        self._was_skipped = was_skipped
         self.startup_index = NO_INDEX  # the last entry that may have been applied before the start
         self._start = self._applied = NO_INDEX
         self._is_replaying = record.highest > NO_INDEX
@@ -199,7 +200,7 @@ class ResultChecks:
         if index != log.index:
             before = acknowledged = 0
         found = record.findings
-        is_skipped = log.type is LogType.COMMAND and self.was_skipped(log.index, mark)
+        is_skipped = log.type is LogType.COMMAND and self._was_skipped(log.index, mark)
         # Right after a clean stop, the state shows whether the machine has really skipped it.
         is_provable = found.stopped >= self.startup_index and found.stopped_state > BUSY
         if acknowledged and (is_provable or not is_skipped):

@@ -49,6 +49,7 @@ class StateHasher:
         *,
         keeps_state: bool = False,
         timings: Timings | None = None,
+        is_taking_snapshot: Callable[[], bool] = lambda: False,
     ) -> None:
         """With `keeps_state`, no snapshot is taken for a stop, because it may dump a database."""
         self._digest = fsm.digest if is_comparable(fsm) else None
@@ -56,7 +57,7 @@ class StateHasher:
         self._snapshots, self.timings = snapshots, timings or Timings()
         self._keeps_state = keeps_state
         # A state machine may rely on one snapshot being released before it is asked for the next.
-        self.is_taking_snapshot: Callable[[], bool] = lambda: False
+        self._is_taking_snapshot = is_taking_snapshot
 
     def hash(self, like: int = UNAVAILABLE) -> AnyFuture[int]:
         """Return a future for the hash of the present state. It never fails.
@@ -79,7 +80,7 @@ class StateHasher:
         if self._digest is not None and like >> 56 != ord(_OF_SNAPSHOT):
             with self.timings.timing("digest"):
                 complete(self._digest)
-        elif self.is_taking_snapshot():
+        elif self._is_taking_snapshot():
             result.set_result(BUSY)
         else:
             complete(self._snapshot_bytes, _OF_SNAPSHOT)

@@ -94,7 +94,6 @@ class RaftLog:
         # Whether the disk thread may write the entries that a leader has appended in memory.
         # Cleared when the leader steps down.
         self._tail_writable = False
-        self.on_tail_stored: Callable[[], None] = lambda: None  # runs on the writing thread
         # The index of a corrupt entry, or 0. The log is treated as ending before that entry,
         # although the entry and all later ones remain in the store.
         self._corrupt_index = NO_INDEX
@@ -286,7 +285,6 @@ class RaftLog:
                 self._durable_index = tail[-1].index
                 self._first_index = self._first_index or tail[0].index
                 self._recent.shrink(self._memory_bytes, self._durable_index)
-            self.on_tail_stored()
         return self._durable_index
 
     def stop_tail_writes(self) -> None:

@@ -110,11 +110,11 @@ class Compaction:
             return
         if not is_full:
             if self._free_space_at is not None and self._snapshotter.failure:
-                self._snapshotter.take_now(lambda _: None)
+                self._snapshotter.take_now()
             self._free_space_at = None
         elif self._free_space_at is None or now >= self._free_space_at:
             self._free_space_at = now + _FREE_SPACE_INTERVAL * self._config.election_timeout
             covered = self._raft_log.snapshot_boundary().index
             self.compact(covered, leadership)
             if self._state.applied_index > covered and not self._snapshotter.has_requests():
-                self._snapshotter.take_now(lambda _: None)
+                self._snapshotter.take_now()

@@ -75,9 +75,11 @@ class Snapshotter:
         self.written_bytes = 0  # of all snapshots, to show progress
         self._reloaded = False
         self._stopped = False
-        self._is_taking = False
-        fsm.on_growth = self._wakeup.open
-        fsm.checks.hasher.is_taking_snapshot = lambda: self._is_taking
+        self.is_taking = False
+
+    def wake(self) -> None:
+        """Make the snapshot thread check how much the log has grown. Thread-safe."""
+        self._wakeup.open()
 
     def request(self, future: SnapshotFuture) -> None:
         """Request a snapshot now, regardless of the threshold. Thread-safe."""
@@ -87,7 +89,7 @@ class Snapshotter:
             for request in drain(self._requests):
                 request.fail(ShutdownNotAppliedError("the node is shut down"))
 
-    def take_now(self, on_done: Callable[[BaseException | None], None]) -> None:
+    def take_now(self, on_done: Callable[[BaseException | None], None] = lambda _: None) -> None:
         """Request a snapshot for the node's own use. Thread-safe.
 
         `on_done` receives the error, or None on success, and must not block.
@@ -111,7 +113,7 @@ class Snapshotter:
     def is_busy(self) -> bool:
         """Return True if a snapshot is requested or being taken. Thread-safe."""
         return bool(
-            self._requests or (self._current and not self._current.done()) or self._is_taking
+            self._requests or (self._current and not self._current.done()) or self.is_taking
         )
 
     def reset_timer(self) -> None:
@@ -140,7 +142,7 @@ class Snapshotter:
 
     def was_taking(self, since: float) -> bool:
         """Return True if a snapshot was being taken at or after the monotonic time `since`."""
-        return self._is_taking or self._persisted_at >= since
+        return self.is_taking or self._persisted_at >= since
 
     def run(self) -> None:
         """Run the loop of the snapshot thread."""
@@ -264,7 +266,7 @@ class Snapshotter:
             self._logger.exception("snapshot failed")
 
     def _take(self) -> SnapshotMeta:
-        self._is_taking = True
+        self.is_taking = True
         try:
             with measure(self._world.metrics, "raft.snapshot.takeSnapshot"):
                 meta = self._capture_and_write()
@@ -275,7 +277,7 @@ class Snapshotter:
             count(self._world.metrics, "raft.snapshot.failed")
             raise
         finally:
-            self._is_taking = False
+            self.is_taking = False
         self.failure = ""
         return meta
 

@@ -385,7 +385,7 @@ def test_a_corrupt_applied_entry_triggers_a_snapshot(is_alone):
     """Nobody is asked, nothing is lost, and a leader leads on."""
     harness = LeaderHarness(servers("n1")) if is_alone else LeaderHarness(storing=["n2", "n3"])
     taken = []
-    harness.core.snapshotter.take_now = taken.append
+    harness.core.snapshotter.take_now = lambda: taken.append("snapshot")
     spoil(harness.node.store, NOOP)
 
     harness.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP)))

@@ -47,7 +47,13 @@ class HeartbeatHarness:
             post=self.posted.append,
             post_urgent=self.posted.append,
             emit=self.observed.append,
+            incarnation_records=lambda _: (),
+            term_ranges=tuple,
             lease_check_overdue=lambda: self.overdue,
+            metrics=None,
+            feature_records=bytes,
+            backed_up_at=int,
+            merge_backup_time=lambda _: None,
         )
         self.stopped = core.runtime.event()
         self.heart = HeartbeatSender(

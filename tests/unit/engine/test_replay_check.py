@@ -1,6 +1,7 @@
 """Test how a replay is judged when its last entry shares a batch with new commands."""
 
 import logging
+from types import SimpleNamespace
 
 import pytest
 
@@ -36,9 +37,9 @@ def run_until_crash(fsm, path, batches):
     logger, snapshots = logging.getLogger("raft"), InmemSnapshotStore()
     record, hasher = ResultRecord(path, "disk", logger), StateHasher(fsm, snapshots)
     replay = ReplayCheck("n1", record, hasher, logger, keep_copy=str, is_development=False)
-    checks = ResultChecks("n1", record, hasher, replay, on_news=lambda: None)
-    machine = Applier(fsm, snapshots, None, checks=checks)
-    machine.find_awaited = lambda logs: [True] * len(logs)
+    checks = ResultChecks("n1", record, hasher, replay, lambda: None, lambda index, mark: False)
+    callers = SimpleNamespace(find_awaited=lambda logs: [True] * len(logs))
+    machine = Applier(fsm, snapshots, None, checks=checks, callers=callers)
     replay.before_first_use(0)
     for batch in batches:
         machine.apply([Log(index, 1, LogType.COMMAND, b"tea") for index in batch])

@@ -61,7 +61,12 @@ class ReplicatorHarness:
             post_urgent=self.posted.append,
             emit=lambda _: None,
             incarnation_records=lambda _: self.records,
+            term_ranges=tuple,
+            lease_check_overdue=float,
             metrics=Metrics(self, core.runtime),
+            feature_records=bytes,
+            backed_up_at=int,
+            merge_backup_time=lambda _: None,
         )
         self.peer = PeerReplicator(links, PEER, next_index or self.log.last_index() + 1)
         if start:

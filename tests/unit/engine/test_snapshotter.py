@@ -46,6 +46,7 @@ class SnapshotterHarness:
             self._take,
             core.snapshotter.kept_states,
         )
+        core.fsm._on_growth = self.snapshotter.wake
         core.threads.spawn("snapshots", self.snapshotter.run)
 
     def _take(self, message):

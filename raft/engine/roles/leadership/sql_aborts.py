@@ -123,4 +123,4 @@ class SQLAborts:
             elif (
                 newest < each.needs <= core.state.applied_index and self._snapshot_throttle.allow()
             ):
-                core.snapshotter.take_now(lambda _: None)
+                core.snapshotter.take_now()

@@ -35,7 +35,7 @@ from raft.futures import IndexFuture
 from raft.interfaces import PartsFSM
 from raft.messages import ForwardRequest, RPCHeader
 from raft.sessions import OPERATION_PREFIX, encode_limits, opens_session
-from raft.types import LogType
+from raft.types import NO_INDEX, LogType
 
 # The index of the first entry that a new cluster's first leader appends. Index 1 holds the
 # bootstrap configuration.
@@ -93,6 +93,10 @@ class Upgrades:
             return False
         self.sql.hold(applies)
         return True
+
+    def read_floor(self) -> float:
+        """Return an index that reads must wait for, so that a `SQLiteFSM` has its schema."""
+        return NO_INDEX if self.sql is None else self.sql.read_floor()
 
     def schema_rejection(self) -> NotAppliedError | None:
         """Return the error for commands if a `SQLiteFSM` has failed to get its first schema."""

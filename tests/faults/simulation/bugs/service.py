@@ -104,7 +104,7 @@ BUGS = (
         "tail has no bound",
         "the leader's disk hung while the others committed, and all of it stayed in memory",
         "Leader.enter",
-        "        core.budget.track_unwritten(core.raft_log.bytes_over_cache_limit)\n",
+        "        core.budget.limit_unwritten(is_on=True)\n",
         "",
         caught_by="tests/unit/roles/test_forwarded.py::test_entries_count_as_pending_bytes_until_the_leader_stores_them",
     ),
