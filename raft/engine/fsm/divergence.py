@@ -6,12 +6,11 @@ import hashlib
 from collections.abc import Callable
 from functools import partial
 
+from raft.engine.fsm.state_hash import when_computed
 from raft.engine.fsm.timings import Timings
 from raft.engine.fsm.validation import is_comparable
-from raft.futures import AnyFuture
 from raft.interfaces import FSM
 from raft.logs import Logger
-from raft.runtime import reraise_if_thread_exit
 from raft.types import NO_INDEX, Log, LogType
 
 DIGEST_REQUEST = b"digest"
@@ -55,32 +54,28 @@ class DigestReporter:
         if self._fsm is None or not self._requests_digest(log):
             return
         with self._timings.timing("digest"):
-            self._report(log.index, self._fsm.digest)
+            when_computed(
+                self._fsm.digest,
+                partial(self._report, log.index),
+                lambda error: self._logger.error(
+                    "failed to compute state machine digest index=%d", log.index, exc_info=error
+                ),
+            )
 
-    def _report(self, index: int, compute: Callable[[], object]) -> None:
-        """Report the digest that `compute` returns. A future's result is reported on its thread."""
-        try:
-            found = compute()
-            if isinstance(found, AnyFuture):
-                found.add_done_callback(lambda done: self._report(index, partial(done.result, 0)))
-                return
-            if not isinstance(found, bytes | bytearray | memoryview):
-                self._logger.warning(
-                    "replica comparison is disabled on this server: the state machine's"
-                    " `digest` returned %s, not bytes",
-                    type(found).__name__,
-                )
-                self._fsm = None
-                return
+    def _report(self, index: int, found: object) -> None:
+        if isinstance(found, bytes | bytearray | memoryview):
             digest = hashlib.blake2b(found, digest_size=_DIGEST_BYTES).digest()
-        except BaseException as error:
-            reraise_if_thread_exit(error)
-            self._logger.exception("failed to compute state machine digest index=%d", index)
-        else:
             self._has_reported = True
             self._on_digest(index, digest)
+        else:
+            self._logger.warning(
+                "replica comparison is disabled on this server: the state machine's"
+                " `digest` returned %s, not bytes",
+                type(found).__name__,
+            )
+            self._fsm = None
 
 
 def is_digest(report: bytes) -> bool:
-    """Return False for the report of raised commands that releases up to 0.3.0 may send instead."""
+    """Return False for the report of raised commands that versions up to 0.3.0 may send instead."""
     return len(report) != _DIGEST_BYTES - 1

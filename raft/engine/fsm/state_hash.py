@@ -39,6 +39,26 @@ def are_comparable(one: int, other: int) -> bool:
     return one >> 56 == other >> 56 > 0
 
 
+def when_computed(
+    compute: Callable[[], object],
+    on_value: Callable[[Any], None],
+    on_error: Callable[[BaseException], None],
+) -> None:
+    """Call user code such as `digest`, which may return a future, and pass its value on.
+
+    The value of a future is passed on by the thread that completes it. If the user's code or
+    `on_value` raises, `on_error` gets the exception.
+    """
+    try:
+        if isinstance(found := compute(), AnyFuture):
+            found.add_done_callback(lambda done: when_computed(done.result, on_value, on_error))
+        else:
+            on_value(found)
+    except BaseException as error:  # noqa: BLE001 - no user code may stop the node here
+        reraise_if_thread_exit(error)
+        on_error(error)
+
+
 class StateHasher:
     """Hashes the state of one machine. FSM thread only."""
 
@@ -66,20 +86,18 @@ class StateHasher:
         """
         result: AnyFuture[int] = AnyFuture()
 
-        def complete(compute: Callable[[], Any], kind: bytes = _OF_DIGEST) -> None:
-            try:
-                if isinstance(found := compute(), AnyFuture):
-                    found.add_done_callback(lambda done: complete(done.result))
-                    return
-                value = int.from_bytes(kind + hashlib.blake2b(found, digest_size=7).digest())
-            except BaseException as error:  # noqa: BLE001 - no user code may stop the node here
-                reraise_if_thread_exit(error)
-                value = UNAVAILABLE
-            result.set_result(value)
+        def complete(compute: Callable[[], object], kind: bytes) -> None:
+            when_computed(
+                compute,
+                lambda found: result.set_result(
+                    int.from_bytes(kind + hashlib.blake2b(found, digest_size=7).digest())
+                ),
+                lambda _: result.set_result(UNAVAILABLE),
+            )
 
         if self._digest is not None and like >> 56 != ord(_OF_SNAPSHOT):
             with self.timings.timing("digest"):
-                complete(self._digest)
+                complete(self._digest, _OF_DIGEST)
         elif self._is_taking_snapshot():
             result.set_result(BUSY)
         else:

@@ -1,7 +1,7 @@
 """Test how the leader tracks in-flight entries and completes their futures."""
 
 from raft.engine.inbox_messages import Apply
-from raft.engine.roles.leadership.inflight import DispatchMetrics, InFlight
+from raft.engine.roles.leadership.inflight import InFlight
 from raft.errors import LeadershipLostError
 from raft.futures import IndexFuture
 from raft.metrics import Aggregate, InmemSink, Metrics
@@ -37,15 +37,16 @@ def test_everybody_is_answered_when_leadership_is_lost():
 def test_the_time_to_commit_counts_from_the_dispatch_of_each_entry():
     runtime = ManualRuntime()
     sink = InmemSink(runtime=runtime)
-    dispatches = DispatchMetrics(Metrics(sink, runtime))
+    inflight = InFlight(Metrics(sink, runtime))
+    inflight.entries.extend((index, None) for index in (1, 2, 3, 5))  # a restore aborted 4
 
-    dispatches.record_dispatch(runtime.now, 2, 2)
+    inflight.record_dispatch(runtime.now, 2, 2)
     runtime.now += 1.0
-    dispatches.record_dispatch(runtime.now, 5, 3)
+    inflight.record_dispatch(runtime.now, 5, 3)
     runtime.now += 1.0
-    dispatches.record_commit([1, 2, 3])
+    inflight.pop_committed(3)
     runtime.now += 1.0
-    dispatches.record_commit([5])  # 4 was aborted by a restore
+    inflight.pop_committed(5)
 
     (interval,) = sink.intervals()
     assert interval.samples["raft.commitTime", ()] == Aggregate(4, 7000.0, 1000.0, 2000.0, 2000.0)

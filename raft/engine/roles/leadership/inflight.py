@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from raft.engine.inbox_messages import Apply
 from raft.errors import RaftError
@@ -11,30 +11,6 @@ from raft.metrics import Metrics
 from raft.types import LogType
 
 _CLIENT_ENTRY_TYPES = (LogType.COMMAND, LogType.BARRIER)
-
-
-class DispatchMetrics:
-    """Records how long a leader takes to append its entries (dispatch) and to commit them."""
-
-    def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
-        self._batches: deque[tuple[int, float]] = deque()  # (last index, dispatch start time)
-        self.now = metrics.now
-
-    def record_dispatch(self, began: float, last: int, entries: int) -> None:
-        """Record the dispatch metrics for a batch whose last index is `last`."""
-        self._batches.append((last, began))
-        self._metrics.measure_since("raft.leader.dispatchLog", began)
-        self._metrics.set_gauge("raft.leader.dispatchNumLogs", entries)
-
-    def record_commit(self, indexes: Sequence[int]) -> None:
-        """Record the commit latency of newly committed entries. `indexes` must be ascending."""
-        now = self.now()
-        self._metrics.set_gauge("raft.commitNumLogs", len(indexes))
-        for index in indexes:
-            while self._batches[0][0] < index:
-                self._batches.popleft()
-            self._metrics.add_sample("raft.commitTime", (now - self._batches[0][1]) * 1000.0)
 
 
 def count_local_requests(entries: Iterable[tuple[int, Apply]]) -> int:
@@ -50,7 +26,8 @@ class InFlight:
 
     def __init__(self, metrics: Metrics | None) -> None:
         self.entries: deque[tuple[int, Apply]] = deque()
-        self._metrics = None if metrics is None else DispatchMetrics(metrics)
+        self._metrics = metrics
+        self._batches: deque[tuple[int, float]] = deque()  # (last index, dispatch start time)
 
     def start_timer(self) -> float:
         """Return the start time to pass to `record_dispatch`, or 0.0 if metrics are disabled."""
@@ -59,7 +36,9 @@ class InFlight:
     def record_dispatch(self, began: float, last: int, count: int) -> None:
         """Record metrics for a dispatched batch of `count` entries that ends at index `last`."""
         if self._metrics is not None:
-            self._metrics.record_dispatch(began, last, count)
+            self._batches.append((last, began))
+            self._metrics.measure_since("raft.leader.dispatchLog", began)
+            self._metrics.set_gauge("raft.leader.dispatchNumLogs", count)
 
     def pop_committed(self, upto: int) -> list[tuple[int, Apply]]:
         """Remove and return the in-flight entries up to and including index `upto`."""
@@ -67,7 +46,12 @@ class InFlight:
         while self.entries and self.entries[0][0] <= upto:
             done.append(self.entries.popleft())
         if self._metrics is not None:
-            self._metrics.record_commit([index for index, _ in done])
+            now = self._metrics.now()
+            self._metrics.set_gauge("raft.commitNumLogs", len(done))
+            for index, _ in done:
+                while self._batches[0][0] < index:
+                    self._batches.popleft()
+                self._metrics.add_sample("raft.commitTime", (now - self._batches[0][1]) * 1000.0)
         return done
 
     def fail_all(self, error: RaftError) -> None:

@@ -116,11 +116,8 @@ class SQLAborts:
             self._core.logger.warning("aborting a SQL command index=%d", index)
 
     def _send_snapshots(self, reports: dict[ServerID, Report]) -> None:
-        core, newest = self._core, self._core.raft_log.snapshot_boundary().index
         for server_id, each in reports.items():
-            if NO_INDEX < each.needs <= newest:
-                self._peers.send_snapshot(server_id, newest)
-            elif (
-                newest < each.needs <= core.state.applied_index and self._snapshot_throttle.allow()
-            ):
-                core.snapshotter.take_now()
+            is_missing = not self._peers.send_snapshot(server_id, each.needs)
+            can_take = each.needs <= self._core.state.applied_index
+            if is_missing and can_take and self._snapshot_throttle.allow():
+                self._core.snapshotter.take_now()
