@@ -61,10 +61,10 @@ def test_waking(benchmark: BenchmarkFixture) -> None:
 
     def answer(*, is_last: bool = False) -> None:
         futures = [waiting.get(timeout=TIMEOUT) for _ in range(COUNT)]
-        STANDALONE.relay.pause()
+        STANDALONE.wake_chain.pause()
         for future in futures:
             future.respond(is_last)
-        STANDALONE.relay.resume()
+        STANDALONE.wake_chain.resume()
 
     callers = [Thread(target=call, name="caller", daemon=True) for _ in range(COUNT)]
     for caller in callers:

@@ -26,7 +26,7 @@ class ClientFutureHost:
     gate = staticmethod(THREADS.gate)
 
     def __init__(self) -> None:
-        self.relay = WakeChain()
+        self.wake_chain = WakeChain()
         self.pid = os.getpid()
         self._callbacks: CombiningQueue[Callable[[], None]] = CombiningQueue(THREADS, _run_all)
 

@@ -34,7 +34,7 @@ class Host:
     """Collects callbacks instead of running them; says where the FSM runs."""
 
     def __init__(self, fsm_thread=None):
-        self.gate, self.relay = STANDALONE.gate, STANDALONE.relay
+        self.gate, self.wake_chain = STANDALONE.gate, STANDALONE.wake_chain
         self.callbacks = []
         self.run_callback = self.callbacks.append
         self.fsm_thread = fsm_thread
@@ -53,7 +53,7 @@ def from_thread(action):
 def test_the_main_thread_is_not_relied_on_to_wake_the_next_waiter():
     """Others that have their answers would wait as long as it runs. If it raises, they go on."""
     host, relied_upon = Host(), []
-    host.relay = Mock(leave=lambda place: relied_upon.append(place.wakes_next))
+    host.wake_chain = Mock(leave=lambda place: relied_upon.append(place.wakes_next))
     host.gate = lambda: Mock(wait=Mock(side_effect=KeyboardInterrupt))
 
     def wait():

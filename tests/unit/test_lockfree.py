@@ -10,10 +10,10 @@ from raft.util.lockfree import ChainWaiter, CombiningQueue, WakeChain, drain
 class Caller:
     """Waits at a gate; wakes the next, unless something holds it up."""
 
-    def __init__(self, runtime, relay, *, is_held_up=False):
+    def __init__(self, runtime, chain, *, is_held_up=False):
         self.place = ChainWaiter(runtime.gate())
         self.is_awake = False
-        self._relay = relay
+        self._relay = chain
         self._is_held_up = is_held_up
         runtime.spawn("caller", self.run)
         runtime.run()
@@ -26,73 +26,73 @@ class Caller:
 
 
 @pytest.fixture
-def relay():
+def chain():
     return WakeChain()
 
 
-def test_a_single_caller_is_woken_at_once(runtime, relay):
-    caller = Caller(runtime, relay)
+def test_a_single_caller_is_woken_at_once(runtime, chain):
+    caller = Caller(runtime, chain)
 
-    relay.enqueue(caller.place)
+    chain.enqueue(caller.place)
     runtime.run()
 
     assert caller.is_awake
-    assert not relay.has_waiters()
+    assert not chain.has_waiters()
 
 
-def test_each_caller_wakes_the_next(runtime, relay):
-    callers = [Caller(runtime, relay, is_held_up=number == 2) for number in range(5)]
-    relay.pause()
+def test_each_caller_wakes_the_next(runtime, chain):
+    callers = [Caller(runtime, chain, is_held_up=number == 2) for number in range(5)]
+    chain.pause()
     for caller in callers:
-        relay.enqueue(caller.place)
+        chain.enqueue(caller.place)
     runtime.run()
     assert not any(caller.is_awake for caller in callers)
 
-    relay.resume()
+    chain.resume()
     runtime.run()
     assert [caller.is_awake for caller in callers] == [True, True, True, False, False]
-    assert relay.has_waiters()
+    assert chain.has_waiters()
 
-    relay.wake_all()
+    chain.wake_all()
     runtime.run()
     assert all(caller.is_awake for caller in callers)
 
 
-def test_a_waiter_enqueued_during_a_wake_up_is_also_woken(runtime, relay):
-    first, second = Caller(runtime, relay), Caller(runtime, relay)
-    relay.pause()
-    relay.enqueue(first.place)
-    relay.resume()
+def test_a_waiter_enqueued_during_a_wake_up_is_also_woken(runtime, chain):
+    first, second = Caller(runtime, chain), Caller(runtime, chain)
+    chain.pause()
+    chain.enqueue(first.place)
+    chain.resume()
 
-    relay.enqueue(second.place)
+    chain.enqueue(second.place)
     runtime.run()
 
     assert first.is_awake
     assert second.is_awake
 
 
-def test_a_relay_is_stuck_while_nobody_is_woken(runtime, relay):
-    relay.pause()
+def test_a_relay_is_stuck_while_nobody_is_woken(runtime, chain):
+    chain.pause()
     for _ in range(3):
-        relay.enqueue(ChainWaiter(runtime.gate()))
-    relay.resume()
+        chain.enqueue(ChainWaiter(runtime.gate()))
+    chain.resume()
 
-    assert [relay.is_stuck(), relay.is_stuck()] == [False, True]
-    relay.wake_next()
-    assert [relay.is_stuck(), relay.is_stuck()] == [False, True]
-    relay.wake_next()
-    assert not relay.is_stuck()
+    assert [chain.is_stuck(), chain.is_stuck()] == [False, True]
+    chain.wake_next()
+    assert [chain.is_stuck(), chain.is_stuck()] == [False, True]
+    chain.wake_next()
+    assert not chain.is_stuck()
 
 
-def test_departed_or_interrupted_waiters_do_not_block_the_chain(runtime, relay):
+def test_departed_or_interrupted_waiters_do_not_block_the_chain(runtime, chain):
     left, interrupted = ChainWaiter(runtime.gate()), ChainWaiter(runtime.gate(), wakes_next=False)
-    last = Caller(runtime, relay)
-    relay.pause()
+    last = Caller(runtime, chain)
+    chain.pause()
     for place in (left, interrupted, last.place):
-        relay.enqueue(place)
+        chain.enqueue(place)
     left.wakes_next = False
 
-    relay.resume()
+    chain.resume()
     runtime.run()
 
     assert last.is_awake

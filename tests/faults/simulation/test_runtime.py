@@ -145,7 +145,7 @@ def test_time_stands_still_while_something_can_run(runtime):
 def test_a_future_parks_the_task_and_not_the_process(runtime):
     class Host:
         gate = staticmethod(runtime.gate)
-        relay = WakeChain()
+        wake_chain = WakeChain()
 
         def check_may_wait(self):
             pass

@@ -96,7 +96,7 @@ def test_a_caller_who_is_held_up_does_not_keep_the_answers_of_others():
     held_up, other = waiting(2, node.host), waiting(3, node.host)
     answers = []
     held_up[1].future._listeners.append(
-        partial(node.host.relay.enqueue, ChainWaiter(node.runtime.gate()))
+        partial(node.host.wake_chain.enqueue, ChainWaiter(node.runtime.gate()))
     )
     node.runtime.spawn("caller", lambda: answers.append(other[1].future.result()))
     node.runtime.run()
@@ -115,18 +115,18 @@ def test_callers_who_are_slow_to_wake_each_other_are_not_woken_at_once():
     answers = []
     for caller in (slow, next_one):
         caller[1].future._listeners.append(
-            partial(node.host.relay.enqueue, ChainWaiter(node.runtime.gate()))
+            partial(node.host.wake_chain.enqueue, ChainWaiter(node.runtime.gate()))
         )
     node.runtime.spawn("caller", lambda: answers.append(last[1].future.result()))
     node.runtime.run()
 
     node.core.fsm.commit(4, [slow, next_one, last])
     node.runtime.advance(0.006)
-    node.host.relay.wake_next()
+    node.host.wake_chain.wake_next()
     node.runtime.advance(0.006)
 
     assert answers == []
-    assert node.host.relay.has_waiters()
+    assert node.host.wake_chain.has_waiters()
 
 
 def test_an_apply_exception_fails_the_future_but_not_the_node():
