@@ -9,10 +9,10 @@ from raft import LogType
 from raft.codec import decode_message, encode_message
 from raft.encoding.sql_control import FAILED, Action, Report, parse_control_entry
 from raft.engine.fsm.versions import Versions, make_version_entry, parse_version_entry
-from raft.engine.inbox_messages import Apply, NewerTermSeen
+from raft.engine.inbox_messages import Apply, NewerTermSeen, TransferLeadership
 from raft.engine.roles.follower import Follower
-from raft.errors import NotLeaderError
-from raft.futures import IndexFuture
+from raft.errors import LeadershipTransferInProgressError, NotLeaderError
+from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesResponse
 from raft.persistent import PersistentFSM
 from raft.runtime import Deadline
@@ -164,6 +164,21 @@ def test_the_leader_says_when_it_retries_a_failed_migration(rehearsing):
     rehearsing.restart(upgraded("n3", 1, rehearsed=rehearsing.index, verdict=FAILED))
     (finding,) = rehearsing.core.sql_findings
     assert re.search(r"version 1 failed on n3\. .* again in \d+ s", finding)
+
+
+def test_a_held_command_fails_safely_as_soon_as_a_transfer_begins(rehearsing):
+    transfer = TransferLeadership("", "", Future())
+    rehearsing.core.inbox.submit(transfer, Deadline(rehearsing.runtime, None))
+    rehearsing.runtime.advance(0.001)
+    assert isinstance(rehearsing.command.exception(0), LeadershipTransferInProgressError)
+
+
+def test_held_commands_keep_their_order_and_precede_later_ones(rehearsing):
+    second = submit(rehearsing)
+    rehearsing.restart(upgraded("n3", 1, rehearsed=rehearsing.index, verdict=PASSED))
+    third = submit(rehearsing)
+    indexes = [each.index() for each in (rehearsing.command, second, third)]
+    assert indexes == [rehearsing.index + 2, rehearsing.index + 3, rehearsing.index + 4]
 
 
 def test_a_held_command_fails_safely_when_leadership_ends(rehearsing):

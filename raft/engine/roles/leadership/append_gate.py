@@ -13,12 +13,16 @@ hashicorp/raft has only the first of these obstacles. A dash means that the obst
 
 A member sends a refused command again until its caller gives up. In a cluster that uses releases,
 local commands also wait through a transfer, because every deployment has one.
+
+All commands that wait are in one queue. When none of their obstacles is left, they return to the
+front of the inbox, and pass the gate again.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from raft.engine.inbox import Inbox
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.deployments import Deployments
 from raft.engine.roles.leadership.handover import CaretakerHandover, HealthHandover
@@ -35,7 +39,7 @@ _MIGRATING = "the servers are rehearsing a migration"
 
 @dataclass(frozen=True)
 class AppendGate:
-    """The table above. Each field is one of its rows."""
+    """The table above, and the local commands that wait. The first six fields are its rows."""
 
     transfers: LeadershipTransfers
     restores: UserRestores
@@ -43,6 +47,8 @@ class AppendGate:
     health: HealthHandover
     deployments: Deployments
     upgrades: Upgrades
+    inbox: Inbox
+    held: list[Apply] = field(default_factory=list)
 
     def rejection(self) -> NotAppliedError | None:
         """Return the error of an obstacle that blocks every kind of entry, or None."""
@@ -54,13 +60,32 @@ class AppendGate:
 
     def admit(self, batch: list[Apply]) -> bool:
         """Return True if local commands may be appended now. Otherwise hold or fail them."""
-        if self.deployments.hold(batch):
-            return False
-        if refusal := self.write_rejection() or self.upgrades.schema_rejection():
+        if self.must_hold() or self.held:  # no command may overtake one that waits
+            self.held.extend(batch)
+        elif refusal := self.write_rejection() or self.upgrades.schema_rejection():
             for apply in batch:
                 apply.fail(refusal)
-            return False
-        return not self.upgrades.hold(batch)
+        else:
+            return True
+        return False
+
+    def must_hold(self) -> bool:
+        """Return True while local commands wait, instead of being appended or failing."""
+        return self.deployments.delays_commands() or (
+            self.upgrades.is_holding() and not self.write_rejection()
+        )
+
+    def requeue_held(self) -> None:
+        """Return the held commands to the inbox, for this role or the next one."""
+        if self.held:
+            self.inbox.requeue_clients(self.held)
+            self.held.clear()
+            self.inbox.poke()
+
+    def fail_held(self, error: NotAppliedError) -> None:
+        """Fail the held commands, because their obstacle will not end soon."""
+        while self.held:
+            self.held.pop().fail(error)
 
     def reason_to_refuse(self, request: ForwardRequest, term: int) -> str:
         """Return why the leader of `term` cannot append a member's commands now, or ""."""

@@ -77,7 +77,6 @@ class SQLCoordinator:
         self._core, self._control, self._consent = core, control, consent
         self._dispatch, self._activate, self._active = dispatch, activate, active
         self._checks = SQLChecks(core, control)
-        self._held: list[Apply] = []
         self._rehearsal: _Rehearsal | None = None
         self._grace = _GRACE_ELECTION_TIMEOUTS * core.config.election_timeout
         self._budget: int | None = None  # the latest one that this leader has appended
@@ -107,16 +106,6 @@ class SQLCoordinator:
             f"the database has no schema yet. {cause} Deploy a correction to all hosts at once,"
             " because none is ready before"
         )
-
-    def hold(self, applies: list[Apply]) -> None:
-        """Keep requests until `is_holding` ends."""
-        self._held += applies
-
-    def release(self) -> None:
-        """Return the held requests to the inbox, for this role or the next one."""
-        if self._held:
-            held, self._held = self._held, []
-            self._core.inbox.requeue_clients(held)
 
     def deadlines(self) -> list[float]:
         """Return a list with the time of the next check, or [] if the usual ticks are enough."""
@@ -168,12 +157,23 @@ class SQLCoordinator:
                 return True
             if self._is_empty():
                 reports = {i: each for i, each in reports.items() if _can_rehearse(headers[i])}
-        # A server that uses another wire protocol has no incarnation, and reports no versions.
-        known = [
-            each for each in (self._core.header, *headers.values()) if each and each.incarnation
-        ]
-        version = min(advertised_versions(each).own for each in known)
         rules = min([RULES_VERSION, *(each.rules for each in reports.values())])
+        self._append_due_entries(rules, self._common_version(headers), reports)
+        self._checks.on_tick(self._aborts.finding or self._describe_postponement())
+        return rules > 0 or self.is_holding() or self._active().rules > 0
+
+    def _common_version(self, headers: dict[ServerID, RPCHeader | None]) -> int:
+        """Return the highest version of the application that all responding voters support."""
+        # A server that uses another wire protocol has no incarnation, and reports no versions.
+        known = (
+            each for each in (self._core.header, *headers.values()) if each and each.incarnation
+        )
+        return min(advertised_versions(each).own for each in known)
+
+    def _append_due_entries(
+        self, rules: int, version: int, reports: dict[ServerID, Report]
+    ) -> None:
+        """Raise the rules, the budget and the version to what all voters support."""
         if self._rehearsal is not None and self.is_holding():
             self._await_verdicts(self._rehearsal, reports)
         elif rules:
@@ -185,12 +185,8 @@ class SQLCoordinator:
         elif self._is_new_cluster and self._is_empty() and version:  # 0.2.0 cannot rehearse
             self._activate(Versions(own=version))
         self._is_new_cluster &= self._is_empty() and version > 0
-        if not self.is_holding():
-            if self._is_new_state:
-                self._is_new_state, self._read_floor = False, self._core.raft_log.last_index()
-            self.release()
-        self._checks.on_tick(self._aborts.finding or self._describe_postponement())
-        return rules > 0 or self.is_holding() or self._active().rules > 0
+        if self._is_new_state and not self.is_holding():
+            self._is_new_state, self._read_floor = False, self._core.raft_log.last_index()
 
     def _can_start(self, headers: dict[ServerID, RPCHeader | None]) -> bool:
         """Return True once the state is current, and each voter has responded or failed to."""

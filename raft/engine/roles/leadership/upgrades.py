@@ -87,13 +87,6 @@ class Upgrades:
         """Return True while commands must wait, because a `SQLiteFSM` is about to migrate."""
         return self.sql is not None and self.sql.is_holding()
 
-    def hold(self, applies: list[Apply]) -> bool:
-        """Keep requests until `is_holding` ends. Return True if they were kept."""
-        if self.sql is None or not self.sql.is_holding():
-            return False
-        self.sql.hold(applies)
-        return True
-
     def read_floor(self) -> float:
         """Return an index that reads must wait for, so that a `SQLiteFSM` has its schema."""
         return NO_INDEX if self.sql is None else self.sql.read_floor()
