@@ -16,9 +16,9 @@ BUGS = (
     bug(
         "lease counted from the answer",
         "the answer was long on its way, or the leader was paused before it came",
-        "HeartbeatSender.run",
+        "HeartbeatSender._record_success",
         "PeerPromise(sent_at,",
-        "PeerPromise(context.runtime.elapsed(),",
+        "PeerPromise(self._context.runtime.elapsed(),",
         caught_by="tests/unit/roles/test_read_lease.py::test_a_promise_counts_from_when_it_was_asked_for",
     ),
     bug(
