@@ -173,8 +173,9 @@ def _only_reads(loop: ast.While, read: ast.Call, variables: set[str]) -> bool:
 
 def _is_fixed(loop: ast.While, read: ast.Call, known: set[str]) -> bool:
     """Check the loop's exits, and add to `known` the variables that get only the answer."""
-    nodes = list(ast.walk(loop))
-    stored = [n.id for n in nodes if isinstance(n, ast.Name) and not isinstance(n.ctx, ast.Load)]
+    stored = [
+        n.id for n in ast.walk(loop) if isinstance(n, ast.Name) and not isinstance(n.ctx, ast.Load)
+    ]
 
     def is_known(node: ast.AST) -> bool:
         match node:
@@ -199,6 +200,16 @@ def _is_fixed(loop: ast.While, read: ast.Call, known: set[str]) -> bool:
             case ast.Assign(targets=[ast.Name(id=name)]) | ast.NamedExpr(target=ast.Name(id=name)):
                 if node.value is read and stored.count(name) == 1 and is_known(read):
                     known.add(name)
+    conditions = _exit_conditions(loop)
+    return conditions is not None and all(map(is_known, conditions))
+
+
+def _exit_conditions(loop: ast.While) -> list[ast.expr] | None:
+    """Return the conditions that decide whether a loop ends.
+
+    Returns None if the loop has no exit, or if a jump is nested in any statement but `if`.
+    """
+    nodes = list(ast.walk(loop))
     jumps = [each for each in nodes if isinstance(each, _JUMPS)]
     around = [n for n in nodes if n is not loop and any(j in ast.walk(n) for j in jumps)]
     tests = [
@@ -206,4 +217,4 @@ def _is_fixed(loop: ast.While, read: ast.Call, known: set[str]) -> bool:
     ]
     has_exit = bool(jumps) or not isinstance(loop.test, ast.Constant)
     is_plain = all(isinstance(each, (ast.If, *_JUMPS)) for each in around)
-    return has_exit and is_plain and all(map(is_known, tests))
+    return tests if has_exit and is_plain else None
