@@ -169,6 +169,15 @@ class Describer:
         is_collection = issubclass(cls, Mapping | Sequence) and hasattr(value, "__dict__")
         if built_in_base(cls) or is_data_class(cls) or is_collection:
             return self._describe_object(value)
+        return self._describe_opaque(value)
+
+    def _describe_opaque(self, value: Any) -> Any:
+        """Describe a value that is not recorded by its items or attributes.
+
+        Decimals, URLs, ranges and the types that CBOR supports have an encoding of their own.
+        Any other value is left unrecorded.
+        """
+        cls = type(value)
         if cls is Decimal:  # CBOR would turn infinity into a float, and drop the sign of zero
             self._count(len(text := str(value)))
             return ["decimal", text]
