@@ -457,14 +457,20 @@ class StepArguments:
             lost = [path for path in lost if not _is_below(path, roots)]
         if not changed and not lost:
             return None
+        return self._pack_within_limits(changed, room, is_complete=not lost)
+
+    def _pack_within_limits(
+        self, changed: list[tuple[_Snapshot, Any]], room: Callable[[], int], *, is_complete: bool
+    ) -> bytes:
+        """Encode the changes, and set `is_large` and `is_dropped`. Large changes may use `room`."""
         describer = Describer(self._address_of)
-        packed = self._pack_changes(describer, changed, is_complete=not lost)
+        packed = self._pack_changes(describer, changed, is_complete=is_complete)
         self.is_large = self.is_dropped = (
             describer.has_overflowed or len(packed) > _MAX_CHANGE_BYTES
         )
         if self.is_large and (max_bytes := room()) > 0:
             describer = Describer(self._address_of, max_bytes)
-            large = self._pack_changes(describer, changed, is_complete=not lost)
+            large = self._pack_changes(describer, changed, is_complete=is_complete)
             # A large argument may be a cache, which works when it is empty, but not with stand-ins.
             if 0 < len(large) <= max_bytes and not describer.has_stand_ins:
                 self.is_dropped = False
@@ -718,7 +724,6 @@ def _apply_change(
 ) -> bool:
     """Apply a change in place, or raise `ChangeConflictError`. Return False if a part is lost."""
     target, old, rebuild = before.value, before.content, rebuilder.rebuild
-    base = built_in_base(type(target))
     is_late = used_later is not None and id(target) in used_later
     if is_late and (removed or type(old) is list):
         raise ChangeConflictError
@@ -730,6 +735,7 @@ def _apply_change(
         ]
         if check not in (len(old), _digest(before.form)):
             raise ChangeConflictError
+        base = built_in_base(type(target))
         base.clear(target)
         base.extend(target, items)
         return True
@@ -742,14 +748,32 @@ def _apply_change(
         # The function holds this very set, so one with the recorded order cannot replace it.
         return check in (None, _digest_of_order(target))
     entries = [(rebuild(key), rebuild(value), is_unrecorded(value)) for key, value in added]
-    if check != _digest_of_entries(old, [*keys, *(key for key, _, _ in entries)]):
+    return _apply_entries(before, check, keys, entries, is_late=is_late)
+
+
+def _apply_entries(
+    before: _Snapshot,
+    check: Any,
+    removed: list[Any],
+    entries: list[tuple[Any, Any, bool]],
+    *,
+    is_late: bool,
+) -> bool:
+    """Do the work of `_apply_change` for the keys of a dict or the attributes of a data class.
+
+    Each entry holds a key, its new value, and True if that value could not be recorded. With
+    `is_late`, the object may only gain keys.
+    """
+    target, old = before.value, before.content
+    base = built_in_base(type(target))
+    if check != _digest_of_entries(old, [*removed, *(key for key, _, _ in entries)]):
         raise ChangeConflictError
     if is_late and any(key in old for key, _, _ in entries):
         raise ChangeConflictError
     # A step may keep a connection in its argument, and open it if it is missing. A stand-in would
     # break that, so an object that could not be recorded only replaces an outdated value.
     known = {key: new for key, new, is_lost in entries if not is_lost or old.get(key) is not None}
-    for key in keys:
+    for key in removed:
         (base.__delitem__ if base else delete_attribute)(target, key)
     if base is None:
         write_attributes(target, known)
