@@ -56,21 +56,26 @@ def _read_setting(name: str) -> str | None:
     value = getattr(settings, name, None)
     if value is None or value is False:
         return ""
-    if isinstance(value, str | bytes | os.PathLike):  # bytes may come from `git rev-parse`
-        text = os.fsdecode(value)
-    elif isinstance(value, list | tuple | set | frozenset) and name in _SEPARATORS:
-        if name == "RAFT_CONFIG" and not all(isinstance(each, str) for each in value):
-            return None
-        text = _SEPARATORS[name].join(map(str, value))
-    elif isinstance(value, dict) and name == "RAFT_CONFIG":
-        if value and not names_a_field(" ".join(map(str, value))):
-            return None
-        text = " ".join(f"{key}={each}" for key, each in value.items())
-    elif type(value) in (int, float, timedelta) and name in _NUMBERS:
-        text = str(value.total_seconds() if isinstance(value, timedelta) else value)
-    elif isinstance(value, Promise) or name in ("RAFT_APP", "RAFT_SOCKET"):
-        text = str(value)
-    else:
+    if (text := _format_setting(name, value)) is None:
         return None
     is_foreign = "\0" in text or (text and name == "RAFT_CONFIG" and not names_a_field(text))
     return None if is_foreign else text
+
+
+def _format_setting(name: str, value: object) -> str | None:
+    """Return a value as the text of the variable `name`, or None if that takes no such value."""
+    if isinstance(value, str | bytes | os.PathLike):  # bytes may come from `git rev-parse`
+        return os.fsdecode(value)
+    if isinstance(value, list | tuple | set | frozenset) and name in _SEPARATORS:
+        if name == "RAFT_CONFIG" and not all(isinstance(each, str) for each in value):
+            return None
+        return _SEPARATORS[name].join(map(str, value))
+    if isinstance(value, dict) and name == "RAFT_CONFIG":
+        if value and not names_a_field(" ".join(map(str, value))):
+            return None
+        return " ".join(f"{key}={each}" for key, each in value.items())
+    if type(value) in (int, float, timedelta) and name in _NUMBERS:
+        return str(value.total_seconds() if isinstance(value, timedelta) else value)
+    if isinstance(value, Promise) or name in ("RAFT_APP", "RAFT_SOCKET"):
+        return str(value)
+    return None
