@@ -160,7 +160,6 @@ class ClusterView:
         return [self._row(each, each.id in troubled) for each in self.members.servers]
 
     def _row(self, server: Server, has_finding: bool) -> ServerRow:
-        has_vote = server.suffrage is ServerSuffrage.VOTER
         peer = self.peers.get(server.id) or Peer(server.id, server.address, server.suffrage)
         is_own, is_leader = server.id == self.own.id, server.id == self.leader
         is_silent = server.id in self.health.get("silent", ()) or bool(peer.failures)
@@ -169,26 +168,29 @@ class ClusterView:
         release = self.releases.get(server.id, {})
         state = release.get("state", "active")
         name = release.get("release", "") + ("" if state == "active" else f" ({state})")
-        if is_silent or (not self.leader and is_unreachable(peer.last_error)):
-            problem = "unreachable"
-        elif has_vote and peer.counts is False:
-            problem = "excluded from quorum"
-        elif server.id in self.health.get("diverged", ()):
-            problem = "diverged"
-        elif (peer.lag or 0) > MAX_LAG_ENTRIES:
-            problem = "lagging"
-        else:
-            problem = "needs attention" if has_finding else ""
+        problem = self._problem(server, peer, is_silent=is_silent, has_finding=has_finding)
         return ServerRow(
             id=server.id,
             address=server.address,
             role=self.own.stats["state"].lower() if is_own else role,
-            has_vote=has_vote,
+            has_vote=server.suffrage is ServerSuffrage.VOTER,
             last_contact=0.0 if is_leader and is_known else peer.last_contact,
             lag=0 if is_leader and is_known else peer.lag,
             release=name if is_known else None,
             problem=problem or ("" if is_known else None),
         )
+
+    def _problem(self, server: Server, peer: Peer, *, is_silent: bool, has_finding: bool) -> str:
+        """Return the label of a server's most serious problem, or "" if none is known."""
+        if is_silent or (not self.leader and is_unreachable(peer.last_error)):
+            return "unreachable"
+        if server.suffrage is ServerSuffrage.VOTER and peer.counts is False:
+            return "excluded from quorum"
+        if server.id in self.health.get("diverged", ()):
+            return "diverged"
+        if (peer.lag or 0) > MAX_LAG_ENTRIES:
+            return "lagging"
+        return "needs attention" if has_finding else ""
 
 
 def is_fault(finding: Finding) -> bool:
