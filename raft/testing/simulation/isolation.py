@@ -272,19 +272,7 @@ class ServiceTrials(ClientTrials):
         if not members:
             return False
         is_small = self._scheduler.pick(2) > 0
-        state = max(
-            server.disk.used_bytes(has_small_state=False, has_log=False) for server in members
-        )
-        # A large state needs room for three snapshots, and for the log between two of them.
-        size = (50 + self._scheduler.pick(100)) * MIB if is_small else 300 * MIB + 3 * state
-        for server in members:
-            used = server.disk.used_bytes(has_small_state=is_small)
-            own = max(size, used + LOG_RESERVE_BYTES)
-            # Compacting the uncovered entries requires a new snapshot, so leave space for one.
-            logs = server.disk.content.logs.values()
-            covered = sum(log.size() for log in logs if server.disk.snapshot_covers(log.index))
-            is_hopeless = not is_small and used - covered + state + LOG_RESERVE_BYTES > own
-            server.disk.volume = Volume(used + size if is_hopeless else own, is_small)
+        self._limit_disks(members, is_small=is_small)
         dispensable = [
             server for server in self._expendable_members(members) if server is not members[0]
         ]
@@ -308,6 +296,25 @@ class ServiceTrials(ClientTrials):
                 server.disk.has_room, RECOVERY_TIMEOUT, f"{server} to make room on its disk"
             )
         return True
+
+    def _limit_disks(self, members: Sequence[SimServer], *, is_small: bool) -> None:
+        """Give each server a volume that will fill up, but on which it can still free space.
+
+        With `is_small`, snapshots count as a fixed size, so that only the log grows.
+        """
+        state = max(
+            server.disk.used_bytes(has_small_state=False, has_log=False) for server in members
+        )
+        # A large state needs room for three snapshots, and for the log between two of them.
+        size = (50 + self._scheduler.pick(100)) * MIB if is_small else 300 * MIB + 3 * state
+        for server in members:
+            used = server.disk.used_bytes(has_small_state=is_small)
+            own = max(size, used + LOG_RESERVE_BYTES)
+            # Compacting the uncovered entries requires a new snapshot, so leave space for one.
+            logs = server.disk.content.logs.values()
+            covered = sum(log.size() for log in logs if server.disk.snapshot_covers(log.index))
+            is_hopeless = not is_small and used - covered + state + LOG_RESERVE_BYTES > own
+            server.disk.volume = Volume(used + size if is_hopeless else own, is_small)
 
     def _expect_write(self, server: SimServer) -> None:
         what = f"a write on {server}, while disks are small"
