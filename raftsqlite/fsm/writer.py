@@ -194,21 +194,8 @@ class Writer:
         if error is None and trace.used_temporary_schema:
             _drop_temporary_objects(cursor)
         facts = checks.SchemaFacts.read(cursor) if trace.changed_schema else self.facts
-        if error is None and trace.asked_for_now:
-            error = checks.find_stored_now(facts, self.connection)
-        if error is None and trace.unchecked_tables:
-            # A table may have been renamed since it was written to.
-            tables = facts.plain_tables if trace.changed_schema else trace.unchecked_tables
-            error = checks.find_max_rowid(cursor, facts, tables)
-        if (
-            error is None
-            and (trace.pragmas or trace.mode is not USUAL_MODE)
-            and (self.connection.has_foreign_keys or Mode.FOREIGN_KEYS in trace.mode)
-            and _may_have_broken_keys(trace)
-        ):
-            error = checks.find_broken_foreign_key(cursor, broken_keys or checks.BrokenKeys())
-            if error is not None and broken_keys is None and self.rules:
-                trace.required_mode |= Mode.COUNT_BROKEN_KEYS
+        if error is None:
+            error = self._check_effects(trace, facts, broken_keys)
         if error is None:
             self.facts = facts
             if "recursive_triggers" in trace.pragmas:
@@ -222,6 +209,31 @@ class Writer:
         else:
             cursor.execute(_ROLLBACK_TO)
         cursor.execute(_RELEASE)
+        return error
+
+    def _check_effects(
+        self, trace: Trace, facts: checks.SchemaFacts, broken_keys: checks.BrokenKeys | None
+    ) -> BaseException | None:
+        """Check what a command has written, and return the first reason to roll it back, if any.
+
+        May add to `trace.required_mode`, if the command must run again to count broken keys.
+        """
+        error: BaseException | None = None
+        if trace.asked_for_now:
+            error = checks.find_stored_now(facts, self.connection)
+        if error is None and trace.unchecked_tables:
+            # A table may have been renamed since it was written to.
+            tables = facts.plain_tables if trace.changed_schema else trace.unchecked_tables
+            error = checks.find_max_rowid(self.cursor, facts, tables)
+        if (
+            error is None
+            and (trace.pragmas or trace.mode is not USUAL_MODE)
+            and (self.connection.has_foreign_keys or Mode.FOREIGN_KEYS in trace.mode)
+            and _may_have_broken_keys(trace)
+        ):
+            error = checks.find_broken_foreign_key(self.cursor, broken_keys or checks.BrokenKeys())
+            if error is not None and broken_keys is None and self.rules:
+                trace.required_mode |= Mode.COUNT_BROKEN_KEYS
         return error
 
 
