@@ -12,6 +12,7 @@ from raft.compat.texts import FINDING_SEPARATOR, FORECAST
 from raft.engine.core import Core
 from raft.engine.diagnostics.divergence import find_diverged
 from raft.engine.diagnostics.growth import forecasts
+from raft.messages import RPCHeader
 from raft.types import ServerID
 
 
@@ -45,12 +46,21 @@ def assess_health(core: Core) -> Health:
     obstacle = leadership.write_obstacle
     if not successors and core.apply_lag.seconds > core.config.disk_stall_timeout / 2:
         obstacle = obstacle or "the state machine is stuck or far behind"
-    relayed = [(i.id, text) for i in headers for text in i.troubles.split(FINDING_SEPARATOR)]
     return Health(
         obstacle=obstacle,
         failure_tolerance=0 if obstacle else max(0, min(spare_votes, len(successors))),
         silent=silent,
         successors=successors,
         diverged=sorted({*core.disputing_servers, *find_diverged(core, core.header.digest[0])[0]}),
-        forecasts=own + [each for each in relayed if each[1].startswith(FORECAST)],
+        forecasts=own + _relayed_forecasts(headers),
     )
+
+
+def _relayed_forecasts(headers: list[RPCHeader]) -> list[tuple[ServerID, str]]:
+    """Return the forecasts among the findings that the peers have sent, each with its server."""
+    return [
+        (header.id, text)
+        for header in headers
+        for text in header.troubles.split(FINDING_SEPARATOR)
+        if text.startswith(FORECAST)
+    ]
