@@ -82,7 +82,7 @@ def _hash_source(fsm: object) -> str:
 def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
     release, standby = core.features.release, core.fsm.standby()
     label = release.label if standby is None else standby.label
-    writer = find_sealed_release(core.raft_log, newest.index) or label if label == SEALED else label
+    writer = _writing_release(core, newest.index, label)
     # The record of 0.4.0 has neither a name nor a hash.
     last_name, is_known, last_source = release.record.decode().partition(" ")
     has_same_name = (last_name if is_known else writer) == release.own
@@ -107,6 +107,11 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
         return
     if standby is None:  # this state is used, so it must be exactly what other servers restore
         core.fsm.start_from(newest, read=True)
+
+
+def _writing_release(core: Core, index: int, label: str) -> str:
+    """Return the release that wrote the snapshot at `index`. Only the log names a sealed one."""
+    return (find_sealed_release(core.raft_log, index) or label) if label == SEALED else label
 
 
 def _needs_rehearsal(core: Core) -> bool:
