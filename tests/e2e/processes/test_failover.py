@@ -242,14 +242,16 @@ def test_a_leader_whose_slots_are_full_of_idle_connections_is_not_deposed(cluste
 def test_a_leader_that_refuses_connections_at_its_limit_is_not_deposed(cluster):
     cluster.start_behind_proxies()
     leader, cluster_id = cluster.leader, stats(cluster.leader)["cluster_id"]
-    guest = cluster.stack.enter_context(closing(TCPTransport("127.0.0.1:0")))
-    guest.identify("guest", lambda: cluster_id)
+    transport = cluster.stack.enter_context(closing(TCPTransport("127.0.0.1:0")))
+    transport.identify("non-member", lambda: cluster_id)
 
     for _ in range(RESETS):
         # A connection that has just completed its handshake cannot be evicted.
         with suppress(RaftError):
             for _ in range(MAX_INBOUND + 1):
-                connection = guest._dial((leader.name, cluster.addresses[leader.name]), PATIENCE)
+                connection = transport._dial(
+                    (leader.name, cluster.addresses[leader.name]), PATIENCE
+                )
                 cluster.stack.callback(connection.close)
         leader.wait_for(lambda: "too many inbound" in leader.output(), "it was full")
         cluster.reset_connections_from_leader()

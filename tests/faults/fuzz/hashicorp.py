@@ -20,7 +20,12 @@ from tests.faults.fuzz.listener import Target
 
 _DEEP = (20, 500, 2000, 30_000)
 # Lists of nil, of empty lists and of empty maps, and a map of empty maps
-_CROWDS = ((b"\xdd", b"\xc0"), (b"\xdd", b"\x90"), (b"\xdd", b"\x80"), (b"\xdf", b"\xa0\x80"))
+_LARGE_CONTAINERS = (
+    (b"\xdd", b"\xc0"),
+    (b"\xdd", b"\x90"),
+    (b"\xdd", b"\x80"),
+    (b"\xdf", b"\xa0\x80"),
+)
 
 
 class HashicorpInputs(Inputs):
@@ -74,7 +79,7 @@ class HashicorpInputs(Inputs):
         deep = chance.choice(_DEEP)
         if chance.random() < 0.2:
             count = chance.choice((100, 20_000, 3_000_000))
-            kind, item = chance.choice(_CROWDS)
+            kind, item = chance.choice(_LARGE_CONTAINERS)
             return kind + count.to_bytes(4, "big") + item * count
         return chance.choice(
             (

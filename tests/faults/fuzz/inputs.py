@@ -73,7 +73,7 @@ class Inputs:
             self._other_items,
             self._other_items,
             self._nasty,
-            self._crowded,
+            self._with_long_list,
         ]
 
     def draw(self) -> bytes:
@@ -266,7 +266,7 @@ class Inputs:
             )
         )
 
-    def _crowded(self, code: int, payload: bytes) -> bytes:
+    def _with_long_list(self, code: int, payload: bytes) -> bytes:
         """A message in which one item, at any depth, is replaced by a list of very many."""
         chance = self._chance
         count = chance.choice((100, 5_000, 20_000, 20_000, 100_000, 3_000_000))

@@ -91,7 +91,7 @@ def test_the_end_of_a_process_is_seen_without_pidfd_open(
         assert process.wait_for_exit(20.0)
 
 
-class Guests(RecordingFSM, FarewellFSM):
+class SessionWatcher(RecordingFSM, FarewellFSM):
     """Wants to know whose process has ended."""
 
     def farewell(self, session: bytes) -> bytes:
@@ -101,7 +101,7 @@ class Guests(RecordingFSM, FarewellFSM):
 class OwnFarewell(RecordingFSM):
     """Has a method of that name for itself."""
 
-    def farewell(self, guest: str) -> None:
+    def farewell(self, name: str) -> None:
         raise AssertionError("only the application may call this")
 
 
@@ -115,7 +115,7 @@ assert client.stats()["shared"] == "true"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Guests, OwnFarewell])
+@pytest.mark.parametrize("kind", [SessionWatcher, OwnFarewell])
 def test_a_state_machine_beside_the_parts_hears_who_has_gone(
     kind: type[RecordingFSM], tmp_path: Path
 ) -> None:
@@ -123,7 +123,7 @@ def test_a_state_machine_beside_the_parts_hears_who_has_gone(
     with Cluster(1, make_fsm=lambda: SharedMachine(machine)) as cluster:
         with Endpoint(cluster.leader().node, f"unix://{tmp_path}/s"):
             subprocess.run([sys.executable, "-c", CLIENT, f"unix://{tmp_path}/s"], check=True)
-            if kind is Guests:
+            if kind is SessionWatcher:
                 wait_for(lambda: len(machine.commands()) == 2, 20, "the farewell")
                 assert machine.commands()[1].startswith(b"gone: ")
         assert machine.commands()[0] == b"here"

@@ -22,13 +22,13 @@ ROOM = 512
 
 
 class BatcherHarness:
-    """An inbox with a crowd, and callers who come at given moments."""
+    """An inbox with a request batcher, and callers who come at given moments."""
 
     def __init__(self):
         self.runtime = ManualRuntime()
-        self.crowd = RequestBatcher(ROOM, 1.0)
+        self.batcher = RequestBatcher(ROOM, 1.0)
         self.inbox = Inbox(self.runtime, ROOM)
-        self.inbox.batcher = self.crowd
+        self.inbox.batcher = self.batcher
         self.began = self.runtime.now
 
     def submit(self, message=None):
@@ -75,7 +75,7 @@ def test_callers_who_were_answered_together_leave_together(harness):
 
 
 def test_commands_that_came_before_the_answers_leave_with_those_that_follow(harness):
-    harness.crowd.record_dispatched(2)
+    harness.batcher.record_dispatched(2)
     harness.come(0.0001, 0.0012)
     harness.do(0.001, lambda: harness.inbox.record_completed(1))
 
@@ -83,14 +83,14 @@ def test_commands_that_came_before_the_answers_leave_with_those_that_follow(harn
 
 
 def test_few_commands_wait_while_more_are_being_committed(harness):
-    harness.crowd.record_dispatched(3)
+    harness.batcher.record_dispatched(3)
     harness.come(0.0, 0.001, 0.002)
 
     assert harness.take_group() == (3, 0.002)
 
 
 def test_commands_do_not_wait_long_for_callers_who_do_something_else(harness):
-    harness.crowd.record_dispatched(2)
+    harness.batcher.record_dispatched(2)
     harness.submit()
     harness.do(0.001, lambda: harness.inbox.record_completed(2))
 
@@ -106,13 +106,13 @@ def test_callers_are_waited_for_as_long_as_most_of_them_come(harness):
 
 
 def test_a_wait_ends_although_nobody_comes_and_the_next_groups_do_without(harness):
-    harness.crowd.record_dispatched(5)
+    harness.batcher.record_dispatched(5)
     harness.submit()
     assert harness.take_group() == (1, _MAX_WAIT)
 
     groups = []
     for _ in range(40):
-        harness.crowd.record_dispatched(5)
+        harness.batcher.record_dispatched(5)
         harness.submit()
         groups.append(harness.take_group())
 
@@ -122,13 +122,13 @@ def test_a_wait_ends_although_nobody_comes_and_the_next_groups_do_without(harnes
 
 def test_callers_who_come_back_are_trusted_again(harness):
     for _ in range(4):
-        harness.crowd.record_dispatched(5)
+        harness.batcher.record_dispatched(5)
         harness.submit()
         harness.take_group()
         harness.inbox.record_completed(5)
     groups = []
     for _ in range(40):
-        harness.crowd.record_dispatched(2)
+        harness.batcher.record_dispatched(2)
         harness.inbox.record_completed(2)
         harness.come(0.0001, 0.0002)
         groups.append(harness.take_group()[0])
@@ -138,7 +138,7 @@ def test_callers_who_come_back_are_trusted_again(harness):
 
 
 def test_a_change_ends_the_wait(harness):
-    harness.crowd.record_dispatched(5)
+    harness.batcher.record_dispatched(5)
     harness.submit()
     harness.do(0.001, lambda: harness.submit(TransferLeadership("", "", Future())))
 
@@ -157,11 +157,11 @@ def test_reads_and_commands_wait_for_each_other_and_leave_in_order(harness):
 
 
 def test_a_client_may_come_while_leadership_ends(harness):
-    """The main thread drops the crowd while the client's thread looks at it."""
+    """The main thread drops the batcher while the client's thread reads it."""
 
     class Ending(Inbox):
-        looks = iter([harness.crowd])
-        batcher = property(lambda self: next(self.looks, None), lambda self, crowd: None)
+        looks = iter([harness.batcher])
+        batcher = property(lambda self: next(self.looks, None), lambda self, batcher: None)
 
     inbox = Ending(harness.runtime, ROOM)
     inbox._has_batch_timer = True
@@ -176,7 +176,7 @@ def test_the_node_works_on_while_commands_wait(harness):
     """Else the commit that they wait for could not be noted."""
     served = []
     harness.inbox.inline_handler = served.append
-    harness.crowd.record_dispatched(5)
+    harness.batcher.record_dispatched(5)
     harness.submit()
     harness.do(0.001, lambda: harness.inbox.handle_or_post(CommitAdvanced(1)))
 
@@ -185,7 +185,7 @@ def test_the_node_works_on_while_commands_wait(harness):
 
 
 def test_no_command_waits_longer_although_others_are_answered_all_the_time(harness):
-    harness.crowd.record_dispatched(5)
+    harness.batcher.record_dispatched(5)
     harness.submit()
     for number in range(50):
         harness.do(number * 0.0002, lambda: harness.inbox.record_completed(1))
@@ -202,15 +202,15 @@ def test_on_one_core_half_of_many_callers_are_answered_while_the_others_wait(
 ):
     """Each half leaves when it is complete, and is answered after the next one has left."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: cores, raising=False)
-    crowd = make_request_batcher(ROOM, THREADS)
-    crowd.record_dispatched(callers)
-    crowd.record_completed(callers, 0)
+    batcher = make_request_batcher(ROOM, THREADS)
+    batcher.record_dispatched(callers)
+    batcher.record_completed(callers, 0)
 
     seen = []
     for _ in groups:
-        seen.append(crowd.target_size)
-        crowd.record_dispatched(crowd.target_size)
+        seen.append(batcher.target_size)
+        batcher.record_dispatched(batcher.target_size)
         if sum(seen) >= callers:
-            crowd.record_completed(seen[-1], 0)
+            batcher.record_completed(seen[-1], 0)
 
     assert seen == groups

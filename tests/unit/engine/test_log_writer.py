@@ -337,24 +337,24 @@ def test_stopping_does_the_writes_that_wait_and_drops_the_background(runtime, di
     assert notes == ["a"]
 
 
-# ---- writes of guests ----
+# ---- inline writes ----
 
 
-def test_a_guest_writes_on_its_own_thread_after_what_was_submitted_before(runtime, disk, notes):
+def test_an_inline_write_runs_on_the_calling_thread_after_earlier_writes(runtime, disk, notes):
     writers = []
     disk.submit("a", noting(notes, "a"))
 
     def write():
         writers.append(runtime.current())
-        notes.append("guest")
+        notes.append("inline")
 
-    guest = runtime.spawn("guest", lambda: disk.write_inline("b", write))
+    caller = runtime.spawn("caller", lambda: disk.write_inline("b", write))
     runtime.run()
 
-    assert (notes, writers) == (["a", "guest"], [guest.greenlet])
+    assert (notes, writers) == (["a", "inline"], [caller.greenlet])
 
 
-def test_a_guest_waits_for_one_step_of_background_work_at_most(runtime, disk, notes):
+def test_an_inline_write_waits_for_one_step_of_background_work_at_most(runtime, disk, notes):
     doors = [runtime.event() for _ in range(3)]
 
     def step():
@@ -364,20 +364,20 @@ def test_a_guest_waits_for_one_step_of_background_work_at_most(runtime, disk, no
 
     disk.submit_background(step)
     runtime.run()
-    runtime.spawn("guest", lambda: disk.write_inline("b", noting(notes, "guest")))
+    runtime.spawn("caller", lambda: disk.write_inline("b", noting(notes, "inline")))
     runtime.run()
     for door in doors:
         door.set()
     runtime.run()
 
-    assert notes == ["step", "guest", "step", "step"]
+    assert notes == ["step", "inline", "step", "step"]
 
 
-def test_upkeep_follows_the_writes_of_guests(runtime, careful_disk, notes):
-    """The disk thread looks when one of them writes, and again as soon as that has ended."""
+def test_maintenance_follows_inline_writes(runtime, careful_disk, notes):
+    """The disk thread checks during an inline write, and again as soon as that has ended."""
     careful_disk.write_inline("a", noting(notes, "a"))
     door = runtime.event()
-    runtime.spawn("guest", lambda: careful_disk.write_inline("b", door.wait))
+    runtime.spawn("caller", lambda: careful_disk.write_inline("b", door.wait))
     runtime.advance(1.0)
     assert notes == ["a"]
 
@@ -387,7 +387,7 @@ def test_upkeep_follows_the_writes_of_guests(runtime, careful_disk, notes):
     assert notes == ["a", "maintain"]
 
 
-def test_a_guest_that_comes_when_the_disk_is_stopped_writes_nothing(runtime, disk, notes):
+def test_an_inline_write_is_skipped_after_the_disk_has_stopped(runtime, disk, notes):
     disk.stop()
 
     write = disk.write_inline("a", noting(notes, "a"))
@@ -395,12 +395,12 @@ def test_a_guest_that_comes_when_the_disk_is_stopped_writes_nothing(runtime, dis
     assert (str(write.error), notes) == ("write skipped because the node is shut down", [])
 
 
-def test_stopping_lets_go_of_guests_that_wait(runtime, disk, notes):
+def test_stopping_releases_threads_that_wait_to_write_inline(runtime, disk, notes):
     """And the disk thread ends after them."""
     door = runtime.event()
     disk.submit("a", door.wait)
     runtime.run()
-    guest = runtime.spawn("guest", lambda: disk.write_inline("b", noting(notes, "guest")))
+    caller = runtime.spawn("caller", lambda: disk.write_inline("b", noting(notes, "inline")))
     runtime.run()
 
     disk.stop()
@@ -408,11 +408,11 @@ def test_stopping_lets_go_of_guests_that_wait(runtime, disk, notes):
     door.set()
     runtime.run()
 
-    assert not guest.is_alive()
+    assert not caller.is_alive()
     assert notes == []
 
 
-def test_the_disk_thread_is_no_guest_of_itself(runtime, disk):
+def test_the_disk_thread_cannot_write_inline(runtime, disk):
     write = disk.submit("a", lambda: disk.write_inline("b", lambda: None) and None)
 
     runtime.run()
@@ -420,15 +420,15 @@ def test_the_disk_thread_is_no_guest_of_itself(runtime, disk):
     assert isinstance(write.error, RaftInternalError)
 
 
-def test_a_guest_does_not_overtake_what_waits_for_the_disk_thread(disk, notes):
+def test_an_inline_write_does_not_overtake_queued_writes(disk, notes):
     disk.submit("a", noting(notes, "a"))
 
-    disk.write_inline("b", noting(notes, "guest"))
+    disk.write_inline("b", noting(notes, "inline"))
 
-    assert notes == ["a", "guest"]
+    assert notes == ["a", "inline"]
 
 
-def test_the_disk_thread_that_found_a_guest_writing_still_does_the_upkeep(
+def test_the_disk_thread_still_does_maintenance_if_it_wakes_during_an_inline_write(
     runtime, careful_disk, notes
 ):
     door = runtime.event()
@@ -437,7 +437,7 @@ def test_the_disk_thread_that_found_a_guest_writing_still_does_the_upkeep(
         careful_disk.write_inline("a", lambda: None)  # wakes the disk thread
         careful_disk.write_inline("b", door.wait)  # and is faster
 
-    runtime.spawn("guest", write_twice)
+    runtime.spawn("caller", write_twice)
     runtime.run()
     door.set()
     runtime.advance(1.0)

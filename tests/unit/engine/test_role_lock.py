@@ -41,14 +41,14 @@ def test_entries_are_stored_and_answered_by_the_thread_that_brings_them(node):
     assert (asked.response.success, asked.response.last_log) == (True, 3)
 
 
-def test_a_guest_answers_only_after_its_write(node):
+def test_an_inline_handler_responds_only_after_its_write(node):
     node.start(Follower)
     node.store.before_write = lambda _: node.runtime.event().wait()
 
     assert not bring(node, new_entries(1))[0].is_answered
 
 
-def test_no_guest_is_admitted_while_the_main_thread_waits_for_its_disk(node):
+def test_no_rpc_is_handled_inline_while_the_main_thread_waits_for_its_disk(node):
     node.start(Follower)
     node.store.before_write = lambda _: node.runtime.event().wait()
     node.deliver(new_entries(2, term=2))
@@ -57,7 +57,7 @@ def test_no_guest_is_admitted_while_the_main_thread_waits_for_its_disk(node):
 
 
 def test_an_rpc_is_not_handled_inline_ahead_of_queued_messages(node):
-    """The main thread has not begun with it yet, so the guest leaves its own to it."""
+    """The main thread has not taken the queued message yet, so the RPC is queued behind it."""
     node.start(Follower)
     writers = []
     node.store.before_write = lambda _: writers.append(node.runtime.current())
@@ -84,7 +84,7 @@ def test_requests_of_a_thread_that_has_more_to_do_are_left_to_the_main_thread(no
     assert asked.response.success
 
 
-def test_a_guest_that_ends_a_role_wakes_the_main_thread(node):
+def test_an_inline_handler_that_ends_a_role_wakes_the_main_thread(node):
     node.start(Candidate)
 
     bring(node, new_entries(1, term=9))
@@ -95,7 +95,7 @@ def test_a_guest_that_ends_a_role_wakes_the_main_thread(node):
     )
 
 
-def test_after_a_write_of_a_guest_that_failed_the_main_thread_probes_the_disk_soon():
+def test_the_main_thread_probes_the_disk_soon_after_a_failed_inline_write():
     node = ScriptedNode(hard_state=HardState(1), config={"heartbeat_timeout": 5.0})
     node.start(Follower)
 
@@ -126,8 +126,8 @@ def test_an_internal_error_in_an_inline_handler_halts_the_node(node, monkeypatch
     assert [type(error) for error in node.crashes] == [RaftInternalError]
 
 
-def test_the_main_thread_ends_though_a_guest_waits_for_its_disk(node):
-    """What the guest has begun decides nothing any more, whenever its write ends."""
+def test_the_main_thread_ends_though_an_inline_handler_waits_for_its_disk(node):
+    """The inline handler decides nothing after the shutdown, whenever its write ends."""
     started = node.start(Follower)
     door = node.runtime.event()
     node.store.before_write = lambda _: door.wait()
@@ -145,7 +145,7 @@ def test_the_main_thread_ends_though_a_guest_waits_for_its_disk(node):
     assert node.core.state.published().last_log.index == 1
 
 
-def test_the_main_thread_waits_for_what_a_guest_has_begun(node):
+def test_the_main_thread_waits_for_a_running_inline_handler(node):
     started = node.start(Follower)
     ended, door = [], node.runtime.event()
     started.leave = lambda: ended.append(True)

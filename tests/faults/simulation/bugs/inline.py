@@ -6,15 +6,15 @@ from tests.faults.simulation.bugs.model import bug
 
 BUGS = (
     bug(
-        "guest answers before its write is durable",
+        "inline handler responds before its write is durable",
         "durable before acknowledged: nobody waits for the write that is left to the disk thread",
         "core._write_inline",
         "    write = None if inbox.closed else disk.write_inline(name, action)\n",
         "    write = None if inbox.closed else disk.submit(name, action)\n",
-        caught_by="tests/unit/engine/test_role_lock.py::test_a_guest_answers_only_after_its_write",
+        caught_by="tests/unit/engine/test_role_lock.py::test_an_inline_handler_responds_only_after_its_write",
     ),
     bug(
-        "guest is not told from the main thread",
+        "inline handler is mistaken for the main thread",
         "it waits for its disk where the main thread waits for news",
         "Core.write",
         "        if self.inbox.role_lock.is_held_inline:\n",
@@ -22,12 +22,12 @@ BUGS = (
         caught_by="tests/unit/engine/test_role_lock.py::test_entries_are_stored_and_answered_by_the_thread_that_brings_them",
     ),
     bug(
-        "guests keep the disk thread from its work",
-        "a guest that ends its write does not wake the disk thread, which has found it at work",
+        "inline writes keep the disk thread from its work",
+        "the end of an inline write does not wake the disk thread, which found the disk busy",
         "DiskWriter._release",
         "rescheduled or self._inline_waiters or self._waiting_for_inline_write or self._has_work()",
         "rescheduled",
-        caught_by="tests/unit/engine/test_log_writer.py::test_the_disk_thread_that_found_a_guest_writing_still_does_the_upkeep",
+        caught_by="tests/unit/engine/test_log_writer.py::test_the_disk_thread_still_does_maintenance_if_it_wakes_during_an_inline_write",
     ),
     bug(
         "commits are not told while others send",
@@ -47,18 +47,18 @@ BUGS = (
     ),
     bug(
         "turn is lent in the midst of a decision",
-        "the main thread waits for its disk, and a guest decides on what it has half done",
+        "the main thread waits for its disk, and an inline handler sees its half-updated state",
         "Inbox.take",
         "            if only_clients:\n                self.role_lock.wait(seconds)\n",
         "            if False:\n                self.role_lock.wait(seconds)\n",
-        caught_by="tests/unit/engine/test_role_lock.py::test_no_guest_is_admitted_while_the_main_thread_waits_for_its_disk",
+        caught_by="tests/unit/engine/test_role_lock.py::test_no_rpc_is_handled_inline_while_the_main_thread_waits_for_its_disk",
     ),
     bug(
-        "guest believes a write that failed",
-        "the error of a write is lost on the way to the guest",
+        "inline handler ignores a failed write",
+        "the error of a write is lost on the way to the inline handler",
         "core._write_inline",
         "    role_lock.inline_write_in_progress = False\n",
         "    role_lock.inline_write_in_progress = False\n    write.error = None\n",
-        caught_by="tests/unit/engine/test_role_lock.py::test_after_a_write_of_a_guest_that_failed_the_main_thread_probes_the_disk_soon",
+        caught_by="tests/unit/engine/test_role_lock.py::test_the_main_thread_probes_the_disk_soon_after_a_failed_inline_write",
     ),
 )
