@@ -12,10 +12,6 @@ from raft.observer import ObservationData
 from raft.runtime import Runtime
 
 
-def _discard_observation(_: ObservationData) -> None:
-    pass
-
-
 @dataclass(slots=True)
 class NodeContext:
     """The runtime, configuration, logger, metrics and observer hook of one node.
@@ -28,4 +24,4 @@ class NodeContext:
     logger: Logger
     metrics: Metrics | None = field(default=None, kw_only=True)
     # Sends an event to the registered observers. Never blocks.
-    emit: Callable[[ObservationData], None] = field(default=_discard_observation, kw_only=True)
+    emit: Callable[[ObservationData], None] = field(default=lambda _: None, kw_only=True)

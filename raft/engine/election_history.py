@@ -71,7 +71,8 @@ class ElectionHistory:
         self.non_member_candidate: tuple[RPCHeader, float] = RPCHeader(), 0.0
         self.vote_stored_at = -math.inf  # when this node last stored its term and vote
         self._slow_election_until = -math.inf
-        # True if the next election round is part of a leadership transfer (thesis 3.10).
+        # True if the next election round is part of a leadership transfer (thesis 3.10). That
+        # round skips the pre-vote, and may depose the leader.
         self.transfer_candidacy = False
         # How many times in a row this node has stepped down because it could not commit.
         self.commit_stalls = 0
@@ -129,14 +130,6 @@ class ElectionHistory:
         age = self._runtime.monotonic() - self._latest_refusal_at
         expiry = _REFUSAL_EXPIRY_TIMEOUTS * self._config.election_timeout
         return age <= min(expiry, leaderless_seconds)
-
-    def begin_transfer_candidacy(self) -> None:
-        """Let the next round skip the pre-vote and depose the leader, for a leadership transfer."""
-        self.transfer_candidacy = True
-
-    def end_transfer_candidacy(self) -> None:
-        """Return to normal election rules after the round started by a leadership transfer."""
-        self.transfer_candidacy = False
 
     def record_stall(self, shortest: float, longest: float) -> float:
         """Record that this node stepped down because it could not commit.

@@ -32,10 +32,9 @@ class StartupProbe:
         self._deadline = Deadline(
             core.runtime, _PROBE_ELECTION_TIMEOUTS * core.config.election_timeout
         )
-        is_alone = not core.membership.latest.has_other_voter(core.local_id)
         # True until the node first leads or follows.
         has_just_started = core.state.last_contact is None
-        if is_alone and has_just_started and isinstance(core.transport, WithPreVote):
+        if core.is_alone() and has_just_started and isinstance(core.transport, WithPreVote):
             core.elections.unprobed_servers = tuple(
                 i for i in core.seed_addresses if i != core.local_id
             )

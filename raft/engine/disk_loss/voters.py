@@ -112,7 +112,7 @@ class VoterTracker:
         heartbeat timeout, and not right after the election.
         """
         core, now = self._core, self._core.runtime.monotonic()
-        if now < self._next_check_at or not core.membership.latest.has_other_voter(core.local_id):
+        if now < self._next_check_at or core.is_alone():
             return
         self._next_check_at = now + core.config.heartbeat_timeout
         self._broadcast_if_changed()

@@ -79,7 +79,6 @@ class RestoreReader(io.BufferedReader):
     def __init__(
         self, runtime: Runtime, reader: SnapshotReader, meta: SnapshotMeta, logger: Logger
     ) -> None:
-        self._wrapped = reader
         self._stream = _ProgressStream(runtime, reader, meta, logger)
         super().__init__(self._stream, BUFFER_BYTES)
 
@@ -98,7 +97,7 @@ class RestoreReader(io.BufferedReader):
 
     def wrapped(self) -> SnapshotReader:
         """Return the underlying stream."""
-        return self._wrapped
+        return self._stream._reader
 
 
 class _ProgressStream(io.RawIOBase):

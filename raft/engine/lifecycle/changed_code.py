@@ -96,7 +96,7 @@ def _check(core: Core, newest: SnapshotMeta, source: str) -> None:
     if writer != release.own and not has_same_name:
         if is_rehearsed := _needs_rehearsal(core):
             _rehearse(core, newest, label)
-        if core.membership.latest.has_other_voter(core.local_id):
+        if not core.is_alone():
             core.snapshotter.kept_states.keep_own(newest)
         if not is_rehearsed:
             return

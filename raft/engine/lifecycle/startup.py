@@ -143,8 +143,7 @@ def _check_state_on_disk(core: Core) -> None:
 
 def _check_sole_voter_version(core: Core) -> None:
     """Raise `TooOldError` if the only voter cannot apply its own log."""
-    is_alone = not core.membership.latest.has_other_voter(core.local_id)
-    if isinstance(fsm_error := core.fsm.restores.failure, TooOldError) and is_alone:
+    if isinstance(fsm_error := core.fsm.restores.failure, TooOldError) and core.is_alone():
         if fsm_error.is_wrong_machine:
             raise fsm_error
         raise TooOldError(f"{fsm_error}. Run the application version that wrote this data")

@@ -27,7 +27,7 @@ from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import CommandRefusedError
 from raft.testing.simulation.operations import Action, Operations, add_voter, transfer_to
 from raft.testing.simulation.runtime import SimulationError
-from raft.types import NO_INDEX, NO_TERM
+from raft.types import NO_INDEX, NO_TERM, Server
 
 _MAX_ATTEMPTS = 8  # attempts to set up each trial at the start of a run
 _CALL_TIMEOUT = 4.0
@@ -62,15 +62,15 @@ class _Asker:
         self.server = server
         self.requests: list[ReadIndexRequest] = []  # those that were sent to `leader`
         self.indexes: list[int] = []  # the read indexes that `leader` granted
-        self.find_leader: Callable[[], tuple[str, str]] | None = None  # replaces the lookup
+        self.find_leader: Callable[[], Server] | None = None  # replaces the lookup
         self.before_send: Callable[[ReadIndexRequest], ReadIndexRequest] = lambda request: request
         self._leader_id = leader.id
         self._scheduler = server.cluster.scheduler
         self._read_task: object = None
         self._client = client = _core(server).leader_client
-        self.real_leader, self._real_call = client._leader, client.call
+        self.real_leader, self._real_call = client.leader, client.call
         self._real_read_index = client.read_index
-        self._hooks = {"read_index": self._read_index, "_leader": self._leader, "call": self._call}
+        self._hooks = {"read_index": self._read_index, "leader": self._leader, "call": self._call}
         vars(client).update(self._hooks)
 
     def remove_hooks(self) -> None:
@@ -82,7 +82,7 @@ class _Asker:
         self._read_task = self._scheduler.current
         return self._real_read_index()
 
-    def _leader(self) -> tuple[str, str]:
+    def _leader(self) -> Server:
         if self.find_leader is not None and self._scheduler.current is self._read_task:
             return self.find_leader()
         return self.real_leader()
@@ -195,7 +195,7 @@ class ReadTrials(FaultGroup):
         asker = self._watch(follower, leader)
         stall = self._new_stall()
 
-        def find_leader_and_stall() -> tuple[str, str]:
+        def find_leader_and_stall() -> Server:
             found = asker.real_leader()
             stall.wait()
             return found
@@ -230,7 +230,7 @@ class ReadTrials(FaultGroup):
         _require(_core(follower).state.term > self._term, "a later term")
         self._open_for_reads(follower, leader)
         self._begin_late_read(asker)
-        asker.find_leader = lambda: (leader.address, leader.id)
+        asker.find_leader = lambda: Server(leader.id, leader.address)
         self._resume([leader])
         self._expect_refusal(asker, leader)
 
@@ -527,5 +527,5 @@ def _omit_term(request: ReadIndexRequest) -> ReadIndexRequest:
     return replace(request, seen_term=NO_TERM)
 
 
-def _find_no_leader() -> tuple[str, str]:
+def _find_no_leader() -> Server:
     raise PeerUnreachableError("no leader is known")

@@ -7,7 +7,6 @@ from raft.engine.roles.leadership.lease import (
     MIN_CHECK_INTERVAL,
     LeaderLease,
     Verifications,
-    quorum_contact,
 )
 from raft.futures import Future
 from raft.testing.script import servers
@@ -19,7 +18,7 @@ NOW, LEASE = 100.0, 0.5
 
 def contact(configuration, local_id="n1", **seconds_ago):
     heard = {server_id: NOW - seconds for server_id, seconds in seconds_ago.items()}
-    return quorum_contact(configuration, local_id, heard, NOW, LEASE)
+    return LeaderLease(LEASE, NOW).check_quorum(configuration, local_id, heard, NOW)
 
 
 @pytest.mark.parametrize(
@@ -164,7 +163,7 @@ def test_the_time_of_stalls_is_taken_off_a_contact_that_waited_meanwhile():
 
     def in_contact(sent_at, now):
         heard = {"n2": NOW + sent_at}
-        return quorum_contact(THREE, "n1", heard, NOW + now, LEASE, lease.stalled_since)[0]
+        return lease.check_quorum(THREE, "n1", heard, NOW + now)[0]
 
     assert lease.stalled_since(NOW + 0.3) == LEASE  # no more than one
     assert lease.stalled_since(NOW + 0.4) == pytest.approx(0.35)

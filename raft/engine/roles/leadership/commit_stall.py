@@ -81,8 +81,7 @@ class CommitStallDetector:
         self._checked_at = now
         commit_index = self._commitment.commit_index
         is_waiting = core.raft_log.last_index() > commit_index
-        is_alone = not core.membership.latest.has_other_voter(core.local_id)
-        if self._check_progress(commit_index) or not is_waiting or is_alone:
+        if self._check_progress(commit_index) or not is_waiting or core.is_alone():
             self._stalled_seconds = 0.0
             return None
         self._stalled_seconds += step

@@ -14,7 +14,6 @@ from raft.engine.core import Core
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.upgrades import Upgrades
-from raft.futures import IndexFuture
 from raft.runtime import ThreadRuntime, frozen_time_ns
 from raft.types import NO_INDEX, LogType
 
@@ -72,7 +71,7 @@ class FrozenClock:
             now = self._timers.real_now() if frozen is None else frozen
             command = shared_fsm.advance_clock(self._elapsed_since_sync(frozen), now)
             if command and not self._upgrades.admit_command(self._core.header, b"", command):
-                index = self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
+                index = self._dispatch(Apply(LogType.COMMAND, command))
         self._timers.frozen_at, self._synced_at = frozen, self._core.runtime.elapsed()
         return index
 

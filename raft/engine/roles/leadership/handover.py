@@ -65,8 +65,7 @@ class CaretakerHandover:
         self._core = core
         self._peers = peers
         self._transfers = transfers
-        has_others = core.membership.latest.has_other_voter(core.local_id)
-        self.is_active = has_others and core.fsm.restores.failure is not None
+        self.is_active = not core.is_alone() and core.fsm.restores.failure is not None
         self._asked_at: dict[ServerID, float] = {}
 
     def rejection(self) -> LeadershipTransferInProgressError | None:
@@ -146,13 +145,11 @@ class ClockJumpHandover:
 
         `is_busy` means that a transfer or user restore is in progress.
         """
-        core, clock_error = (
-            self._core,
-            abs(self._core.runtime.wall_time_ns() - self._timers.real_now()),
-        )
+        core = self._core
+        clock_error = abs(core.runtime.wall_time_ns() - self._timers.real_now())
         if clock_error < _MAX_CLOCK_ERROR_NS or now < self._next_attempt_at or is_busy:
             return
-        if core.membership.latest.has_other_voter(core.local_id):
+        if not core.is_alone():
             self._next_attempt_at = now + core.config.election_timeout * _CLOCK_RETRY_TIMEOUTS
             self._transfers.hand_over("local wall clock jumped")
         else:
@@ -184,8 +181,9 @@ class HealthHandover:
     fails, it is handled like any other disk failure.
     """
 
-    def __init__(self, core: Core, transfers: LeadershipTransfers) -> None:
+    def __init__(self, core: Core, peers: Peers, transfers: LeadershipTransfers) -> None:
         self._core = core
+        self._peers = peers
         self._transfers = transfers
         self._may_hand_over_at = self._next_attempt_time()
 
@@ -217,7 +215,7 @@ class HealthHandover:
             core.disk.schedule_space_check()
         if not (core.disk.is_full or is_late) or now < self._may_hand_over_at or is_busy:
             return
-        if self._transfers.has_healthy_voter():
+        if self._peers.healthy_voters():
             self._may_hand_over_at = self._next_attempt_time()
             reason = "own disk is full" if core.disk.is_full else "own state machine lags"
             self._transfers.hand_over(reason)

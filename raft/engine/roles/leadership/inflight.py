@@ -29,10 +29,6 @@ class InFlight:
         self._metrics = metrics
         self._batches: deque[tuple[int, float]] = deque()  # (last index, dispatch start time)
 
-    def start_timer(self) -> float:
-        """Return the start time to pass to `record_dispatch`, or 0.0 if metrics are disabled."""
-        return 0.0 if self._metrics is None else self._metrics.now()
-
     def record_dispatch(self, began: float, last: int, count: int) -> None:
         """Record metrics for a dispatched batch of `count` entries that ends at index `last`."""
         if self._metrics is not None:

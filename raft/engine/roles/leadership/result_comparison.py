@@ -14,7 +14,6 @@ from raft.engine.fsm.marks import differ
 from raft.engine.fsm.result_checks import CHECK, VERDICT, Report
 from raft.engine.fsm.state_hash import PENDING, UNAVAILABLE, are_comparable
 from raft.engine.inbox_messages import Apply
-from raft.futures import IndexFuture
 from raft.metrics import count
 from raft.observer import ReplicaDivergedObservation
 from raft.types import NO_INDEX, LogType, ServerID
@@ -123,7 +122,7 @@ class ResultComparison:
 
     def _append(self, kind: bytes, *arguments: object) -> int:
         self._appended_at = self._core.runtime.monotonic()
-        return self._dispatch(Apply(LogType.BARRIER, dumps(arguments), kind, IndexFuture()))
+        return self._dispatch(Apply(LogType.BARRIER, dumps(arguments), kind))
 
     def _publish(self, entry: int, marks: dict[ServerID, int]) -> None:
         core = self._core

@@ -20,14 +20,13 @@ from dataclasses import dataclass
 
 from raft.encoding.sql_control import FAILED, RULES_VERSION, Action, Report, SQLControl
 from raft.engine.core import Core
-from raft.engine.diagnostics.sql_checks import SQLChecks
+from raft.engine.diagnostics.sql_checks import compare_sql_reports
 from raft.engine.fsm import releases
 from raft.engine.fsm.versions import Versions, advertised_versions
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.consent import Consent
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.sql_aborts import SQLAborts
-from raft.futures import IndexFuture
 from raft.messages import RPCHeader
 from raft.types import NO_INDEX, LogType, ServerID
 from raft.util.durations import format_duration
@@ -76,7 +75,7 @@ class SQLCoordinator:
     ) -> None:
         self._core, self._control, self._consent = core, control, consent
         self._dispatch, self._activate, self._active = dispatch, activate, active
-        self._checks = SQLChecks(core, control)
+        core.sql_findings = ()
         self._rehearsal: _Rehearsal | None = None
         self._grace = _GRACE_ELECTION_TIMEOUTS * core.config.election_timeout
         self._budget: int | None = None  # the latest one that this leader has appended
@@ -159,7 +158,7 @@ class SQLCoordinator:
                 reports = {i: each for i, each in reports.items() if _can_rehearse(headers[i])}
         rules = min([RULES_VERSION, *(each.rules for each in reports.values())])
         self._append_due_entries(rules, self._common_version(headers), reports)
-        self._checks.on_tick(self._aborts.finding or self._describe_postponement())
+        self._publish_findings()
         return rules > 0 or self.is_holding() or self._active().rules > 0
 
     def _common_version(self, headers: dict[ServerID, RPCHeader | None]) -> int:
@@ -206,10 +205,15 @@ class SQLCoordinator:
     def decide_on_commands(self) -> None:
         """End or resume paused commands. A switch of releases may be waiting for that."""
         self._aborts.on_tick(self._active().rules)
-        self._checks.on_tick(self._aborts.finding or self._describe_postponement())
+        self._publish_findings()
+
+    def _publish_findings(self) -> None:
+        own = self._aborts.finding or self._describe_postponement()
+        differences = compare_sql_reports(self._core, self._control)
+        self._core.sql_findings = (*filter(None, [own]), *differences)
 
     def _append(self, action: Action, number: int) -> int:
-        return self._dispatch(Apply(LogType.BARRIER, b"", action.encode(number), IndexFuture()))
+        return self._dispatch(Apply(LogType.BARRIER, b"", action.encode(number)))
 
     # ---- migrations ----
 

@@ -154,9 +154,10 @@ class LeadershipTransfers:
     def _preferred_candidates(self) -> set[ServerID]:
         """Return the voters with the highest priority among those that could take over.
 
-        The priority of a voter that lags does not count, because the transfer would time out.
+        Voters with a full disk or a lagging FSM take part only if no voter is healthy. The priority
+        of a voter whose log lags does not count, because the transfer would time out.
         """
-        candidates = self._peers.transfer_candidates()
+        candidates = self._peers.healthy_voters() or self._peers.responsive_voters()
         priorities = {
             peer.id: peer.priority if is_ready_to_lead(peer, self._core.config) else 0
             for peer in self._peers.states()
@@ -165,18 +166,13 @@ class LeadershipTransfers:
         highest = max(priorities.values(), default=0)
         return {each for each, priority in priorities.items() if priority == highest}
 
-    def has_healthy_voter(self) -> bool:
-        """Return True if another voter responds and has neither a full disk nor a lagging FSM."""
-        return bool(self._peers.healthy_voters())
-
     def hand_over(self, reason: str) -> None:
         """Start a transfer on the leader's own initiative, and log `reason`.
 
         Do nothing if there is no other voter or a transfer is already in progress.
         """
         log = self._core.logger
-        is_alone = not self._core.membership.latest.has_other_voter(self._core.local_id)
-        if is_alone or self._current is not None:
+        if self._core.is_alone() or self._current is not None:
             return
         try:
             self.begin(TransferLeadership("", "", Future()))
@@ -231,13 +227,11 @@ class LeadershipTransfers:
             self._lease.give_up()
             try:
                 self._core.threads.spawn(
-                    f"transfer-{server_id}", lambda: self._send_timeout_now(current)
+                    f"transfer-{server_id}",
+                    lambda: self._post_result(current, self._call_timeout_now(current.target)),
                 )
             except NoThreadError as error:
                 self._post_result(current, error)
-
-    def _send_timeout_now(self, transfer: _Transfer) -> None:
-        self._post_result(transfer, self._call_timeout_now(transfer.target))
 
     def _call_timeout_now(self, target: Server) -> Exception | None:
         core = self._core
@@ -256,21 +250,21 @@ class LeadershipTransfers:
 
     def _on_timeout_now_result(self, transfer: _Transfer, error: Exception | None) -> None:
         """Handle the TimeoutNow result: wait for the target's election, or fail the transfer."""
-        current = self._current
-        if current is None or transfer is not current:
+        if transfer is not self._current:
             return
         if error is not None:
-            target = current.target
-            self._fail(f"failed to make TimeoutNow RPC to {target.id} at {target.address}: {error}")
+            target = transfer.target
+            reason = f"failed to make TimeoutNow RPC to {target.id} at {target.address}: {error}"
+            self._fail(transfer, reason)
         else:
-            current.phase = _Phase.AWAITING_ELECTION
-            current.deadline = self._phase_deadline()
+            transfer.phase = _Phase.AWAITING_ELECTION
+            transfer.deadline = self._phase_deadline()
 
     def on_tick(self, now: float) -> None:
         """Fail the transfer if the target has not taken over by the deadline."""
         current = self._current
         if current is not None and now >= current.deadline:
-            self._fail(f"leadership transfer timeout: {current.phase.value}")
+            self._fail(current, f"leadership transfer timeout: {current.phase.value}")
 
     def transfer_to(self, peer: Peer, reason: str) -> None:
         """Start a transfer to `peer` on the leader's own initiative, and log `reason`."""
@@ -281,16 +275,11 @@ class LeadershipTransfers:
         except LeadershipTransferError as error:
             log.info("%s cannot lead now error=%s", peer.id, error)
 
-    def _fail(self, reason: str) -> None:
-        current = self._clear_current()
-        if current is not None:
-            current.message.fail(LeadershipTransferError(reason))
+    def _fail(self, transfer: _Transfer, reason: str) -> None:
+        """End the current transfer, so that the leader accepts commands again."""
+        self._current = None
+        transfer.message.fail(LeadershipTransferError(reason))
         self._core.logger.warning("leadership transfer failed reason=%s", reason)
-
-    def _clear_current(self) -> _Transfer | None:
-        """Clear and return the current transfer, so that the leader accepts commands again."""
-        current, self._current = self._current, None
-        return current
 
     def on_leadership_lost(self, loss: RaftError) -> None:
         """Complete the current transfer's future when this node stops leading.
@@ -298,7 +287,7 @@ class LeadershipTransfers:
         The transfer succeeds if TimeoutNow was sent and `loss` is an ordinary
         `LeadershipLostError`. Otherwise it fails with `loss`.
         """
-        current = self._clear_current()
+        current, self._current = self._current, None
         if current is None:
             return
         if current.phase is not _Phase.CATCHING_UP and isinstance(loss, LeadershipLostError):

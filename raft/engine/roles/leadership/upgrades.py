@@ -31,7 +31,6 @@ from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.sql_coordinator import SQLCoordinator
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.errors import NotAppliedError
-from raft.futures import IndexFuture
 from raft.interfaces import PartsFSM
 from raft.messages import ForwardRequest, RPCHeader
 from raft.sessions import OPERATION_PREFIX, encode_limits, opens_session
@@ -220,7 +219,7 @@ class Upgrades:
     def _next_version_entry(self, to: Versions) -> Apply:
         """Return the entry that activates `to`, which the caller must append."""
         self._appended_versions = self._appended_versions.join(to)
-        return Apply(*make_version_entry(to, self._core.features.in_use()), IndexFuture())
+        return Apply(*make_version_entry(to, self._core.features.in_use()))
 
     # ---- restores ----
 
@@ -254,7 +253,7 @@ class Upgrades:
                     "lock fencing tokens may decrease after this restore cause=%s", who
                 )
             elif command:
-                self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
+                self._dispatch(Apply(LogType.COMMAND, command))
 
         def check() -> str:
             return find_unsupported_voter() or (sql_steps[0]() if sql_steps else "")

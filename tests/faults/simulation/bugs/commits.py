@@ -34,7 +34,7 @@ BUGS = (
         "heartbeats count as progress",
         "the same: that something is answered is taken for getting on",
         "CommitStallDetector.on_tick",
-        "        if self._check_progress(commit_index) or not is_waiting or is_alone:",
+        "        if self._check_progress(commit_index) or not is_waiting or core.is_alone():",
         "        if not is_waiting or is_alone or self._peers.last_contacts():",
         caught_by="tests/unit/roles/test_commit_stall.py::test_a_voter_that_has_the_entry_shows_no_progress",
     ),

@@ -41,7 +41,7 @@ BUGS = (
         "only voter asks nobody",
         "8be7f14: a copy of the first server led alone, beside its cluster",
         "StartupProbe.__init__",
-        "if is_alone and has_just_started and",
+        "if core.is_alone() and has_just_started and",
         "if False and",
         caught_by="tests/unit/roles/test_startup_probe.py::test_it_does_not_lead_beside_a_cluster_that_starts_later_nor_after_a_restart",
     ),
