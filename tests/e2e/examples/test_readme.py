@@ -120,11 +120,12 @@ def test_the_program_with_the_go_api_forms_a_cluster_of_two_voters(tmp_path: Pat
     counter, *_, program = python_blocks(README)
     for number in "12":
         program = program.replace(f"127.0.0.1:700{number}", free_address())
-    program += "    print(*(each.id for each in n1.get_configuration().result().voters()))\n"
+    voters = "    print(*(each.id for each in n1.get_configuration().result().voters()))\n"
+    program = program.replace("    n1.remove_server", voters + "    n1.remove_server") + voters
     (tmp_path / "counter.py").write_text(counter)
     (tmp_path / "cluster.py").write_text(program)
 
-    assert run("cluster.py", folder=tmp_path) == "3\nn1 n2\n"
+    assert run("cluster.py", folder=tmp_path) == "3\nn1 n2\nn1\n"
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="the README needs curl")

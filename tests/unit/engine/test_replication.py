@@ -81,7 +81,7 @@ class ReplicatorHarness:
         self.matches.append(index)
 
     def retire(self, source):
-        self.retired = source
+        self.retired, source.is_retired = source, True
 
     def incr_counter(self, name, value, labels):
         self.counted.append(name)
@@ -795,6 +795,22 @@ def test_a_removed_peer_that_does_not_answer_is_left_in_time():
     harness.runtime.advance(1.1)
 
     assert harness.pipeline.is_closed
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_only_a_member_that_goes_away_gets_warnings(caplog, is_removed):
+    harness = ReplicatorHarness(1).into_pipeline()
+    harness.append(3)
+    if is_removed:
+        harness.peer.stop_after_removal(2, seconds=1.0)
+
+    harness.peer_beats = False
+    harness.answer_pipeline(PeerUnreachableError("closed"))
+    harness.runtime.advance(0.5)
+
+    assert harness.peer.heartbeats.failures
+    assert ("replication failed" in caplog.text) != is_removed
+    assert ("heartbeat failed" in caplog.text) != is_removed
 
 
 def test_stopping_closes_the_pipeline_and_sends_no_more():
