@@ -13,7 +13,7 @@ class Caller:
     def __init__(self, runtime, chain, *, is_held_up=False):
         self.place = ChainWaiter(runtime.gate())
         self.is_awake = False
-        self._relay = chain
+        self._chain = chain
         self._is_held_up = is_held_up
         runtime.spawn("caller", self.run)
         runtime.run()
@@ -22,7 +22,7 @@ class Caller:
         self.place.gate.wait()
         self.is_awake = True
         if not self._is_held_up:
-            self._relay.leave(self.place)
+            self._chain.leave(self.place)
 
 
 @pytest.fixture
