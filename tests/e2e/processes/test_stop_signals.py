@@ -21,6 +21,9 @@ pytestmark = pytest.mark.timeout(90)
 
 UNSHARE = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child"]
 HANG = "import pathlib, time; pathlib.Path('begun').touch(); time.sleep(600)"
+# The library's own imports are slow, but never block. One long wait would miss a signal that comes
+# just before it, because nothing wakes the main thread that early.
+BUSY = "import pathlib, time; pathlib.Path('begun').touch()\nwhile True: time.sleep(0.01)"
 APP = f"""
 import multiprocessing, time
 from raft.shared import Shared, step
@@ -159,7 +162,7 @@ def shared(tmp_path):
 
 def test_the_command_stops_while_the_library_is_imported(start, begun, tmp_path):
     (tmp_path / "first").mkdir()
-    (tmp_path / "first/cbor2.py").write_text(HANG)
+    (tmp_path / "first/cbor2.py").write_text(BUSY)
     command = start("-m", "raft", "serve")
     begun()
 
