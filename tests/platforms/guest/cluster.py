@@ -1,6 +1,7 @@
 """The steps that are the same under systemd and under Compose. Each returns what it has shown."""
 
 import json
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
@@ -83,9 +84,11 @@ class Cluster(ABC):
 
     def check_release(self) -> str:
         """Assert that the cluster is healthy, and that its release is the deployed commit."""
-        report = self.run_beside("n1", "raft doctor")
+        report = self.run_beside("n1", "raft doctor; raft status")
         for node in HOSTS:
-            assert f"{node} {self.release} active" in report, f"expected {self.release}:\n{report}"
+            # A release that is not active has its state after its name. The dash means no problem.
+            row = rf"^ *{node} .* {self.release} +-$"
+            assert re.search(row, report, re.MULTILINE), f"expected {self.release}:\n{report}"
         return f"release {self.release}"
 
     def check_no_write_failed(self) -> str:
