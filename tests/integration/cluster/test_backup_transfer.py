@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -74,6 +75,10 @@ def test_copies_end_with_their_connection(
 
     for _ in range(2):
         wait_for(lambda: succeeds(client, *request), ANSWER, "a free place")
+    # A follower may still await the leader's last response, and would retry if that stopped now.
+    for thread in threading.enumerate():
+        if thread.name == "raft-endpoint-drop":
+            thread.join(ANSWER)
 
 
 def test_a_copy_that_nobody_uses_gives_way(
