@@ -79,6 +79,14 @@ def appended(led):
     return [parse_version_entry(log) or parse_control_entry(log) or log.data for log in own]
 
 
+def depose(led):
+    term = led.leader.term
+    led.core.inbox.post(NewerTermSeen(term, "n2", term + 1, "disk-n2"))
+    led.runtime.advance(0.03)
+    led.node.start(Follower)
+    led.runtime.advance(0.01)
+
+
 def submit(led):
     future = IndexFuture(led.node.host)
     led.core.inbox.submit(Apply(LogType.COMMAND, b"x", b"", future), Deadline(led.runtime, None))
@@ -166,11 +174,16 @@ def test_the_leader_says_when_it_retries_a_failed_migration(rehearsing):
     assert re.search(r"version 1 failed on n3\. .* again in \d+ s", finding)
 
 
-def test_a_held_command_fails_safely_as_soon_as_a_transfer_begins(rehearsing):
+def test_a_held_command_waits_through_a_transfer_that_refuses_new_ones(rehearsing):
+    """Views catch only `NotLeaderError`, and then forward the command."""
     transfer = TransferLeadership("", "", Future())
     rehearsing.core.inbox.submit(transfer, Deadline(rehearsing.runtime, None))
     rehearsing.runtime.advance(0.001)
-    assert isinstance(rehearsing.command.exception(0), LeadershipTransferInProgressError)
+    assert isinstance(submit(rehearsing).exception(0), LeadershipTransferInProgressError)
+    assert not rehearsing.command.done()
+
+    depose(rehearsing)
+    assert isinstance(rehearsing.command.exception(0), NotLeaderError)
 
 
 def test_held_commands_keep_their_order_and_precede_later_ones(rehearsing):
@@ -182,11 +195,7 @@ def test_held_commands_keep_their_order_and_precede_later_ones(rehearsing):
 
 
 def test_a_held_command_fails_safely_when_leadership_ends(rehearsing):
-    term = rehearsing.leader.term
-    rehearsing.core.inbox.post(NewerTermSeen(term, "n2", term + 1, "disk-n2"))
-    rehearsing.runtime.advance(0.03)
-    rehearsing.node.start(Follower)
-    rehearsing.runtime.advance(0.01)
+    depose(rehearsing)
     assert isinstance(rehearsing.command.exception(0), NotLeaderError)
 
 

@@ -14,8 +14,8 @@ hashicorp/raft has only the first of these obstacles. A dash means that the obst
 A member sends a refused command again until its caller gives up. In a cluster that uses releases,
 local commands also wait through a transfer, because every deployment has one.
 
-All commands that wait are in one queue. When none of their obstacles is left, they return to the
-front of the inbox, and pass the gate again.
+All commands that wait are in one queue, where a later obstacle does not fail them. When the wait or
+the leadership ends, they return to the front of the inbox, and pass the gate again.
 """
 
 from __future__ import annotations
@@ -60,20 +60,19 @@ class AppendGate:
 
     def admit(self, batch: list[Apply]) -> bool:
         """Return True if local commands may be appended now. Otherwise hold or fail them."""
-        if self.must_hold() or self.held:  # no command may overtake one that waits
-            self.held.extend(batch)
-        elif refusal := self.write_rejection() or self.upgrades.schema_rejection():
+        refusal = self.write_rejection() or self.upgrades.schema_rejection()
+        if refusal and not self.deployments.delays_commands():
             for apply in batch:
                 apply.fail(refusal)
+        elif self.must_hold() or self.held:  # no command may overtake one that waits
+            self.held.extend(batch)
         else:
             return True
         return False
 
     def must_hold(self) -> bool:
-        """Return True while local commands wait, instead of being appended or failing."""
-        return self.deployments.delays_commands() or (
-            self.upgrades.is_holding() and not self.write_rejection()
-        )
+        """Return True while an obstacle makes local commands wait."""
+        return self.deployments.delays_commands() or self.upgrades.is_holding()
 
     def requeue_held(self) -> None:
         """Return the held commands to the inbox, for this role or the next one."""
