@@ -25,6 +25,16 @@ def new_cluster(count):
     return cluster, servers
 
 
+def test_a_server_that_took_over_an_address_stays_connected_to_its_side_of_a_partition():
+    cluster, (replaced, friend, other) = new_cluster(3)
+    successor = cluster.add(replaced.address)
+
+    cluster.cut_off([successor, friend])
+
+    blocked = {a for a, b in cluster.network.blocked_links if b == successor.address}
+    assert blocked == {other.address}
+
+
 def test_a_commit_that_only_a_minority_has_on_disk_is_found():
     def story(cluster, leader):
         index = leader.node.commit_index()
