@@ -27,6 +27,7 @@ from raft.testing.simulation.reads import TrialNotReachedError
 from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
+from raft.types import EntryID
 
 DEFAULT_FAULT_SECONDS = 36.0  # default duration of the fault phase, in virtual seconds
 TIMEOUT = 0.4  # heartbeat and election timeout, in seconds
@@ -475,8 +476,22 @@ class Scenario:
             server = others[self._scheduler.pick(len(others))]
             if server.config.pre_vote_disabled and server.disk.content.logs:
                 server.restart_with_higher_term(_LARGE_TERM_INCREASE)
-            joins = partial(self._try_add_voter, server)
-            self.cluster.wait_for(joins, _RECOVERY_SECONDS, f"{server} to get a vote")
+            self._wait_for_vote(server)
+
+    def _wait_for_vote(self, server: SimServer) -> None:
+        """Add `server` as a voter, and restart the time limit whenever it catches up further.
+
+        With the smallest batches, the log of a long run takes most of that limit to replicate.
+        """
+        # Each attempt appends an entry, so only the entries that exist now count as progress.
+        end = max(each.disk.last_entry() for each in self.cluster.live_servers())
+
+        def has_advanced(since: EntryID) -> bool:
+            return self._try_add_voter(server) or since < server.disk.last_entry() <= end
+
+        while not self._is_voter(server):
+            advances = partial(has_advanced, server.disk.last_entry())
+            self.cluster.wait_for(advances, _RECOVERY_SECONDS, f"{server} to get a vote")
 
     def _try_add_voter(self, server: SimServer) -> bool:
         """Ask the leader to add `server` if necessary, and return True if it is now a voter."""

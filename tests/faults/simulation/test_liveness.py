@@ -1,5 +1,7 @@
 """Test the simulation's liveness checks for a degraded cluster and for a busy leader."""
 
+from functools import partial
+
 import pytest
 
 from raft.service.dead_servers import remove_dead_server
@@ -7,7 +9,7 @@ from raft.testing.simulation.fault_limits import can_elect_leader
 from raft.testing.simulation.liveness import LivenessTrials
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.scenario import TIMEOUT
+from raft.testing.simulation.scenario import TIMEOUT, Scenario
 from tests.faults.simulation.worlds import in_led_cluster
 
 pytestmark = pytest.mark.quick
@@ -42,6 +44,31 @@ def test_a_cluster_that_could_serve_and_does_not_is_found():
 
     with pytest.raises(SimulationError, match="for a leader that commits among"):
         in_quick_cluster(story)
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_a_server_may_take_long_to_join_only_while_it_catches_up(is_stuck):
+    def one_entry_at_a_time(config):
+        quick(config)
+        config.max_append_entries = config.max_inflight_appends = 1
+
+    def story(cluster, leader):
+        scenario = Scenario(cluster.scheduler, 0, 1, 0.0)
+        scenario.cluster, spare = cluster, cluster.add()
+        spare.start()
+        cluster.network.links.lag[spare.address] = 0.1
+        if is_stuck:
+            cluster.cut_off([spare])
+        began = cluster.scheduler.now
+        scenario._check_server_can_join()
+        return cluster.scheduler.now - began
+
+    join = partial(in_led_cluster, story, 1, commands=150, configure=one_entry_at_a_time)
+    if is_stuck:
+        with pytest.raises(SimulationError, match="12 s for n2 to get a vote"):
+            join()
+    else:
+        assert join() > 12
 
 
 def test_damage_stops_nobody_while_one_server_is_whole():
