@@ -95,7 +95,8 @@ class ComposeCluster(Cluster):
         self.in_repository("set +e\n" + _printed("compose.yaml", "docker compose kill"))
         assert self.machine.run(start_time) != before, "n1 was not killed and started again"
         self.wait_for_services()
-        return f"{self.check_writes()}; {self.check_no_write_failed()}"
+        writes, in_doubt = self.check_writes(), self.ledger.excuse_write_in_flight()
+        return f"{writes}; {in_doubt} in doubt; {self.check_no_write_failed()}"
 
     def deploy(self) -> str:
         """Deploy another price, from a checkout that also has a change that is not committed."""

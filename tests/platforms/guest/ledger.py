@@ -17,12 +17,19 @@ Sale = dict[str, Any]
 class Ledger:
     def __init__(self, file: Path) -> None:
         self._file = file
+        self._excused = 0
 
     def sales(self) -> list[Sale]:
         return [each for each in self._read() if "error" not in each]
 
     def errors(self) -> list[str]:
-        return [each["error"] for each in self._read() if "error" in each]
+        return [each["error"] for each in self._read() if "error" in each][self._excused :]
+
+    def excuse_write_in_flight(self) -> int:
+        """Allow one unknown outcome after a kill of the client's node. Return 1 if it occurred."""
+        count = sum(each.startswith("OutcomeUnknownError(") for each in self.errors()[:1])
+        self._excused += count
+        return count
 
     def wait_for_sales(self, price: int, count: int = 10) -> None:
         """Wait until the code with this price has acknowledged `count` further writes."""

@@ -38,3 +38,21 @@ def test_a_run_says_what_it_lacks(user, advice, monkeypatch):
 
     with pytest.raises(SystemExit, match=advice):
         run.check_requirements()
+
+
+@pytest.mark.parametrize(
+    ("errors", "remaining"),
+    [
+        ([], 0),
+        (["OutcomeUnknownError()"], 0),
+        (["OutcomeUnknownError()", "OutcomeUnknownError()"], 1),
+        (["NotLeaderError()"], 1),
+    ],
+)
+def test_a_kill_excuses_only_the_write_in_flight(tmp_path, errors, remaining):
+    (tmp_path / "ledger").write_text("".join(f'{{"error": "{each}"}}\n' for each in errors))
+    ledger = Ledger(tmp_path / "ledger")
+
+    ledger.excuse_write_in_flight()
+
+    assert len(ledger.errors()) == remaining
