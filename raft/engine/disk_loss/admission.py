@@ -31,13 +31,14 @@ class Admission:
         self.record: Note | None = None
         self.offered: Note | None = None  # a leader's record that the log has yet to reach
         self._is_stored = False
-        self.is_refused = self.was_refused = False  # see `compare`; any thread may read them
+        # See `compare`. Any thread may read these.
+        self.is_refused = self.was_refused = self.was_recorded = False
 
     def compare(self, records: Iterable[Note], own: RPCHeader) -> None:
-        """Remember whether the leader has a record of another data directory of this server."""
-        self.is_refused = any(
-            each.server_id == own.id and each.incarnation != own.incarnation for each in records
-        )
+        """Remember whether the leader has a record of this server, and if it names another disk."""
+        recorded = [each.incarnation for each in records if each.server_id == own.id]
+        self.was_recorded |= bool(recorded)
+        self.is_refused = any(each != own.incarnation for each in recorded)
         self.was_refused |= self.is_refused
 
     def reset(self, stored: Note | None = None) -> None:

@@ -8,8 +8,10 @@ from itertools import permutations
 import pytest
 
 from raft import InmemSink, Observation, Observer, RaftState, VoterReplacedObservation
+from raft.engine.diagnostics.explain import is_ready
 from raft.engine.disk_loss.commit_history import CommitHistory
 from raft.engine.receivers import append_entries
+from raft.errors import RemoteError
 from raft.logs import flush
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.cluster import SCALE, Cluster, Member, WatchedStore
@@ -277,15 +279,47 @@ def test_a_demoted_server_that_is_wiped_is_ready_and_gets_no_vote():
         stays_so(cluster, "it has no vote", 10 * HEARTBEAT, lambda: not has_vote(leader, member))
 
 
+def begin_readmission(cluster, leader, wiped):
+    """Wipe a voter, and pause after its demotion. Return a function that permits the promotion."""
+    readmissions = leader.node._core.leadership.changes._readmissions
+    choose = readmissions.next_change
+    readmissions.next_change = lambda: choose() if has_vote(leader, wiped) else None
+    restart_on(cluster, wiped)
+    cluster.wait_for(lambda: not has_vote(leader, wiped))
+    return lambda: delattr(readmissions, "next_change")
+
+
+def test_a_server_is_not_ready_when_the_record_of_its_disk_overtakes_its_promotion(monkeypatch):
+    store_entries, readiness = append_entries._store_entries, []
+
+    def await_record(core, logs, commit):
+        if logs and not core.membership.latest.has_vote(core.local_id):
+            if core.incarnations.admission.offered is None:
+                raise RemoteError("the promotion was corrupted in transit")
+            readiness.append(is_ready(core))
+        store_entries(core, logs, commit)
+
+    with Cluster(3) as cluster:
+        leader, wiped, _ = settled(cluster)
+        permit_promotion = begin_readmission(cluster, leader, wiped)
+        apply_count(leader, 1, b"after the demotion")
+        cluster.assert_same_state()
+        wiped.node.snapshot().result(ANSWER)  # which hides the mark on the demotion's entry
+        cluster.stop(wiped)
+        cluster.restart(wiped)
+        monkeypatch.setattr(append_entries, "_store_entries", await_record)
+
+        permit_promotion()
+
+        cluster.wait_for(lambda: has_vote(wiped, wiped) and wiped.node.is_ready())
+        assert set(readiness) == {False}
+
+
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_readmission_outlasts_snapshots_and_restarts_unless_a_person_demotes(is_cancelled):
     with Cluster(3) as cluster:
         leader, wiped, other = settled(cluster)
-        readmissions = leader.node._core.leadership.changes._readmissions
-        choose = readmissions.next_change
-        readmissions.next_change = lambda: choose() if has_vote(leader, wiped) else None
-        restart_on(cluster, wiped)
-        cluster.wait_for(lambda: not has_vote(leader, wiped))
+        begin_readmission(cluster, leader, wiped)
         if is_cancelled:
             leader.node.demote_voter(wiped.id).result(ANSWER)
         apply_count(leader, 1, b"after the demotion")
