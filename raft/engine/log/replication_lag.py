@@ -32,6 +32,16 @@ class ReplicationLag:
             self._term, self._goal = self._state.term, index
             self._reported_at = self._context.runtime.monotonic()
 
+    def observe_snapshot(self, index: int) -> None:
+        """Note that the leader sends a snapshot that ends at `index`. Main thread only.
+
+        A log that has not been current since the start also awaits the next AppendEntries. Only
+        that tells how far the leader's log reaches, and whether this server's vote counts.
+        """
+        self.observe(index)
+        if self._current_at == -math.inf:
+            self._term, self._goal = NO_TERM, math.inf
+
     def is_far_behind(self) -> bool:
         """Return True if the log lacks entries, and has not been current lately. Lock-free."""
         age = self._context.runtime.monotonic() - self._current_at

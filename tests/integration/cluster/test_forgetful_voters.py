@@ -279,6 +279,31 @@ def test_a_demoted_server_that_is_wiped_is_ready_and_gets_no_vote():
         stays_so(cluster, "it has no vote", 10 * HEARTBEAT, lambda: not has_vote(leader, member))
 
 
+def test_a_snapshot_does_not_make_a_wiped_voter_ready(monkeypatch):
+    """Only the request after the snapshot tells the server that its vote does not count."""
+    learn, readiness = append_entries._learn_from_leader, []
+
+    def await_restore(core, request):
+        if core.local_id == wiped.id and not readiness:
+            if not core.state.applied_index or core.fsm.restores.failure:
+                raise RemoteError("the request was lost")
+            readiness.append(is_ready(core))
+        learn(core, request)
+
+    with Cluster(3, configure=setting(trailing_logs=0)) as cluster:
+        leader, wiped, _ = settled(cluster)
+        cluster.stop(wiped)
+        wipe(cluster, wiped)
+        apply_count(leader, 3, b"missed")
+        leader.node.snapshot().result(ANSWER)
+        monkeypatch.setattr(append_entries, "_learn_from_leader", await_restore)
+
+        cluster.restart(wiped)
+
+        cluster.wait_for(lambda: readiness and wiped.node.is_ready())
+        assert readiness == [False]
+
+
 def begin_readmission(cluster, leader, wiped):
     """Wipe a voter, and pause after its demotion. Return a function that permits the promotion."""
     readmissions = leader.node._core.leadership.changes._readmissions
