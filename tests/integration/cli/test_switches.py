@@ -3,11 +3,12 @@
 import json
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from raft import ExactlyOnce
+from raft import ExactlyOnce, RestoreInProgressError
 from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import PATIENCE, Ledger
 
@@ -38,7 +39,11 @@ def kept_states(hosts, name):
 
 
 def rows_of(hosts):
-    return [node.query(b"", PATIENCE) for node in hosts.nodes.values()]
+    def read_all():
+        with suppress(RestoreInProgressError):  # a follower learns of the commit after the leader
+            return [node.query(b"", PATIENCE) for node in hosts.nodes.values()]
+
+    return wait_for(read_all, PATIENCE)
 
 
 @pytest.mark.parametrize("count", [1, 3])
