@@ -24,7 +24,6 @@ from raft.backup import PathOrFile, ProgressReader, as_backup, open_backup, writ
 from raft.cli import pipes
 from raft.cli.admin import check_node_reachable
 from raft.cli.log import CommittedLog, Entry, open_node_log, time_of
-from raft.cli.offline import open_read_only
 from raft.cli.progress import StatusLine
 from raft.client import RaftClient
 from raft.config import Config
@@ -45,6 +44,7 @@ from raft.engine.log.raft_log import RaftLog
 from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.engine.state import load_cluster_id, read_value
 from raft.errors import RaftError, SnapshotError, StoreLockedError, describe_error
+from raft.hosting.inspection import open_read_only
 from raft.interfaces import FSM, fsm_layers
 from raft.ipc.backup_client import open_stored_snapshot
 from raft.ipc.discovery import find_address

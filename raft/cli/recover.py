@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-import os
-import shlex
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -12,29 +9,23 @@ from typing import Any
 
 from raft.bootstrap import recover_stores
 from raft.cli.admin import CommandResult
-from raft.cli.offline import (
-    describe,
-    has_corruption,
-    inspect_data_directory,
-    inspect_stores,
-    open_read_only,
-    server_to_dict,
-)
+from raft.cli.offline import describe
 from raft.config import validate_config
 from raft.engine.fsm.validation import check_fsm
 from raft.engine.lifecycle.bootstrap import check_offline_bootstrap
 from raft.engine.lifecycle.interception import NodeArguments, Stores, intercepted
 from raft.errors import RaftError
 from raft.folder import open_log_store
-from raft.interfaces import (
-    WithClose,
-    WithIdentity,
+from raft.hosting.inspection import (
+    has_corruption,
+    inspect_data_directory,
+    inspect_stores,
+    open_read_only,
+    server_to_dict,
 )
-from raft.messages import RPCHeader
+from raft.hosting.peer_checks import check_quorum_lost, describe_storage
 from raft.service.folder_check import check_before_recovery
-from raft.service.peer_probe import ProbeResults, describe_missed_changes, probe_peers
 from raft.snapshots import FileSnapshotStore
-from raft.transport import TCPTransport
 from raft.types import Configuration, Server
 from raftsqlite import SQLiteStore
 
@@ -42,77 +33,6 @@ _NEEDS_PEERS = (
     "add --peers FILE --yes if the state machine is complete when Raft(...) gets it, and otherwise"
     " run a script that calls recover_cluster (see `raft help backup`)"
 )
-
-
-def _probe_peers(stopped: NodeArguments, report: Mapping[str, Any]) -> ProbeResults:
-    """Probe the other servers for their view of the cluster.
-
-    Use the addresses from both the stored configuration and MEMBERS, since either may be stale.
-    """
-    own = RPCHeader(stopped.config.local_id, stopped.address)
-    named = [(each["id"], each["address"]) for each in report["members"]]
-    transport = stopped.transport or TCPTransport("127.0.0.1:0")
-    try:
-        if isinstance(transport, WithIdentity):
-            transport.identify(own.id, lambda: report["cluster_id"])
-        return probe_peers(transport, own, [*stopped.members.items(), *named])
-    finally:
-        if isinstance(transport, WithClose):
-            transport.close()
-
-
-def _check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None:
-    """Raise `RaftError` if recovery could create a second cluster (split brain).
-
-    That is the case if this server's configuration is stale, the cluster has a leader or would
-    regain its quorum with this server, or a member already belongs to another cluster.
-    """
-    heard, own = _probe_peers(stopped, report), stopped.config.local_id
-    last_resort = (
-        "If no leader is elected even then, as when a responding server has lost its data, start"
-        " another voter, or stop the other servers and run this again"
-    )
-    if later := heard.voters_newer_than(report["members_since"]):
-        details = describe_missed_changes(own, stopped.address, *later)
-        raise RaftError(f"{own} is out of date, so it was not recovered. {details} {last_resort}")
-    voters = [each["id"] for each in report["members"] if each["suffrage"] == "voter"]
-    living = [name for name in voters if name in heard.voters]
-    start = f"Start its service: `raft doctor` says what else is wrong. {last_resort}"
-    if living and len({own, *living} & set(voters)) > len(voters) // 2:
-        raise RaftError(
-            f"recovery is not needed: {own} forms a majority of the voters"
-            f" ({', '.join(voters)}) with the servers that are responding"
-            f" ({', '.join(living)}). {start}"
-        )
-    if heard.with_leader:
-        raise RaftError(
-            f"recovery of {own} is not needed: {heard.with_leader[0]} reports that the cluster"
-            f" has a leader. {start}"
-        )
-    for name, address in heard.foreign:
-        # Only trust addresses in MEMBERS: an unrelated server may have reused an old address.
-        if stopped.members.get(name) == address:
-            raise RaftError(
-                f"{name} at {address} belongs to another cluster. If {name} was recovered,"
-                f" {_describe_joining(stopped, name)}. Otherwise, stop {name} or correct MEMBERS,"
-                " and run this command again"
-            )
-
-
-def _describe_joining(stopped: NodeArguments, recovered: str) -> str:
-    """Return how to join a recovered server, and keep the writes that only this one has."""
-    join = (
-        f"start this service, and run `raft add {stopped.config.local_id} {stopped.address}` on the"
-        f" host of {recovered}. Keep the old folder, which may have writes that {recovered} lacks"
-    )
-    if not isinstance(stopped.storage, Path):
-        return f"rename {_describe_storage(stopped)}, {join}"
-    names = (f"{stopped.storage.absolute()}.old-{number}" for number in itertools.count(1))
-    old = next(name for name in names if not os.path.lexists(name))
-    return (
-        f"rename {stopped.storage} to {old}, {join}: `raft inspect --log {shlex.quote(old)}` lists"
-        " its entries"
-    )
 
 
 def recover_node(
@@ -149,12 +69,6 @@ def recover_node(
     return outcomes[0]
 
 
-def _describe_storage(stopped: NodeArguments) -> str:
-    if isinstance(stopped.storage, Path):
-        return str(stopped.storage)
-    return f"the data folder of {stopped.config.local_id}"
-
-
 def _inspect_storage(storage: Path | Stores) -> dict[str, Any]:
     return inspect_data_directory(storage) if isinstance(storage, Path) else inspect_stores(storage)
 
@@ -180,13 +94,13 @@ def recover(
     """
     report, own = _inspect_storage(stopped.storage), stopped.config.local_id
     if not report["last_index"]:
-        raise RaftError(f"{_describe_storage(stopped)} is empty: there is nothing to recover")
+        raise RaftError(f"{describe_storage(stopped)} is empty: there is nothing to recover")
     if isinstance(stopped.storage, Path):
         with open_read_only(stopped.storage) as (store, logs):
             check_before_recovery(stopped.fsm, stopped.storage, store, logs)
     members = peers or Configuration([Server(own, stopped.address)])
     check_offline_bootstrap(members, own)
-    _check_quorum_lost(stopped, report)
+    check_quorum_lost(stopped, report)
     # A program that builds `Raft(...)` may complete its state machine afterwards. That code has not
     # run, so a replay could silently give another state. With --peers, the user vouches for it.
     needs_peers = isinstance(stopped.storage, Stores) and peers is None

@@ -17,13 +17,13 @@ from typing import Any
 
 from raft.cli import systemd
 from raft.cli.admin import CommandResult, UsageError
-from raft.cli.application import start_node
 from raft.cli.output import JSONFormatter, PrintableFormatter, dump_json
-from raft.cli.probes import serve_probes
 from raft.cli.reload import is_abandoned, is_supervised, supervise
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError
+from raft.hosting.application import start_node
+from raft.hosting.probes import serve_probes
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import LOCAL_SOCKET, local_address
 from raft.ipc.protocol import Address

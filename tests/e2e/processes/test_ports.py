@@ -14,9 +14,9 @@ import pytest
 from examples.kv.tour import free_address
 from raft.cli.certificates import Authority
 from raft.cli.main import main
-from raft.cli.probes import serve_probes
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
+from raft.hosting.probes import serve_probes
 from raft.shared import Shared
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
@@ -80,7 +80,7 @@ def test_silent_and_wrong_requests_keep_no_probe_waiting():
 
 
 def test_an_address_that_is_taken_gets_advice(monkeypatch):
-    monkeypatch.setattr("raft.cli.probes._PORT_RELEASE_TIMEOUT", 0.0)
+    monkeypatch.setattr("raft.hosting.probes._PORT_RELEASE_TIMEOUT", 0.0)
     address = free_address()
     with (
         socket.create_server(split_address(address)),

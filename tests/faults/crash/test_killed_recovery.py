@@ -14,7 +14,7 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft import ExactlyOnce, open_node
-from raft.cli.offline import inspect_data_directory
+from raft.hosting.inspection import inspect_data_directory
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteFSM, reading
 from tests.amounts import amount

@@ -27,8 +27,8 @@ import pytest
 from examples.kv.tour import free_address
 from raft import Configuration, ExactlyOnce, Raft, RaftClient, RaftError, Server
 from raft.backup import open_backup
-from raft.cli import recover
 from raft.errors import PeerUnreachableError
+from raft.hosting import peer_checks
 from raft.shared import Shared, SharedMachine
 from raft.shared.inspection import list_schedules
 from raft.snapshots import FileSnapshotStore
@@ -46,7 +46,7 @@ SOURCES = """
     engine/diagnostics/*.py engine/disk_loss/lost_writes.py engine/lifecycle/recovery*.py
     engine/roles/leadership/consent.py engine/roles/leadership/upgrades.py bootstrap.py folder.py
     engine/roles/leadership/sql_coordinator.py engine/roles/leadership/result_comparison.py
-    engine/fsm/replay_check.py
+    engine/fsm/replay_check.py hosting/inspection.py hosting/peer_checks.py
     service/folder_check.py service/operations.py:advise_on_socket
     service/operations.py:_advise_on_folder service/peer_probe.py shared/inspection.py
 """
@@ -743,14 +743,14 @@ def test_a_second_survivor_joins_the_recovered_server_and_keeps_its_writes(hosts
     hosts.assert_healthy()
 
 
-@follows(_check_quorum_lost="doctor")
+@follows(check_quorum_lost="doctor")
 @pytest.mark.parametrize("words", ["forms a majority", "has a leader"])
 def test_a_recovery_that_is_not_needed_leads_to_a_start(hosts, monkeypatch, words):
     hosts.form(3 if "majority" in words else 5)
     hosts.stop("n1")
     hosts.write()
-    probe = recover.probe_peers  # a firewall lets this host reach only n2
-    monkeypatch.setattr(recover, "probe_peers", lambda *given: probe(*given[:2], given[2][:2]))
+    probe = peer_checks.probe_peers  # a firewall lets this host reach only n2
+    monkeypatch.setattr(peer_checks, "probe_peers", lambda *given: probe(*given[:2], given[2][:2]))
 
     advice = message(hosts, "n1", words, "raft recover")
     hosts.start("n1")

@@ -8,9 +8,8 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft import ExactlyOnce, InvalidConfigError, RaftError
-from raft.cli.admin import UsageError
-from raft.cli.application import start_node
 from raft.cli.main import main
+from raft.hosting.application import ReloadError, start_node
 from raft.shared import Shared
 from raftsqlite import reading
 from tests.integration.cluster.helpers import ANSWER
@@ -137,7 +136,7 @@ def test_variables_that_the_application_follows_cause_no_warning(project, monkey
 
 
 def test_reload_refuses_a_node_that_the_application_builds():
-    with pytest.raises(UsageError, match="builds a node of its own"):
+    with pytest.raises(ReloadError, match="builds a node of its own"):
         start_node("shop:own_node", is_reloading=True)
 
     assert not Path("own").exists()
@@ -151,7 +150,7 @@ def test_reload_runs_a_sole_member_without_a_release_until_its_cluster_grows(mon
         assert (node.call(b"3", ANSWER), node._core.config.release) == (3, "")
         node.add_nonvoter("n2", free_address()).result(ANSWER)
 
-    with pytest.raises(UsageError, match="has other servers"):
+    with pytest.raises(ReloadError, match="has other servers"):
         start_node("shop:Shop", is_reloading=True)
 
 
@@ -179,7 +178,7 @@ def test_members_that_are_set_too_late_start_no_development_node(monkeypatch, is
             "    return Shop()\n"
         )
 
-    with pytest.raises((InvalidConfigError, UsageError), match=advice):
+    with pytest.raises((InvalidConfigError, ReloadError), match=advice):
         start_node("shop:late", is_reloading=is_reloading).shutdown().result()
 
     assert not Path("data/dev/raft.db").exists()

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from raft import InvalidConfigError, RaftError
-from raft.cli.application import start_node
 from raft.cli.main import main
 from raft.contrib.django import environment
 from raft.endpoint import Endpoint
+from raft.hosting.application import start_node
 from raft.logs import flush
 from raft.service.config_variable import read_config
 from tests.integration.cluster.helpers import ANSWER

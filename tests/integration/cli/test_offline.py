@@ -404,13 +404,14 @@ def test_recover_needs_a_server_with_data(
 LOGGING = """
 import logging, sys
 from raft.cli import serve as serve_command
-from raft.cli import main, offline
+from raft.cli import main
+from raft.hosting import inspection
 
 def say(*_, **__):
     logging.getLogger("raft").warning("cause=%s", "x\\x1b[2J")
     sys.exit()
 
-offline.inspect_data_directory = serve_command.start_node = say
+inspection.inspect_data_directory = serve_command.start_node = say
 main.main(sys.argv[1:])
 """
 

@@ -9,7 +9,7 @@ import pytest
 from examples.kv.tour import free_address
 from raft import Config, Configuration, Log, Raft, Server, bootstrap_cluster, recover_cluster
 from raft.cli.main import main
-from raft.cli.offline import inspect_data_directory
+from raft.hosting.inspection import inspect_data_directory
 from raft.snapshots import FileSnapshotStore
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport

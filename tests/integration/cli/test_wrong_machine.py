@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from raft import InvalidConfigError, SnapshotError, TooOldError
-from raft.cli.application import start_node
 from raft.cli.main import main
-from raft.cli.offline import inspect_data_directory
 from raft.endpoint import Endpoint
+from raft.hosting.application import start_node
+from raft.hosting.inspection import inspect_data_directory
 from raft.shared import Shared
 from raft.shared.fsm.commands import ReleaseLeases, encode
 from raft.testing.cluster import wait_for

@@ -15,8 +15,8 @@ from raft import (
     bootstrap_cluster,
     recover_cluster,
 )
-from raft.cli.offline import inspect_data_directory, inspect_stores
 from raft.engine.lifecycle.interception import Stores
+from raft.hosting.inspection import inspect_data_directory, inspect_stores
 from raft.stores import InmemStore, LogCache, SegmentLog
 from raft.testing.fsm import RecordingFSM
 from raftsqlite import SQLiteStore

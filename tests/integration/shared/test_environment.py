@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from examples.kv.tour import free_address
-from raft.cli.application import start_node
 from raft.cli.certificates import Authority
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, TransportError
+from raft.hosting.application import start_node
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import find_address
 from raft.messages import RequestPreVoteRequest, RPCHeader

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from pathlib import Path
 
-from raft.cli.admin import UsageError
 from raft.config import Config
 from raft.engine.lifecycle import interception
 from raft.errors import InvalidConfigError, RaftError, StoreLockedError
@@ -27,6 +26,10 @@ _log = logging.getLogger("raft.serve")
 
 _DEV_FOLDER = "data/dev"
 _CLUSTER_VARIABLES = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
+
+
+class ReloadError(Exception):
+    """This node cannot run under `raft serve --reload`. The command reports a usage error."""
 
 
 def _default_machine() -> FSM:
@@ -59,7 +62,7 @@ def check_may_reload() -> None:
         names = [
             each for each in (*_CLUSTER_VARIABLES, "FOLDER") if read_variable(os.environ, each)
         ]
-        raise UsageError(
+        raise ReloadError(
             "--reload is for a single node, but MEMBERS asks for a cluster, whose servers"
             f" must all run the same code. Unset {', '.join(names)} in the environment and in any"
             " .env, or omit --reload. Then run the command again"
@@ -96,7 +99,7 @@ def start_node(
         application = Application(name, folder)
         found = application.load_machine() if is_reloading else application.load()
     if found is None:
-        raise UsageError(
+        raise ReloadError(
             f"--reload is for a development node, but {name} builds a node of its own: name your"
             " state machine instead, as in shop:Shop"
         )
@@ -117,7 +120,7 @@ def start_node(
     )
     if is_reloading and len(node.get_configuration().result().servers) > 1:
         with node:
-            raise UsageError("--reload is for a single node, but this cluster has other servers")
+            raise ReloadError("--reload is for a single node, but this cluster has other servers")
     commands = internals_of(node).fsm.commands
     commands.application = commands.application and name
     return node
