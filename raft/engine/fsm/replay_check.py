@@ -36,7 +36,7 @@ class ReplayCheck:
     ) -> None:
         self._server_id, self._record = server_id, record
         self._hasher, self._logger = hasher, logger
-        self.keep_copy = keep_copy  # copies the stores, and returns the folder
+        self._keep_copy = keep_copy  # copies the stores, and returns the folder
         self.is_development = is_development  # there the code changes all day, so only log
         self.has_acknowledged = False
         self.suspects: list[int] = []  # the changed entries that have not been judged yet
@@ -120,7 +120,7 @@ class ReplayCheck:
     def _copy_stores(self) -> str:
         """Keep the snapshots and the log. On this thread, no snapshot can replace them first."""
         try:
-            return os.path.basename(self.keep_copy())
+            return os.path.basename(self._keep_copy())
         except Exception as error:  # noqa: BLE001 - any error of a store; the node must go on
             self._logger.error("failed to keep a copy of the snapshots and the log error=%s", error)
             return ""

@@ -123,6 +123,7 @@ TOPICS = {
     "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
     "recovering in containers": "[backup] ### Recovering in containers\n",
     "fixing a broken release": "[releases] ## Fixing a broken release\n",
+    "getting forgotten data back": "[releases] ## Getting forgotten data back\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "reverting a mistake": "[backup] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",

@@ -118,64 +118,40 @@ class Doubling(Counting):
         return super().apply(log)
 
 
-@pytest.mark.parametrize("count", [1, 3])
-def test_a_fixed_snapshot_recovers_the_log_behind_backups_and_restarts(hosts, count):
-    form(hosts, count, Forgetful)
-    deploy(hosts, "b", Forgetful)
-    hosts.acknowledged[0] = None  # the log has it, but for release a
-    for _ in range(2):
-        hosts.write()
-        hosts.succeed("n1", "raft backup hourly.raft")
-    deploy(hosts, "b", Forgetful)
-
-    deploy(hosts, "b", Fixed)
-
-    assert rows_of(hosts) == [hosts.acknowledged[1:]] * count
-    hosts.crash("n1")
-    hosts.start("n1")
-    assert rows_of(hosts) == [hosts.acknowledged[1:]] * count
-
-
-def test_a_fixed_snapshot_recovers_a_field_that_has_shrunk_and_says_so(hosts):
-    class Stock(Forgetful):
-        left = 100
-
+def test_edited_code_under_the_old_name_keeps_the_acknowledged_writes(hosts):
+    class Longer(Ledger):
         def apply(self, log):
-            self.left -= 1
+            self.rows.append(f"{log.data.decode()} at another price")
 
-        def query(self, question):
-            return self.left
-
-    class SavedStock(Stock):
-        __module__ = Ledger.__module__
-
-        def snapshot(self):
-            return b"[%d]" % self.left
-
-        def restore(self, reader):
-            (self.left,) = json.load(reader) or [100]
-
-    form(hosts, 1, Stock)
-    deploy(hosts, "b", Stock)
+    form(hosts, 1)
+    deploy(hosts, "b")
     hosts.write()
 
-    deploy(hosts, "b", SavedStock)
+    deploy(hosts, "b", Longer)
 
-    assert rows_of(hosts) == [99]
-    hosts.read("n1", "has recovered data by replaying the log from entry")
-    deploy(hosts, "fixed", SavedStock)
+    assert rows_of(hosts) == [hosts.acknowledged]
     hosts.succeed("n1", "raft doctor")
 
 
-def test_a_replay_that_changes_a_result_is_discarded(hosts):
-    form(hosts, 1, Counting)
-    deploy(hosts, "b", Counting)
-    hosts.write()
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("broken", ["a", "b"], ids=["first release", "later release"])
+@pytest.mark.parametrize("is_fix_running", [False, True])
+def test_the_steps_of_the_manual_get_forgotten_data_back(hosts, count, broken, is_fix_running):
+    form(hosts, count)
+    deploy(hosts, broken, Forgetful)
+    for _ in range(2):  # so that both snapshots lack the data
+        hosts.write()
+        hosts.succeed("n1", "raft backup hourly.raft")
+    deploy(hosts, broken, Fixed if is_fix_running else Forgetful)
+    assert rows_of(hosts) == [[]] * count
 
-    deploy(hosts, "b", Doubling)
+    base = (kept_states(hosts, "n1") or ["n1/before-switch/start.raft"])[-1]
+    last = json.loads(hosts.succeed("n1", "raft log --all --json").splitlines()[-1])["index"]
+    hosts.succeed("n1", f"raft backup fixed.raft --from {base} --before {last + 1}")
+    deploy(hosts, "fixed", Fixed)
+    hosts.succeed("n1", "raft restore fixed.raft")
 
-    assert rows_of(hosts) == [hosts.acknowledged]
-    hosts.read("n1", "its replay is discarded")
+    assert rows_of(hosts) == [hosts.acknowledged] * count
 
 
 def test_changed_code_under_the_old_name_is_logged_even_without_a_snapshot(hosts, caplog):
@@ -187,38 +163,8 @@ def test_changed_code_under_the_old_name_is_logged_even_without_a_snapshot(hosts
     hosts.start("n1")
 
     assert "file has changed, but its release name has not" in caplog.text
-
-
-def test_a_shorter_replay_does_not_hide_a_discarded_one(hosts):
-    broken = type("Broken", (Forgetful, Counting), {})
-    form(hosts, 1, broken)
-    for _ in range(2):
-        deploy(hosts, "b", broken)
-        hosts.write()  # the second one counts from a state that has forgotten the first
-
-    deploy(hosts, "b", type("Repaired", (Counting,), {"__module__": Ledger.__module__}))
-
-    assert "its replay is discarded" in hosts.read("n1", "has recovered data")
-    assert rows_of(hosts) == [hosts.acknowledged[-1:]]
-
-
-def test_unchanged_code_replays_nothing_even_if_its_snapshots_vary(hosts):
-    applied, starts = [], []
-
-    class Watched(Ledger):
-        def apply(self, log):
-            applied.append(log.index)
-
-        def snapshot(self):
-            return b" " * len(starts) + super().snapshot()
-
-    def start():
-        starts.append(Watched())
-        return starts[-1]
-
-    form(hosts, 1, start)
-    deploy(hosts, "a", start)
-    assert len(applied) == 1
+    steps = hosts.succeed("n1", re.search("`(raft help .*?)`", caplog.text)[1])
+    assert re.search("raft backup .* --before.*raft restore", steps, re.DOTALL)
 
 
 def test_a_snapshot_that_restore_has_refused_at_the_start_is_reported(hosts):
