@@ -107,7 +107,9 @@ def upgrade(released: Path, kind: str, way: str, leader_position: int) -> int:
         program, ledger = "tests.released.ledgers:served", Ledger(kind)
         hosts = start_hosts(Path(temp), program, released, KIND=kind, RAFT_RELEASE="a")
         try:
-            _await_state("active", *hosts)
+            # Only 0.4.0 uses releases without application code.
+            is_0_4_0 = '__version__ = "0.4.0"' in (released / "raft/__init__.py").read_text()
+            _await_state("active" if kind in WITH_CODE or is_0_4_0 else None, *hosts)
             ledger.write(*hosts, rule="a")
             hosts.remove(leader := hosts[0].wait_for(lambda: leader_of(hosts), "a leader"))
             hosts.insert(leader_position, leader)
