@@ -16,6 +16,7 @@ The library:
   of state machines, stores and transports;
 - `raftsqlite`, `raft.stores`, `raft.snapshots`, `raft.transport`: the parts of a node;
 - `raft.open_node`: a node with the default parts, in one call;
+- `raft.embed`: the node of `raft serve`, inside your own process;
 - `raft.RaftClient`: a node in another process, which `raft serve` runs;
 - `raft.ExactlyOnce`: retries that apply a command only once;
 - `raft.contrib`, `raft.prometheus`: Flask, Django, pytest and monitoring;
@@ -182,6 +183,7 @@ if TYPE_CHECKING:
     )
     from raft.client import RaftClient
     from raft.folder import open_node
+    from raft.hosting.embedding import embed
     from raft.node import Raft
     from raft.sessions import ExactlyOnce
     from raft.snapshots import FileSnapshotStore
@@ -200,6 +202,7 @@ _LAZY_MODULES = _ENGINE_MODULES | {
     "FileSnapshotStore": "raft.snapshots",
     "RaftClient": "raft.client",
     "TCPTransport": "raft.transport",
+    "embed": "raft.hosting.embedding",
     "open_node": "raft.folder",
 }
 # Programs for 0.3.0 could use these after `import raft` alone; `shared` only under `raft serve`.
@@ -214,6 +217,7 @@ def _declare_lazy_imports() -> None:
     import raft.bootstrap
     import raft.client
     import raft.folder
+    import raft.hosting.embedding
     import raft.node
     import raft.sessions
     import raft.snapshots
@@ -366,6 +370,7 @@ __all__ = [
     "bootstrap_cluster",
     "decode_configuration",
     "default_config",
+    "embed",
     "encode_configuration",
     "get_configuration",
     "has_existing_state",

@@ -8,9 +8,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any
@@ -22,21 +20,12 @@ from raft.cli.reload import is_abandoned, is_supervised, supervise
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError
-from raft.hosting.application import start_node
-from raft.hosting.probes import serve_probes
+from raft.hosting.serving import start_service
 from raft.ipc.credentials import read_credentials
-from raft.ipc.discovery import LOCAL_SOCKET, local_address
-from raft.ipc.protocol import Address
 from raft.node import Raft
-from raft.service.application import Application, application_name
-from raft.service.environment import (
-    read_address,
-    warn_of_unused_variables,
-)
 from raft.transport.listening import listen_on_each, split_address
 from raft.types import RaftState
 from raft.util import system
-from raft.util.files import make_directories
 from raft.util.variables import read_variable
 
 _log = logging.getLogger("raft.serve")
@@ -127,11 +116,19 @@ def serve(options: argparse.Namespace) -> CommandResult:
             interrupt(number, frame)  # exit now: startup may be blocked until another process ends
         signals.put(number)
 
+    def find_socket() -> str:
+        options.find_sockets()
+        return str(options.sockets[-1])
+
     for number in system.STOP_SIGNALS:
         signal.signal(number, ask)
-    with ExitStack() as opened:
+    with ExitStack() as probes, ExitStack() as running:
         with systemd.extend_startup_timeout():
-            node, port = _start(options, opened, lambda: is_started and node.is_ready())
+            node, endpoints, port = start_service(
+                options.node, find_socket, probes, is_reloading=options.reload
+            )
+            running.enter_context(node)
+            running.enter_context(endpoints)
         is_started = True
         _log.info("serving node=%s socket=%s", node.stats()["server_id"], options.sockets[-1])
         systemd.notify("READY=1")
@@ -146,52 +143,6 @@ def serve(options: argparse.Namespace) -> CommandResult:
         if node.failure is not None:
             raise RaftError(f"the node stopped because of an error: {node.failure}")
     return CommandResult("")
-
-
-def _start(
-    options: argparse.Namespace, opened: ExitStack, is_ready: Callable[[], bool]
-) -> tuple[Raft, Endpoint | None]:
-    """Start the health checks, the node and its endpoints, and register them with `opened`.
-
-    Return the node and its TCP endpoint, which is None unless RAFT_CLIENTS is set.
-    """
-    health, clients = (read_address(os.environ, name) for name in ("RAFT_HEALTH", "RAFT_CLIENTS"))
-    credentials = None
-    if health:  # start first, so that /livez responds while the node restores a large snapshot
-        opened.enter_context(serve_probes(health, is_ready))
-    with suppress(OSError, InvalidConfigError):  # the application may choose another socket
-        _prepare_socket(options.sockets[-1])
-    if clients and not options.reload:  # check now, as the application's function may start a node
-        if name := options.node or application_name():
-            Application(name, Path)._import()
-        read_credentials(os.environ, clients)
-
-    def read_variables(loaded: object) -> None:  # which the application may have read from `.env`
-        nonlocal clients, credentials
-        with ExitStack() as on_error:
-            if isinstance(loaded, Raft):
-                on_error.enter_context(loaded)
-            clients = read_address(os.environ, "RAFT_CLIENTS")
-            credentials = read_credentials(os.environ, clients) if clients else None
-            warn_of_unused_variables(os.environ)
-            if not health and (address := read_address(os.environ, "RAFT_HEALTH")):
-                opened.enter_context(serve_probes(address, is_ready))
-            options.find_sockets()
-            _prepare_socket(options.sockets[-1])
-            on_error.pop_all()
-
-    node = start_node(options.node, is_reloading=options.reload, on_loaded=read_variables)
-    opened.enter_context(node)
-    opened.enter_context(Endpoint(node, options.sockets[-1]))
-    if credentials is None:
-        return node, None
-    return node, opened.enter_context(Endpoint(node, f"tcp://{clients}", **credentials))
-
-
-def _prepare_socket(address: str) -> None:
-    Address(address)  # reject an overlong socket path before creating a directory
-    if address == local_address():
-        make_directories(os.path.dirname(LOCAL_SOCKET))
 
 
 def configure_logging(*, as_json: bool) -> None:

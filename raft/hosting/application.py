@@ -1,4 +1,4 @@
-"""Builds the node of `raft serve` and `raft recover` from a name and the environment."""
+"""Builds the node of this host from its application and the environment."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 
 from raft.config import Config
 from raft.engine.lifecycle import interception
-from raft.errors import InvalidConfigError, RaftError, StoreLockedError
+from raft.errors import InvalidConfigError, StoreLockedError
 from raft.interfaces import FSM
 from raft.ipc.node_internals import internals_of
 from raft.node import Raft
-from raft.service.application import Application, application_name, open_member
+from raft.service.application import Application, ApplicationSource, open_member
 from raft.service.config_variable import read_config, read_release
 from raft.service.dev_node import open_dev_node
 from raft.service.environment import ServerSettings, check_unused_variables, read_server
@@ -70,16 +70,16 @@ def check_may_reload() -> None:
 
 
 def start_node(
-    name: str,
+    app: ApplicationSource,
     *,
     is_reloading: bool = False,
+    is_embedded: bool = False,
     on_loaded: Callable[[Raft | FSM], None] = lambda _: None,
 ) -> Raft:
-    """Start the node of the application MODULE:NAME, or else of RAFT_APP, or else the default.
+    """Start the node of `app`, or else of RAFT_APP, or else the default.
 
     `on_loaded` gets the application's own node, or its state machine before a node starts.
     """
-    name = name or application_name()
     folder_as_read = ""
 
     @cache  # read only for a state machine, as a node's function may have its own use for MEMBERS
@@ -94,9 +94,10 @@ def start_node(
         member = server()
         return Path(member.folder if member else _DEV_FOLDER).expanduser().absolute()
 
+    application = Application(app, folder)
+    name = application.name
     found: Raft | FSM | None = None if name else _default_machine()
     if name:
-        application = Application(name, folder)
         found = application.load_machine() if is_reloading else application.load()
     if found is None:
         raise ReloadError(
@@ -115,9 +116,10 @@ def start_node(
     if name and member is None:
         _check_not_a_member()
     environment = {**os.environ, "RAFT_RELEASE": ""} if is_reloading else os.environ
-    node = (
-        open_member(found, member, environment) if member else _start_dev_node(found, environment)
-    )
+    if member:
+        node = open_member(found, member, environment)
+    else:
+        node = _start_dev_node(found, environment, is_embedded=is_embedded)
     if is_reloading and len(node.get_configuration().result().servers) > 1:
         with node:
             raise ReloadError("--reload is for a single node, but this cluster has other servers")
@@ -157,7 +159,7 @@ def _check_not_a_member() -> None:
         )
 
 
-def _start_dev_node(fsm: FSM, environment: Mapping[str, str]) -> Raft:
+def _start_dev_node(fsm: FSM, environment: Mapping[str, str], *, is_embedded: bool) -> Raft:
     if interception.is_active():
         raise InvalidConfigError(
             "MEMBERS is not set, and a development node needs no recovery. Run this command with"
@@ -165,16 +167,18 @@ def _start_dev_node(fsm: FSM, environment: Mapping[str, str]) -> Raft:
         )
     config = Config(**read_config(environment), release=read_release(environment))
     check_unused_variables(environment, _DEV_FOLDER)
-    _log.info(
+    _log.log(
+        logging.WARNING if is_embedded else logging.INFO,  # a web server shows only warnings
         "starting a single development node (to set up a cluster, see `raft help install`)"
         " folder=%s",
         _DEV_FOLDER,
     )
-    logging.getLogger("raft").setLevel(logging.WARNING)  # hide election logs during development
-    _log.setLevel(logging.INFO)
+    if not is_embedded:
+        logging.getLogger("raft").setLevel(logging.WARNING)  # hide election logs during development
+        _log.setLevel(logging.INFO)
     try:
         return open_dev_node(_DEV_FOLDER, fsm, config)
     except StoreLockedError:
-        raise RaftError(
-            "`raft serve` is already running in this directory: use that server, or stop it first"
+        raise StoreLockedError(
+            "a node is already running in this directory: use that server, or stop it first"
         ) from None

@@ -19,8 +19,8 @@ from raft.util.variables import read_variable
 LOCAL_SOCKET = "data/raft.sock"
 """The default socket path of `raft serve`, relative to the working directory."""
 ENDPOINT_ADVICE = (
-    "If your program opens the node itself, serve it there with raft.endpoint.Endpoint(node,"
-    " address) instead: see `raft help embedded`"
+    "If your program opens the node itself, use raft.embed(app) or raft.endpoint.Endpoint(node,"
+    " address) there instead: see `raft help embedded`"
 )
 NO_NODE_MESSAGE = (
     "no node address found: run `raft serve` in this folder, or set RAFT_SOCKET, for example to"

@@ -5,7 +5,12 @@ from __future__ import annotations
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from raft.transport.listening import listen
+from raft.runtime import THREADS
+from raft.transport.listening import listen_with_retry
+
+_EXIT_TIMEOUT = (
+    3.0  # seconds for which the previous process may outlive its node, and keep the port
+)
 
 
 def start_metrics_server(
@@ -14,7 +19,7 @@ def start_metrics_server(
     """Serve `handler` at HOST:PORT until the process exits. Raise `OSError` if binding fails."""
     server = ThreadingHTTPServer(("", 0), handler, bind_and_activate=False)
     server.socket.close()
-    server.socket = listen(address)
+    server.socket = listen_with_retry(address, _EXIT_TIMEOUT, THREADS)
     # The name has no `raft-` prefix, because this thread outlives the node.
     threading.Thread(target=server.serve_forever, name="metrics-port", daemon=True).start()
     return server

@@ -10,6 +10,7 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -65,6 +66,33 @@ if os.fork() == 0:
 os.wait()
 assert raft.RaftClient().call(b"1") == 1
 """
+LIFESPAN = """
+import embedded, raft
+from app import app as views
+from shop import Shop
+from uvicorn.middleware.wsgi import WSGIMiddleware
+
+async def app(scope, receive, send):
+    if scope["type"] != "lifespan":
+        return await WSGIMiddleware(views)(scope, receive, send)
+    await receive()
+    with raft.embed(Shop) as embedded.node:
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
+    await send({"type": "lifespan.shutdown.complete"})
+"""
+# The first request lasts until the file `end` exists, and a new worker gives up after a moment.
+LONG_REQUEST = """
+import os, raft.folder, raft.hosting.probes, raft.service.environment
+from raft.testing.cluster import wait_for
+raft.folder.open_node.__kwdefaults__["wait"] = 0.2
+raft.service.environment._BIND_TIMEOUT = raft.hosting.probes._PORT_RELEASE_TIMEOUT = 0.2
+
+@app.before_request
+def export():
+    print("exporting", flush=True)
+    wait_for(lambda: os.path.exists("end"), 60)
+"""
 
 
 class Framework(NamedTuple):
@@ -104,7 +132,7 @@ class Host:
     def __init__(self, folder: Path, members: dict[str, str], cleanup: ExitStack) -> None:
         self.folder, self.id, self._cleanup = folder, folder.name, cleanup
         self.raft_address, self._address = members[self.id], free_address()
-        self._environment = {
+        self.environment = {
             "HOST": self.id,
             "MEMBERS": ",".join(map("=".join, members.items())),
             "HOME": str(folder),  # gunicorn keeps a socket there
@@ -127,7 +155,7 @@ class Host:
             process = subprocess.Popen(
                 [*words, *arguments],
                 cwd=self.folder,
-                env=self._environment,
+                env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -212,13 +240,12 @@ def test_a_cluster_grows_reloads_and_restarts_with_every_write(hosts, framework)
     with second.client() as client:
         servers = client.get_configuration().servers
     assert [server.suffrage for server in servers] == [ServerSuffrage.VOTER] * 2
-    assert second.post()[0] == 503
-    assert first.sell() == 2
+    assert second.post() == (200, b"2")  # on a follower
 
-    # An edit restarts the leader, which hands over. The new view forwards its command.
+    # An edit restarts the leader, which hands over.
     views = first.folder / framework.views
     with first.replacing_its_process():
-        views.write_text(views.read_text().replace('apply(b"1").result(timeout=10)', 'call(b"1")'))
+        views.write_text(views.read_text() + "# edited\n")
     assert "received leadership transfer request" in second.log()
     assert first.sell() == 3
 
@@ -234,6 +261,7 @@ def test_a_cluster_grows_reloads_and_restarts_with_every_write(hosts, framework)
 
     stop(production)
     stop(development)
+    first.environment["MEMBERS"] = second.environment["MEMBERS"]
     first.start(framework.production), second.start(framework.production)
     assert first.sell() == 7
     first.check_health(), second.check_health()
@@ -301,3 +329,45 @@ def test_uwsgi_replaces_its_worker_and_ends_when_told_to(hosts):
 
     assert host.sell() == 2
     stop(server)
+
+
+@pytest.mark.parametrize("port", ["", "RAFT_LISTEN", "RAFT_HEALTH"])
+def test_gunicorn_survives_a_reload_during_a_request_that_outlasts_the_new_worker(hosts, port):
+    host, _ = hosts
+    if port:  # which the new worker meets before the folder
+        host.environment[port] = host.raft_address if port == "RAFT_LISTEN" else free_address()
+    with (host.folder / "app.py").open("a") as file:
+        file.write(LONG_REQUEST)
+    server = host.start(FLASK.production)
+
+    with ThreadPoolExecutor() as pool:
+        long_request = pool.submit(host.sell)
+        host.wait_for_log("exporting")
+        server.send_signal(signal.SIGHUP)
+        host.wait_for_log("exited with code")
+        (host.folder / "end").touch()
+
+    assert (long_request.result(), host.sell()) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    "command", ["waitress-serve --listen {address} wsgi:app", "uvicorn --port {port} asgi:app"]
+)
+def test_a_sole_node_accepts_its_next_release_after_sigterm(hosts, command):
+    host, _ = hosts
+    (host.folder / "asgi.py").write_text(LIFESPAN)
+
+    for sold, release in enumerate("ab", 1):
+        host.environment["RAFT_RELEASE"] = release
+        server = host.start(command)
+        assert host.sell() == sold
+        server.terminate()
+        assert server.wait(PATIENCE) == -signal.SIGTERM
+
+
+def test_the_guide_starts_a_node_under_a_server_whose_command_uses_click(hosts):
+    host, _ = hosts
+
+    host.start("uvicorn --interface wsgi --port {port} wsgi:app")
+
+    assert host.sell() == 1

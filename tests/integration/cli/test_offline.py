@@ -411,7 +411,7 @@ def say(*_, **__):
     logging.getLogger("raft").warning("cause=%s", "x\\x1b[2J")
     sys.exit()
 
-inspection.inspect_data_directory = serve_command.start_node = say
+inspection.inspect_data_directory = serve_command.start_service = say
 main.main(sys.argv[1:])
 """
 

@@ -1,0 +1,86 @@
+"""`raft.embed`: runs the node of `raft serve` inside the application's own process."""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import signal
+import threading
+from contextlib import ExitStack, suppress
+from functools import partial
+from types import FrameType
+
+from raft.engine.lifecycle import interception
+from raft.errors import ForkedProcessError, InvalidConfigError, RaftError, StoreLockedError
+from raft.hosting.application import start_node
+from raft.hosting.serving import start_service
+from raft.ipc.discovery import default_address
+from raft.ipc.protocol import socket_path
+from raft.logs import get_logger
+from raft.node import Raft
+from raft.service.application import ApplicationSource
+
+_log = get_logger("raft.serve")
+
+
+def embed(app: ApplicationSource = None) -> Raft:
+    """Run `raft serve` inside this process, and return the started node.
+
+    `app` is a state machine, or anything that RAFT_APP can name, or such a name. The default is
+    RAFT_APP. All other settings come from the variables of `raft serve`, and other processes reach
+    the node with `RaftClient()`. Call this once, in the one process that serves requests, and after
+    any fork: see `raft help embedded`.
+
+    The node stops cleanly when the process exits, at a SIGTERM for which the program has no
+    handler, or at the end of its `with` block. Its sockets close with it.
+
+    Raises:
+        SystemExit: another process has kept the data directory or a port for too long, as an old
+            worker does during a long request. A web server then starts another worker, whereas
+            any other exception would end gunicorn.
+        RaftError: a variable or the application is invalid, or see `open_node`.
+    """
+    if interception.is_active():  # a tool has imported a module that embeds its node
+        return start_node(app)
+    with ExitStack() as ports:
+        try:
+            node, endpoints, _ = start_service(app, _find_socket, ports, is_embedded=True)
+        except RaftError as error:
+            if not _is_held_by_another_process(error):
+                raise
+            _log.error("%s", error)  # web servers do not print the text of `SystemExit`
+            raise SystemExit(1) from error
+        ports.enter_context(endpoints)
+        node._lifecycle.services.enter_context(ports.pop_all())
+    atexit.register(_stop, node)
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if is_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, partial(_stop_and_terminate, node))
+    return node
+
+
+def _find_socket() -> str:
+    if not socket_path(address := default_address()):
+        raise InvalidConfigError(
+            f"RAFT_SOCKET must be the path of the node's socket file, not {address!r}. To accept"
+            " clients over TCP, set RAFT_CLIENTS"
+        )
+    return address
+
+
+def _is_held_by_another_process(error: RaftError) -> bool:
+    is_port_taken = getattr(error.__cause__, "errno", None) == errno.EADDRINUSE
+    return is_port_taken or isinstance(error, StoreLockedError)
+
+
+def _stop(node: Raft) -> None:
+    with suppress(ForkedProcessError):  # a child inherits the handlers, but not the node
+        node.shutdown(transfer=True).result()
+
+
+def _stop_and_terminate(node: Raft, number: int, _: FrameType | None) -> None:
+    """Stop the node, and then end the process as the signal would have."""
+    _stop(node)
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+    raise SystemExit(128 + number)  # a container's first process survives the signal
