@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -130,6 +131,11 @@ def _check_members(members: Mapping[ServerID, ServerAddress]) -> None:
 
 def _check_folder(folder: str) -> None:
     _check_text("FOLDER", folder)
+    if re.search(r"(^|\s)#", folder) and not os.path.isdir(os.path.expanduser(folder)):
+        raise InvalidConfigError(
+            f"FOLDER is {folder!r}, because systemd and Docker keep a comment after a value. Put"
+            " the comment on a line of its own. If that is the name you want, create the directory"
+        )
     path = Path(os.path.expanduser(folder))
     if str(path).startswith("~"):
         raise InvalidConfigError(f"FOLDER is {folder!r}, but that home directory is unknown")
