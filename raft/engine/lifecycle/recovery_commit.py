@@ -135,6 +135,12 @@ def change_cluster_id(
     stable.set(CLUSTER_ID_KEY, (given or derive_cluster_id(old, configuration)).encode())
 
 
+def last_recovered_entry(stable: StableStore) -> EntryID | None:
+    """Return the entry at which the previous recovery's snapshot ends, if there was one."""
+    record = read_value(stable, RECOVERY_KEY, loads, None)
+    return None if record is None else EntryID(*record[1:])
+
+
 def _cluster_id_before_recovery(stable: StableStore, last: EntryID) -> str:
     """Return the id that the cluster had before this recovery.
 
