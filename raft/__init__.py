@@ -17,6 +17,7 @@ The library:
 - `raftsqlite`, `raft.stores`, `raft.snapshots`, `raft.transport`: the parts of a node;
 - `raft.open_node`: a node with the default parts, in one call;
 - `raft.embed`: the node of `raft serve`, inside your own process;
+- `raft.open_stores`: that node's stores, for a recovery script;
 - `raft.RaftClient`: a node in another process, which `raft serve` runs;
 - `raft.ExactlyOnce`: retries that apply a command only once;
 - `raft.contrib`, `raft.prometheus`: Flask, Django, pytest and monitoring;
@@ -184,6 +185,7 @@ if TYPE_CHECKING:
     from raft.client import RaftClient
     from raft.folder import open_node
     from raft.hosting.embedding import embed
+    from raft.hosting.stores import open_stores
     from raft.node import Raft
     from raft.sessions import ExactlyOnce
     from raft.snapshots import FileSnapshotStore
@@ -204,6 +206,7 @@ _LAZY_MODULES = _ENGINE_MODULES | {
     "TCPTransport": "raft.transport",
     "embed": "raft.hosting.embedding",
     "open_node": "raft.folder",
+    "open_stores": "raft.hosting.stores",
 }
 # Programs for 0.3.0 could use these after `import raft` alone; `shared` only under `raft serve`.
 _LAZY_SUBMODULES = ("bootstrap", "engine", "node", "sessions", "shared", "snapshots")
@@ -218,6 +221,7 @@ def _declare_lazy_imports() -> None:
     import raft.client
     import raft.folder
     import raft.hosting.embedding
+    import raft.hosting.stores
     import raft.node
     import raft.sessions
     import raft.snapshots
@@ -375,6 +379,7 @@ __all__ = [
     "get_configuration",
     "has_existing_state",
     "open_node",
+    "open_stores",
     "read_config_json",
     "read_peers_json",
     "recover_cluster",

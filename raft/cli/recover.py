@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from raft.cli.offline import describe
 from raft.config import validate_config
 from raft.engine.fsm.validation import check_fsm
 from raft.engine.lifecycle.bootstrap import check_offline_bootstrap
-from raft.engine.lifecycle.interception import NodeArguments, Stores, intercepted
+from raft.engine.lifecycle.interception import NodeArguments, Stores
 from raft.errors import RaftError
 from raft.folder import open_log_store
 from raft.hosting.inspection import (
@@ -24,6 +24,7 @@ from raft.hosting.inspection import (
     server_to_dict,
 )
 from raft.hosting.peer_checks import check_quorum_lost, describe_storage
+from raft.hosting.stores import check_addresses
 from raft.service.folder_check import check_before_recovery
 from raft.snapshots import FileSnapshotStore
 from raft.types import Configuration, Server
@@ -33,40 +34,6 @@ _NEEDS_PEERS = (
     "add --peers FILE --yes if the state machine is complete when Raft(...) gets it, and otherwise"
     " run a script that calls recover_cluster (see `raft help backup`)"
 )
-
-
-def recover_node(
-    make_node: Callable[[], object], *, confirmed: bool, peers: Configuration | None = None
-) -> CommandResult:
-    """Call the user's node factory, intercept the node's construction, and `recover` instead."""
-    outcomes: list[CommandResult | Exception] = []
-
-    def handle(arguments: NodeArguments | None) -> None:
-        if outcomes:  # the factory caught the interception and is building a node again
-            return
-        try:
-            if arguments is None:
-                raise RaftError(
-                    "the function that builds the node calls recover_cluster itself. Nothing was"
-                    " changed: start the service to let it recover, or remove its peers.json"
-                )
-            outcomes.append(recover(arguments, confirmed=confirmed, peers=peers))
-        except Exception as error:  # noqa: BLE001 - raised below, where user code cannot catch it
-            outcomes.append(error)
-
-    try:
-        with intercepted(handle):
-            make_node()
-    except Exception:
-        if not outcomes:  # an error after the interception comes from the factory's cleanup
-            raise
-    if not outcomes:
-        raise RaftError(
-            "the factory function did not create a node: it must call raft.Raft or open_node"
-        )
-    if isinstance(outcomes[0], Exception):
-        raise outcomes[0]
-    return outcomes[0]
 
 
 def _inspect_storage(storage: Path | Stores) -> dict[str, Any]:
@@ -100,6 +67,7 @@ def recover(
             check_before_recovery(stopped.fsm, stopped.storage, store, logs)
     members = peers or Configuration([Server(own, stopped.address)])
     check_offline_bootstrap(members, own)
+    check_addresses(stopped, members)
     check_quorum_lost(stopped, report)
     # A program that builds `Raft(...)` may complete its state machine afterwards. That code has not
     # run, so a replay could silently give another state. With --peers, the user vouches for it.

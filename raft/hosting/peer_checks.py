@@ -9,15 +9,18 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from raft.engine.lifecycle.bootstrap import FIRST_INDEX, choose_cluster_id
 from raft.engine.lifecycle.interception import NodeArguments
-from raft.errors import RaftError
+from raft.errors import CantBootstrapError, CantRecoverError
 from raft.interfaces import (
     WithClose,
     WithIdentity,
 )
 from raft.messages import RPCHeader
+from raft.runtime import THREADS
 from raft.service.peer_probe import ProbeResults, describe_missed_changes, probe_peers
 from raft.transport import TCPTransport
+from raft.types import Configuration, Server
 
 
 def _probe_peers(stopped: NodeArguments, report: Mapping[str, Any]) -> ProbeResults:
@@ -38,10 +41,10 @@ def _probe_peers(stopped: NodeArguments, report: Mapping[str, Any]) -> ProbeResu
 
 
 def check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None:
-    """Raise `RaftError` if recovery could create a second cluster (split brain).
+    """Raise `CantRecoverError` if recovery could create a second cluster (split brain).
 
     That is the case if this server's configuration is stale, the cluster has a leader or would
-    regain its quorum with this server, or a member already belongs to another cluster.
+    regain its quorum with this server, or a member belongs to another cluster or refuses to talk.
     """
     heard, own = _probe_peers(stopped, report), stopped.config.local_id
     last_resort = (
@@ -50,29 +53,74 @@ def check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None
     )
     if later := heard.voters_newer_than(report["members_since"]):
         details = describe_missed_changes(own, stopped.address, *later)
-        raise RaftError(f"{own} is out of date, so it was not recovered. {details} {last_resort}")
+        raise CantRecoverError(
+            f"{own} is out of date, so it was not recovered. {details} {last_resort}"
+        )
     voters = [each["id"] for each in report["members"] if each["suffrage"] == "voter"]
     living = [name for name in voters if name in heard.voters]
     start = f"Start its service: `raft doctor` says what else is wrong. {last_resort}"
     if living and len({own, *living} & set(voters)) > len(voters) // 2:
-        raise RaftError(
+        raise CantRecoverError(
             f"recovery is not needed: {own} forms a majority of the voters"
             f" ({', '.join(voters)}) with the servers that are responding"
             f" ({', '.join(living)}). {start}"
         )
     if heard.with_leader:
-        raise RaftError(
+        raise CantRecoverError(
             f"recovery of {own} is not needed: {heard.with_leader[0]} reports that the cluster"
             f" has a leader. {start}"
         )
     for name, address in heard.foreign:
         # Only trust addresses in MEMBERS: an unrelated server may have reused an old address.
         if stopped.members.get(name) == address:
-            raise RaftError(
+            raise CantRecoverError(
                 f"{name} at {address} belongs to another cluster. If {name} was recovered,"
                 f" {_describe_joining(stopped, name)}. Otherwise, stop {name} or correct MEMBERS,"
                 " and run this command again"
             )
+    if refusal := _describe_refusal(stopped, heard):
+        raise CantRecoverError(refusal)
+
+
+def check_may_bootstrap(stopped: NodeArguments) -> str | None:
+    """Raise `CantBootstrapError` if an empty server's members already have a cluster.
+
+    The servers of a new cluster may be bootstrapped and started one after another. So allow a
+    cluster that has begun with exactly MEMBERS and has never seen this server, and return its id.
+    """
+    members = Configuration([Server(*each) for each in stopped.members.items()])
+    cluster_id = choose_cluster_id(THREADS, members, None)
+    heard = _probe_peers(stopped, {"members": [], "cluster_id": cluster_id})
+    with_data = [name for name, _ in heard.foreign] + heard.knowing_own_disk
+    with_data += [name for name, voters in heard.voters.items() if voters.since > FIRST_INDEX]
+    if with_data:
+        raise CantBootstrapError(
+            f"{stopped.storage} is empty, but {with_data[0]} already belongs to a cluster. If that"
+            f" has lost its majority, stop {with_data[0]} and call recover_cluster there. Start"
+            " this server without bootstrapping it, and call add_voter if it is not a member"
+        )
+    if refusal := _describe_refusal(stopped, heard):
+        raise CantBootstrapError(refusal)
+    return cluster_id if heard.voters else None
+
+
+def _describe_refusal(stopped: NodeArguments, heard: ProbeResults) -> str:
+    """Describe a member that refuses the handshake, or return "" if there is none.
+
+    MEMBERS overrides a stored address, so that another program there cannot block a recovery.
+    """
+    listed = stopped.members
+    for (name, address), error in heard.refusals.items():
+        if listed.get(name) == address or not (name in listed or address in listed.values()):
+            way_out = (
+                f"give {name} an unused address in MEMBERS" if listed else "call recover_cluster"
+            )
+            return (
+                f"{name} may be running, so its cluster may be alive: {error}. Use the cluster's"
+                f" secret or certificates, or stop {name}, and try again. If {name} is gone and"
+                f" another program has its address, {way_out}"
+            )
+    return ""
 
 
 def _describe_joining(stopped: NodeArguments, recovered: str) -> str:

@@ -2,7 +2,7 @@
 
 The server's own log may be months out of date and list only servers that no longer exist. It
 therefore probes every server in its log or in `members`, and trusts the one with the newest
-configuration. Used by `raft recover`, and by `open_node` for `explain`.
+configuration. Used before a recovery, and by `open_node` for `explain`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from raft.compat.texts import names_a_leader
-from raft.errors import ClusterMismatchError, RaftError
+from raft.errors import ClusterMismatchError, ConnectionLostError, PeerUnreachableError, RaftError
 from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
 from raft.types import NO_INDEX, NO_TERM, ServerAddress, ServerID
@@ -28,6 +28,9 @@ class ProbeResults:
     with_leader: list[ServerID] = field(default_factory=list)  # servers that know a leader
     # Servers that turned out to belong to a different cluster.
     foreign: list[tuple[ServerID, ServerAddress]] = field(default_factory=list)
+    # The error of each address that accepted the connection, but did not answer the request.
+    refusals: dict[tuple[ServerID, ServerAddress], RaftError] = field(default_factory=dict)
+    knowing_own_disk: list[ServerID] = field(default_factory=list)  # they have a record of ours
 
     def voters_newer_than(self, index: int) -> tuple[ServerID, tuple[ServerID, ...]] | None:
         """Return the server with the newest configuration, and that configuration's voters.
@@ -58,15 +61,26 @@ def probe_peers(
             response = transport.request_pre_vote(server_id, address, request, _PROBE_TIMEOUT)
         except ClusterMismatchError:
             heard.foreign.append((server_id, address))
-        except (RaftError, OSError):
-            pass
+        except (RaftError, OSError) as error:
+            if isinstance(error, RaftError) and _is_refusal(error):
+                heard.refusals[server_id, address] = error
         else:
+            if any(record.server_id == own.id for record in response.known):
+                heard.knowing_own_disk.append(server_id)
             if response.voters:
                 heard.voters[server_id] = response.voters
                 asked.add(server_id)
             if names_a_leader(response.reason):
                 heard.with_leader.append(server_id)
     return heard
+
+
+def _is_refusal(error: RaftError) -> bool:
+    """Return False if the error only shows that nothing answers at the address."""
+    if isinstance(error, PeerUnreachableError):
+        # A server with a secret or TLS closes the connection of a caller that has neither.
+        return isinstance(error.__cause__, ConnectionLostError)
+    return not isinstance(error, TimeoutError)
 
 
 def describe_missed_changes(

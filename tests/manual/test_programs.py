@@ -55,7 +55,6 @@ PROGRAMS = {
         ]
     },
     "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup"]},
-    "integration/cli/test_recovery_guide.py": {"backup.md": ["recover_cluster"]},
     "integration/contrib/test_pytest.py": {
         "testing.md": ["# conftest.py", "# test_web.py", "# test_determinism.py"],
         "testing-shared.md": [

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import shlex
+import sys
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -27,6 +30,8 @@ QUICK = Config(
     commit_timeout=0.005,
 )
 PATIENCE = 20.0  # seconds
+TUTORIAL = (Path(__file__).parents[3] / "docs" / "tutorial.md").read_text()
+(REPAIR_SCRIPT,) = re.findall(r"```python\n(# repair.py.*?)```", TUTORIAL, re.DOTALL)
 
 
 class Ledger:
@@ -154,6 +159,21 @@ class Hosts:
         except SystemExit as usage_error:
             status = usage_error.code
         return status, "".join(self._capsys.readouterr())
+
+    def save_peers(self, members):
+        peers = [{"id": name, "address": address} for name, address in members.items()]
+        (self.root / "peers.json").write_text(json.dumps(peers))
+
+    def repair(self, name, action, members=None):
+        """Run the tutorial's script on a host, by default for it alone. Return its error, or ""."""
+        self.log_in(name)
+        self.save_peers(members or {name: self.members[name]})
+        self._monkeypatch.setattr(sys, "argv", ["repair.py", action])
+        try:
+            exec(REPAIR_SCRIPT, {})
+        except RaftError as error:
+            return str(error)
+        return ""
 
     def until(self, name, command, is_wanted):
         """Repeat a command until `is_wanted(status, output)`, and return the output."""

@@ -5,7 +5,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from examples.kv.tour import free_address
-from raft import ExactlyOnce, RaftError
+from raft import ExactlyOnce
 from raft.engine.roles.leadership.peers import Peers
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import wait_for
@@ -23,7 +22,6 @@ from tests.integration.cli.hosts import PATIENCE, Ledger
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "backup.md").read_text()
-(SCRIPT,) = re.findall(r"```python\n(# repair.py.*?)```", GUIDE, re.DOTALL)
 
 
 class Journal(Ledger):
@@ -107,15 +105,9 @@ class Site:
             return [value for (value,) in execute_sql(node, "select v from t")[0].rows]
         return node.call(b"read", PATIENCE)
 
-    def script(self, *arguments):
+    def script(self, action="recover"):
         """Run the manual's script on n1. Return its error, or ""."""
-        self.hosts.log_in("n1")
-        self._monkeypatch.setattr(sys, "argv", ["repair.py", *arguments])
-        try:
-            exec(SCRIPT, {})
-        except RaftError as error:
-            return str(error)
-        return ""
+        return self.hosts.repair("n1", action)
 
     def command(self):
         status, output = self.hosts.run("n1", "raft recover --yes")
@@ -179,10 +171,10 @@ def test_a_survivor_keeps_every_write(site, hosts, end, way):
 def test_the_script_bootstraps_a_server_for_a_backup(site, hosts):
     hosts.succeed("n1", "raft backup monday.raft")
     hosts.crash("n1", "n2", "n3")
-    assert "only works on new clusters" in site.script("--bootstrap")
+    assert "only works on new clusters" in site.script("bootstrap")
     shutil.rmtree("n1")
 
-    assert site.script("--bootstrap") == ""
+    assert site.script("bootstrap") == ""
 
     hosts.members = {"n1": hosts.members["n1"]}
     site.deploy("b", "n1")
@@ -195,7 +187,7 @@ def test_the_script_refuses_to_recover_without_the_application(site, hosts):
     hosts.crash("n1", "n2", "n3")
     hosts.variables["RAFT_APP"] = ""
 
-    assert "with that code" in site.script()
+    assert "no application is named" in site.script()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,178 @@
+"""`raft.open_stores`: gives a script the parts of this host's stopped node."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from raft.bootstrap import HostChecks, has_existing_state
+from raft.config import Config
+from raft.engine.lifecycle.bootstrap import FIRST_INDEX
+from raft.engine.lifecycle.interception import NodeArguments, Stores, intercepted
+from raft.errors import (
+    CantBootstrapError,
+    InvalidConfigError,
+    InvalidConfigurationError,
+    RaftError,
+    StoreLockedError,
+)
+from raft.folder import open_log_store
+from raft.hosting.application import start_node
+from raft.hosting.inspection import inspect_data_directory
+from raft.hosting.peer_checks import check_may_bootstrap, check_quorum_lost
+from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore, WithAddressCheck
+from raft.service.application import ApplicationSource
+from raft.service.folder_check import check_before_recovery
+from raft.snapshots import FileSnapshotStore
+from raft.transport.listening import split_address
+from raft.types import Configuration
+from raftsqlite import SQLiteStore
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class StoppedServer:
+    """The arguments of `recover_cluster` and `bootstrap_cluster` for this host."""
+
+    config: Config
+    fsm: FSM
+    logs: LogStore
+    stable: StableStore
+    snapshots: SnapshotStore
+
+
+@contextmanager
+def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
+    """Open this host's stopped server for `recover_cluster` or `bootstrap_cluster`.
+
+    The block gets an object with `config`, `fsm`, `logs`, `stable` and `snapshots`, as `raft serve`
+    and `embed` would build them from `app` and the environment variables. Run the script with the
+    service's directory, user and variables.
+
+    The other members are asked first, for some seconds each. One that refuses the handshake counts
+    as alive, but one behind a network partition cannot be detected. Both functions also check more
+    on these stores: the addresses must suit the transport, and only empty stores are bootstrapped.
+
+    Raises:
+        CantRecoverError: this server has data, and its cluster may be alive.
+        CantBootstrapError: this server is empty, and another member may have data.
+        StoreLockedError: this host's node is running.
+        InvalidConfigError: a variable is invalid, or `app` builds a node on stores of its own.
+    """
+    host = with_stopped_node(partial(start_node, app), _Host)
+    is_new, is_empty = not host.folder.exists(), False
+    try:
+        with (
+            _HostStore(host.folder / "raft.db") as store,
+            closing(open_log_store(host.folder, store)) as logs,
+        ):
+            store._host_checks = host
+            stores = logs, store, FileSnapshotStore(host.folder)
+            try:
+                yield StoppedServer(host.stopped.config, host.stopped.fsm, *stores)
+            except RaftError:
+                is_empty = not has_existing_state(*stores)
+                raise
+    finally:
+        if is_new and is_empty:  # a refusal leaves no folder that looks like a deployed server
+            shutil.rmtree(host.folder, ignore_errors=True)
+
+
+class _HostStore(SQLiteStore):
+    _host_checks: HostChecks
+
+
+class _Host:
+    """Implements `HostChecks`. The constructor asks the other members."""
+
+    def __init__(self, stopped: NodeArguments) -> None:
+        if not isinstance(stopped.storage, Path):
+            raise InvalidConfigError(
+                "this application builds Raft(...) on stores of its own. Open them in the same"
+                " way, and pass them to recover_cluster or bootstrap_cluster"
+            )
+        self.stopped, self.folder = stopped, stopped.storage.absolute()
+        report = inspect_data_directory(self.folder) if (self.folder / "raft.db").exists() else {}
+        self._last_index = report.get("last_index", 0)
+        self._running_cluster_id = None
+        if self._last_index:
+            check_quorum_lost(stopped, report)
+        else:
+            self._running_cluster_id = check_may_bootstrap(stopped)
+
+    def check_bootstrap(self, configuration: Configuration, cluster_id: str) -> None:
+        check_addresses(self.stopped, configuration)
+        if self._last_index > FIRST_INDEX:
+            raise CantBootstrapError(
+                f"bootstrap only works on new clusters, and {self.folder} has data. If a majority"
+                " of the servers is lost, call recover_cluster here"
+            )
+        if self._running_cluster_id not in (None, cluster_id):
+            raise CantBootstrapError(
+                "another member has begun a cluster of all servers in MEMBERS. Start this server"
+                " without bootstrapping it"
+            )
+
+    def check_recovery(self, fsm: FSM, stores: Stores, configuration: Configuration) -> None:
+        check_addresses(self.stopped, configuration)
+        check_before_recovery(fsm, self.folder, stores.stable, stores.logs)
+
+
+def check_addresses(stopped: NodeArguments, configuration: Configuration) -> None:
+    """Raise `InvalidConfigurationError` for an address that the node's transport cannot dial."""
+    for server in configuration.servers:
+        try:
+            if stopped.transport is None:  # `open_node` uses TCP
+                split_address(server.address)
+            elif isinstance(stopped.transport, WithAddressCheck):
+                stopped.transport.check_address(server.address)
+        except ValueError as error:
+            problem = f"the address of {server.id} is invalid: {error}"
+            raise InvalidConfigurationError(problem) from None
+
+
+def with_stopped_node(make_node: Callable[[], object], use: Callable[[NodeArguments], T]) -> T:
+    """Call a function that builds a node, but pass its arguments to `use` instead of starting it.
+
+    `use` runs while the transport and any stores are open.
+    """
+    outcomes: list[T | Exception] = []
+
+    def handle(arguments: NodeArguments | None) -> None:
+        if outcomes:  # the factory caught the interception and is building a node again
+            return
+        try:
+            if arguments is None:
+                raise RaftError(
+                    "the function that builds the node calls recover_cluster itself. Nothing was"
+                    " changed: start the service to let it recover, or remove its peers.json"
+                )
+            outcomes.append(use(arguments))
+        except Exception as error:  # noqa: BLE001 - raised below, where user code cannot catch it
+            outcomes.append(error)
+
+    try:
+        with intercepted(handle):
+            make_node()
+    except Exception as error:
+        if not outcomes:  # an error after the interception comes from the factory's cleanup
+            if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
+                raise StoreLockedError(
+                    "the node is still running, or another program has its address. Stop this"
+                    " service first. In a container, see `raft help recovering in containers`"
+                ) from error
+            raise
+    if not outcomes:
+        raise RaftError(
+            "the factory function did not create a node: it must call raft.Raft or open_node"
+        )
+    if isinstance(outcomes[0], Exception):
+        raise outcomes[0]
+    return outcomes[0]
