@@ -70,10 +70,9 @@ def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
     is_new, is_empty = not host.folder.exists(), False
     try:
         with (
-            _HostStore(host.folder / "raft.db") as store,
+            _HostStore(host) as store,
             closing(open_log_store(host.folder, store)) as logs,
         ):
-            store._host_checks = host
             stores = logs, store, FileSnapshotStore(host.folder)
             try:
                 yield StoppedServer(host.stopped.config, host.stopped.fsm, *stores)
@@ -86,7 +85,9 @@ def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
 
 
 class _HostStore(SQLiteStore):
-    _host_checks: HostChecks
+    def __init__(self, host: _Host) -> None:
+        super().__init__(host.folder / "raft.db")
+        self._host_checks: HostChecks = host
 
 
 class _Host:
