@@ -60,13 +60,13 @@ def format_local_time(at: float) -> str:
 
 
 def check_id_unused(client: RaftClient, server_id: str, address: str) -> None:
-    """Raise `RaftError` if a live server already uses this id at a different address.
+    """Raise `NotAppliedError` if a live server already uses this id at a different address.
 
-    Reassigning the id would cost the cluster the live server's vote.
+    A leader of 0.5.0 may reassign the id, and a later one waits if the new address is silent.
     """
     present = live_address(client, server_id)
     if present not in ("", address):
-        raise RaftError(
+        raise NotAppliedError(
             f"{server_id} is already running at {present}, so the server at {address} needs"
             f" another id. To change the address of {server_id} instead, run `raft move"
             f" {server_id} {address}`"

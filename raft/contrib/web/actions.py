@@ -14,6 +14,7 @@ from raft.contrib.web.filters import truncate_line
 from raft.contrib.web.primitives import LocalReader
 from raft.contrib.web.runs import read_run
 from raft.errors import (
+    CatchUpError,
     InvalidConfigError,
     NotAppliedError,
     NothingNewToSnapshotError,
@@ -44,6 +45,8 @@ def perform_action(client: RaftClient, action: str, form: Form) -> str:
         message = ACTIONS[action](client, form)
     except (NotAppliedError, InvalidConfigError, RunNotFoundError) as error:
         message = f"Nothing was changed: {error}"
+    except CatchUpError as error:
+        message = f"No vote was given: {error}"
     except (RaftError, TimeoutError) as error:
         message = f"The outcome is unknown: {error}"
     return truncate_line(message, _MAX_MESSAGE_LENGTH)

@@ -312,10 +312,12 @@ def test_a_server_moves_and_must_answer_at_its_new_address(
 ) -> None:
     moved = cluster.followers()[0]
     monkeypatch.setattr("raft.cli.admin._NEW_ADDRESS_TIMEOUT", 0.5)
+    cluster.stop(moved)
 
     operator.run("move", moved.id, "elsewhere:1", "--yes", status=EXIT_FAILED)
     assert f"{moved.id} was moved to elsewhere:1, but does not respond" in operator.errors
 
+    cluster.restart(moved)
     assert operator.run("move", moved.id, moved.address) == f"{moved.id} is at {moved.address}\n"
     operator.run("move", "n9", "n9:1", status=EXIT_FAILED)
 

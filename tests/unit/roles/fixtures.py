@@ -10,6 +10,7 @@ from raft.engine.inbox_messages import (
 )
 from raft.engine.roles.leader import Leader
 from raft.engine.state import HardState
+from raft.errors import PeerUnreachableError
 from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from raft.runtime import Deadline
@@ -121,6 +122,13 @@ class LeaderHarness:
         return self.ask(
             ChangeConfiguration(kind, server_id, address, prev_index, future, deadline, catch_up)
         )
+
+    def refuse_connections(self, peer):
+        """Fail the pending requests to `peer`, as if it had not started."""
+        for call in self.transport.open_calls(AppendEntriesRequest):
+            if call.server_id == peer:
+                call.answer(PeerUnreachableError("connection refused"))
+        self.runtime.run()
 
     def verify(self):
         return self.ask(VerifyLeader(Future(self.node.host)))

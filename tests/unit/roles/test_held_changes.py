@@ -1,5 +1,7 @@
 """Test the membership changes that the leader holds back until a server responds."""
 
+from dataclasses import replace
+
 import pytest
 
 from raft.engine.diagnostics.explain import explain
@@ -9,8 +11,11 @@ from raft.errors import (
     EnqueueTimeoutError,
     NotAppliedError,
     NotLeaderError,
+    PeerUnreachableError,
+    WrongServerError,
 )
-from raft.testing.script import servers
+from raft.messages import AppendEntriesRequest, AppendEntriesResponse, RequestPreVoteResponse
+from raft.testing.script import header, servers
 from raft.types import ChangeKind, ServerSuffrage
 from tests.unit.roles.fixtures import TERM, THREE, LeaderHarness
 
@@ -44,6 +49,22 @@ def counts(leader, server_id):
 
 def members(leader):
     return leader.core.membership.latest
+
+
+def answer_at(leader, address, outcome):
+    """Let requests to `address` fail with an exception, or succeed with a header."""
+    respond = leader.transport.respond
+
+    def respond_by_address(call):
+        if call.address != address:
+            return respond(call)
+        if isinstance(outcome, Exception):
+            return outcome
+        if isinstance(call.request, AppendEntriesRequest):
+            return AppendEntriesResponse(outcome, TERM, 0, success=True)
+        return RequestPreVoteResponse(outcome, TERM, False)
+
+    leader.transport.respond = respond_by_address
 
 
 # ---- a majority that needs the new server ----
@@ -80,6 +101,7 @@ def test_a_held_change_fails_at_its_deadline_and_names_the_address(timeout, monk
 
 def test_a_server_that_has_not_started_is_added_at_once_while_the_others_are_a_majority():
     leader = of_three()
+    answer_at(leader, "n9:1", PeerUnreachableError("refused"))
 
     assert leader.change(ADD, "n9", "n9:1").result(0) is None
 
@@ -239,18 +261,6 @@ def test_a_voter_that_was_added_while_it_was_down_counts_when_it_returns_wiped(i
     assert (members(leader), counts(leader, "n3")) == (THREE, is_added)
 
 
-def test_a_running_voter_is_not_replaced_by_an_empty_server_with_its_id():
-    leader = of_three()
-    leader.incarnations["n3"] = "old"
-    leader.runtime.advance(0.1)
-
-    leader.incarnations["n3"] = "new"  # only the request to the new address sees it in time
-    future = leader.change(ADD, "n3", "other:1")
-
-    with pytest.raises(NotAppliedError, match="n3 is running at n3:1"):
-        future.result(0)
-
-
 def test_with_catch_up_a_voter_must_respond():
     leader = of_three()
     leader.beating.remove("n3")
@@ -260,3 +270,138 @@ def test_with_catch_up_a_voter_must_respond():
 
     assert plain.result(0) is None
     assert isinstance(careful.error(0), CatchUpError)
+
+
+# ---- the id of a running member ----
+
+EACH_CALL = pytest.mark.parametrize(
+    ("kind", "catch_up"), [(ADD, False), (ADD, True), (ADD_NONVOTER, False)]
+)
+EACH_MEMBER = pytest.mark.parametrize("member", ["n1", "n3", "n4"])
+WITH_NONVOTER = servers("n1", "n2", "n3", nonvoters=["n4"])
+
+
+def running(member):
+    """Return a leader, and the header with which one of its members responds."""
+    leader = LeaderHarness(WITH_NONVOTER, ["n2", "n3", "n4"], **TIMEOUTS)
+    leader.incarnations[member] = "old"
+    leader.core.advertise_incarnation("old")
+    leader.runtime.advance(0.1)
+    return leader, replace(header(member), incarnation="old")
+
+
+def stop(leader, member):
+    answer_at(leader, f"{member}:1", PeerUnreachableError("refused"))
+
+
+@EACH_CALL
+@EACH_MEMBER
+@pytest.mark.parametrize("delay", [0, 1.0])
+@pytest.mark.parametrize("difference", [{"incarnation": "empty"}, {"address": "new:1"}])
+def test_a_running_member_keeps_its_id(kind, catch_up, member, delay, difference):
+    """The second server may start later, and may have an exact copy of the data directory."""
+    leader, own = running(member)
+    clone = replace(own, **difference)
+    answer_at(leader, "new:1", PeerUnreachableError("refused") if delay else clone)
+
+    future = leader.change(kind, member, "new:1", catch_up=catch_up)
+    leader.runtime.advance(delay)
+    answer_at(leader, "new:1", clone)
+    leader.runtime.advance(0.3)
+
+    with pytest.raises(NotAppliedError, match=f"{member} is running at {member}:1"):
+        future.result(0)
+    assert members(leader) == WITH_NONVOTER
+
+
+@EACH_CALL
+@EACH_MEMBER
+def test_a_running_member_may_get_another_address_that_leads_to_it(kind, catch_up, member):
+    leader, own = running(member)
+    answer_at(leader, "alias:1", own)
+
+    future = leader.change(kind, member, "alias:1", catch_up=catch_up)
+    leader.runtime.advance(0.1)
+
+    assert (future.result(0), members(leader).server(member).address) == (None, "alias:1")
+
+
+def test_a_member_that_stops_during_the_hold_is_not_moved_to_a_silent_address():
+    leader, _ = running("n3")
+    answer_at(leader, "new:1", PeerUnreachableError("refused"))
+
+    future = leader.change(ADD, "n3", "new:1", timeout=1.0)
+    leader.runtime.advance(0.3)
+    stop(leader, "n3")
+    leader.runtime.advance(0.8)
+
+    with pytest.raises(EnqueueTimeoutError, match="but has answered at n3:1"):
+        future.result(0)
+    assert members(leader) == WITH_NONVOTER
+
+
+def test_a_member_may_restart_at_its_new_address_after_the_call():
+    leader, own = running("n3")
+    answer_at(leader, "new:1", PeerUnreachableError("refused"))
+
+    future = leader.change(ADD, "n3", "new:1")
+    leader.runtime.advance(0.3)
+    stop(leader, "n3")
+    answer_at(leader, "new:1", replace(own, address="new:1"))
+    leader.runtime.advance(0.3)
+
+    assert future.result(0) is None
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_member_that_has_only_just_stopped_can_be_replaced(has_started):
+    leader, own = running("n3")
+    stop(leader, "n3")
+    empty = replace(own, address="new:1", incarnation="empty")
+    answer_at(leader, "new:1", empty if has_started else PeerUnreachableError("refused"))
+
+    future = leader.change(ADD, "n3", "new:1")
+    leader.runtime.advance(0.5)
+
+    assert future.result(0) is None
+
+
+def test_a_sole_server_need_not_reach_its_own_new_address():
+    leader = alone()
+    answer_at(leader, "public:1", PeerUnreachableError("refused"))
+
+    assert leader.change(ADD, "n1", "public:1").result(0) is None
+
+
+# ---- the address of another server ----
+
+
+@pytest.mark.parametrize("make_leader", [alone, of_three])
+@pytest.mark.parametrize(("catch_up", "error"), [(False, NotAppliedError), (True, CatchUpError)])
+def test_a_mistyped_id_is_refused_at_once(make_leader, catch_up, error):
+    leader = make_leader()
+    before = members(leader)
+    answer_at(leader, "n4:1", WrongServerError("server n4 answers"))
+
+    with pytest.raises(error, match="n44 was not added: server n4 answers"):
+        leader.change(ADD, "n44", "n4:1", catch_up=catch_up).result(0)
+    assert members(leader) == before
+
+
+def test_a_held_change_ends_when_another_server_starts_at_its_address():
+    leader = alone()
+    held = leader.change(ADD, "n22", "n2:1")
+    leader.runtime.advance(0.5)
+
+    answer_at(leader, "n2:1", WrongServerError("server n2 answers"))
+    leader.runtime.advance(0.3)
+
+    assert isinstance(held.error(0), NotAppliedError)
+
+
+def test_a_voter_can_be_added_again_while_another_server_has_its_address():
+    """Some programs add all servers at every start, and addresses are reused."""
+    leader = of_three()
+    answer_at(leader, "n3:1", WrongServerError("server n9 answers"))
+
+    assert leader.change(ADD, "n3", "n3:1").result(0) is None

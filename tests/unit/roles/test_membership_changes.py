@@ -99,6 +99,7 @@ def test_one_that_does_not_answer_is_given_up():
     leader.beating.discard("n4")
 
     future = add(leader)
+    leader.refuse_connections("n4")
     leader.runtime.advance(0.9)
     assert not future.done()
     leader.runtime.advance(0.2)
@@ -144,6 +145,7 @@ def test_a_non_voter_of_long_standing_is_promoted_alike():
 @pytest.mark.parametrize("storing", [["n2", "n3"], ["n2"]], ids=["up to date", "behind"])
 def test_a_voter_has_nothing_to_catch_up(storing):
     leader = LeaderHarness(storing=storing)
+    leader.runtime.advance(0.03)  # a heartbeat shows that both addresses lead to one server
 
     future = leader.change(ADD, "n3", "elsewhere:1", catch_up=True)
 
@@ -271,6 +273,7 @@ def test_a_promotion_outlives_a_transfer_that_fails():
 def test_a_server_that_moves_during_catch_up_is_promoted_at_its_new_address():
     leader = make_leader()
     future = add(leader)
+    leader.runtime.advance(0.03)  # a heartbeat shows that both addresses lead to one server
     leader.change(ChangeKind.ADD_NONVOTER, "n4", "n4:2").result(0)
 
     leader.store("n4")

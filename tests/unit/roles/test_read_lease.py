@@ -108,6 +108,7 @@ def test_the_latest_configuration_counts_committed_or_not():
     harness.storing.clear()
 
     harness.change(ChangeKind.ADD_VOTER, "n4", "n4:1")
+    harness.refuse_connections("n4")
 
     assert not harness.leader.reads.lease.holds()
 

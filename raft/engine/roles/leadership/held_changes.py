@@ -1,11 +1,14 @@
 """Holds back the membership changes that depend on a server's response.
 
-There are two kinds:
+The leader asks at the address of each new voter and each move. It refuses if a server with another
+id, or of another cluster, answers there. The response also matters in these cases:
 
 - The voters that respond would be no majority without that server. A configuration takes effect as
   soon as it is appended, so a wrong address would stop the cluster, and nobody could undo it.
 - The server is a member already, and is to have a vote. It may have lost its data since the leader
   last heard from it, and its vote would then be ignored (see `engine/disk_loss/`).
+- A member is to move, but still answers at its present address. Unless both addresses lead to the
+  same process, the change would cut it off, and give its place to a second server with its id.
 
 Nothing is appended for a held change, so it can always fail without an effect.
 
@@ -30,8 +33,11 @@ from raft.errors import (
     NotAppliedError,
     NoThreadError,
     RaftError,
+    WrongServerError,
 )
 from raft.futures import IndexFuture
+from raft.interfaces import WithPreVote
+from raft.messages import RPCHeader
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, ChangeKind, ServerID
 
@@ -65,13 +71,15 @@ class HeldChanges:
 
     def must_hold(self, message: ChangeConfiguration) -> bool:
         """Return True if the server must be asked before the change can begin."""
-        latest, server_id = self._core.membership.latest, message.server_id
-        if server_id == self._core.local_id:
-            return False
-        if message.kind is ChangeKind.ADD_VOTER:
-            return latest.server(server_id) is not None or self._is_needed_for_quorum(message)
-        is_voter_moved = message.kind is ChangeKind.ADD_NONVOTER and latest.has_vote(server_id)
-        return is_voter_moved and self._is_needed_for_quorum(message)
+        core = self._core
+        if message.server_id == core.local_id:
+            can_ask = isinstance(core.transport, WithPreVote)
+            return can_ask and self._is_move(message) and message.address != core.header.address
+        return message.kind is ChangeKind.ADD_VOTER or self._is_move(message)
+
+    def _is_move(self, message: ChangeConfiguration) -> bool:
+        server = self._core.membership.latest.server(message.server_id)
+        return server is not None and message.address not in ("", server.address)
 
     def hold(self, message: ChangeConfiguration) -> None:
         """Start asking the server of a change."""
@@ -88,15 +96,21 @@ class HeldChanges:
 
     def is_asking(self) -> bool:
         """Return True during a first attempt. Later changes wait for that, to keep their order."""
-        return not all(probe.has_result() for probe in self.probes)
+        return len(self._asked()) < len(self.probes)
+
+    def _asked(self) -> list[VoterProbe]:
+        """Return the probes whose first attempt has ended, for a move at both addresses."""
+        return [i for i in self.probes if i.has_result() and not self._awaits_present_address(i)]
 
     def pop_released(self) -> ReleasedChange | None:
         """Remove and return the first change that may begin. Fail those that never can."""
-        for probe in [each for each in self.probes if each.has_result()]:
+        for probe in self._asked():
             message = probe.message
             is_wiped = self._is_wiped(probe)
-            if probe.incarnation is None and (is_wiped or self._needs_response(message)):
-                self._keep_waiting(probe)
+            if error := self._wrong_server_error(probe) or self._second_server_error(probe):
+                self._fail(probe, error)
+            elif probe.incarnation is None and (is_wiped or self._needs_response(probe)):
+                self._report(probe)
             elif is_wiped and (refusal := self._readmission_refusal(message)):
                 self._fail(probe, NotAppliedError(refusal))
             else:
@@ -108,11 +122,51 @@ class HeldChanges:
                 return ReleasedChange(message, is_wiped)
         return None
 
-    def _keep_waiting(self, probe: VoterProbe) -> None:
+    def _wrong_server_error(self, probe: VoterProbe) -> RaftError | None:
+        """Return an error if a server with another id, or of another cluster, has answered."""
+        if not isinstance(probe.error, WrongServerError | ClusterMismatchError):
+            return None
+        message = probe.message
+        has_vote = self._core.membership.latest.has_vote(message.server_id)
+        is_repeat = has_vote and not self._is_move(message)
+        if is_repeat and not self._is_wiped(probe) and not self._needs_response(probe):
+            return None
+        error_type = CatchUpError if message.catch_up and not has_vote else NotAppliedError
+        return error_type(f"{message.server_id} was not added: {probe.error}")
+
+    def _second_server_error(self, probe: VoterProbe) -> RaftError | None:
+        """Return an error if different processes answer at a member's present and new address."""
+        running = self._running_member(probe)
+        if probe.incarnation is None or running is None or probe.has_reached(running):
+            return None
         server_id = probe.message.server_id
-        if isinstance(probe.error, ClusterMismatchError):  # waiting cannot help
-            self._fail(probe, NotAppliedError(f"{server_id} was not added: {probe.error}"))
-        elif probe not in self._reported:
+        return NotAppliedError(
+            f"{server_id} is running at {self._core.state.address_of(server_id)}, and the server at"
+            f" {probe.message.address} has another data directory. Give that server another id, or"
+            " stop the one that it replaces"
+        )
+
+    def _running_member(self, probe: VoterProbe) -> RPCHeader | None:
+        """Return the header of a member that is to move, but has answered at its present address.
+
+        Earlier answers prove nothing, because it may just have been stopped for the move. A wiped
+        voter is not protected, because the intact data directory may be at the new address.
+        """
+        message = probe.message
+        if not self._is_move(message) or message.server_id in self._peers.voters.excluded:
+            return None
+        return self._peers.header_since(message.server_id, probe.since)
+
+    def _awaits_present_address(self, probe: VoterProbe) -> bool:
+        """Return True until a heartbeat shows whether a member that is to move is still running."""
+        server_id = probe.message.server_id
+        last = self._peers.reachable_headers().get(server_id)
+        if last is None or not self._is_move(probe.message) or probe.has_reached(last):
+            return False
+        return self._peers.header_since(server_id, probe.since) is None
+
+    def _report(self, probe: VoterProbe) -> None:
+        if probe not in self._reported:
             self._reported[probe] = text = _describe_silence(probe)
             self._core.held_changes = tuple(self._reported.values())
             self._core.logger.warning("holding a membership change reason=%s", text)
@@ -129,8 +183,14 @@ class HeldChanges:
             for each in due
         ]
 
-    def _needs_response(self, message: ChangeConfiguration) -> bool:
-        return message.catch_up or self._is_needed_for_quorum(message)
+    def _needs_response(self, probe: VoterProbe) -> bool:
+        latest, message = self._core.membership.latest, probe.message
+        if self._running_member(probe) is not None:
+            return len(latest.servers) > 1  # nobody dials a sole server
+        if latest.has_vote(message.server_id):
+            return message.catch_up or self._is_needed_for_quorum(message)
+        gets_vote = message.kind is ChangeKind.ADD_VOTER and not message.catch_up
+        return gets_vote and self._is_needed_for_quorum(message)
 
     def _is_needed_for_quorum(self, message: ChangeConfiguration) -> bool:
         """Return True if the other responding voters would be no majority after the change."""
@@ -139,7 +199,7 @@ class HeldChanges:
 
     def _is_wiped(self, probe: VoterProbe) -> bool:
         core, server_id = self._core, probe.message.server_id
-        if probe.message.kind is not ChangeKind.ADD_VOTER:
+        if probe.message.kind is not ChangeKind.ADD_VOTER or server_id == core.local_id:
             return False
         if not core.membership.latest.has_vote(server_id):
             return False
@@ -149,17 +209,10 @@ class HeldChanges:
 
     def _readmission_refusal(self, message: ChangeConfiguration) -> str:
         """Return why a voter that does not count cannot be made to count, and the cure, or ""."""
-        core, server_id, address = self._core, message.server_id, message.address
-        present = core.state.address_of(server_id)
-        if core.incarnations.is_distrusted(server_id):
+        if self._core.incarnations.is_distrusted(server_id := message.server_id):
             return (
                 f"the vote of {server_id} does not count, because its log has contradicted"
                 " committed entries. Keep its data directory, and run `raft doctor`"
-            )
-        if present != address and server_id in self._peers.counting_servers():
-            return (
-                f"{server_id} is running at {present}, and the server at {address} has another data"
-                " directory. Give that server another id, or stop the one that it replaces"
             )
         return ""
 
@@ -175,7 +228,7 @@ class HeldChanges:
 
     def expire(self) -> None:
         """Fail the changes whose server has not responded in time."""
-        for probe in [each for each in self.probes if each.has_result()]:
+        for probe in self._asked():
             if not probe.deadline.is_over():
                 continue
             silent = _describe_silence(probe)
@@ -183,6 +236,12 @@ class HeldChanges:
             error: RaftError
             if probe.incarnation is not None:
                 error = EnqueueTimeoutError("timed out waiting for a stable configuration")
+            elif self._running_member(probe) is not None:
+                present = self._core.state.address_of(probe.message.server_id)
+                error = EnqueueTimeoutError(
+                    f"{silent}, but has answered at {present}. Nothing was changed. Stop it before"
+                    " you move it, or give the new server another id"
+                )
             elif probe.message.catch_up or self._is_wiped(probe):
                 error = CatchUpError(f"{silent}, so its vote may not count. {cure}")
             else:
@@ -193,7 +252,7 @@ class HeldChanges:
 
     def deadlines(self) -> list[float]:
         """Return the times at which to call `expire`."""
-        deadlines = [each.deadline.at for each in self.probes if each.has_result()]
+        deadlines = [each.deadline.at for each in self._asked()]
         return [at for at in deadlines if at is not None]
 
     def fail_all(self, error: RaftError) -> None:

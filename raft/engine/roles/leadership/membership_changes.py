@@ -116,7 +116,7 @@ class MembershipChanges:
         """
         while (self._promotions or self._queue or self._held.probes) and self._may_change():
             if released := self._held.pop_released():
-                begin = self._readmit if released.is_wiped else self._append_configuration
+                begin = self._readmit if released.is_wiped else self._make_change
                 _run_or_fail(begin, released.message)
                 continue
             if self._held.is_asking():
@@ -188,7 +188,7 @@ class MembershipChanges:
 
     def expire(self) -> None:
         """Fail the queued changes and catch-ups that have timed out."""
-        if self._awaiting_quorum is not None:
+        if self._awaiting_quorum is not None or self._held.probes:  # heartbeats wake nobody
             self.advance()
         self._held.expire()
         if not self._queue:  # or a repeat could follow, and so undo, the removal of its server
@@ -247,10 +247,14 @@ class MembershipChanges:
         self._held.supersede(message)
         if message.kind in _VOTE_REMOVING_KINDS:
             self._readmissions.demoted.discard(message.server_id)
+        if self._held.must_hold(message):
+            self._held.hold(message)
+        else:
+            self._make_change(message)
+
+    def _make_change(self, message: ChangeConfiguration) -> None:
         if message.catch_up and not self._core.membership.latest.has_vote(message.server_id):
             self._begin_catch_up(message, ChangeKind.ADD_NONVOTER)
-        elif self._held.must_hold(message):
-            self._held.hold(message)
         else:
             self._append_configuration(message)
 

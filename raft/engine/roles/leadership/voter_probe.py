@@ -1,14 +1,17 @@
-"""Asks a server whether it is running, and with which data directory, before it gets a vote."""
+"""Asks who is running at an address, before a server gets a vote there or moves there."""
 
 from __future__ import annotations
 
 from functools import partial
+from typing import cast
 
 from raft.engine.core import Core
 from raft.engine.inbox_messages import ChangeConfiguration, LeaderCallback
 from raft.errors import RaftError
-from raft.messages import AppendEntriesRequest
+from raft.interfaces import WithPreVote
+from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RPCHeader
 from raft.runtime import Deadline
+from raft.types import NO_INDEX, NO_TERM
 
 _ATTEMPTS_PER_HEARTBEAT_TIMEOUT = 10
 
@@ -26,6 +29,8 @@ class VoterProbe:
         self.message = message
         self.deadline = deadline  # of the change, counted once the first attempt has ended
         self.incarnation: str | None = None  # None until the server responds
+        self._advertised_address = ""  # in the response
+        self.since = core.runtime.monotonic()  # when the server responded, or else the probe began
         self.error: Exception | None = None  # why the latest attempt has failed
         self._stopped = core.runtime.event()
         # With its record, a voter notices that it was rolled back, and reports a new incarnation.
@@ -44,24 +49,38 @@ class VoterProbe:
         """Return True once the first attempt has ended."""
         return self.incarnation is not None or self.error is not None
 
+    def has_reached(self, sender: RPCHeader) -> bool:
+        """Return True if the response has come from the process that sent this header."""
+        if self.incarnation is None or sender.incarnation not in ("", self.incarnation):
+            return False
+        # A copy of a data directory has the same incarnation, and Go servers have none.
+        return sender.address == self._advertised_address
+
     def _run(self) -> None:
-        core, message, request = self._core, self.message, self._request
+        core = self._core
         while not self._stopped.is_set():
             timeout = core.config.heartbeat_timeout
             try:
-                response = core.transport.append_entries(
-                    message.server_id, message.address, request, timeout
-                )
+                header = self._ask(timeout)
             except (RaftError, OSError) as error:
                 result = partial(self._on_failure, error)
             else:
-                result = partial(self._on_response, response.header.incarnation)
+                result = partial(self._on_response, header)
                 self.stop()
-            core.inbox.post(LeaderCallback(request.term, result))
+            core.inbox.post(LeaderCallback(self._request.term, result))
             self._stopped.wait(timeout / _ATTEMPTS_PER_HEARTBEAT_TIMEOUT)
+
+    def _ask(self, timeout: float) -> RPCHeader:
+        core, target = self._core, (self.message.server_id, self.message.address)
+        if self.message.server_id != core.local_id:
+            return core.transport.append_entries(*target, self._request, timeout).header
+        # This leader may get the request itself, and would take AppendEntries for a rival's.
+        request = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
+        return cast(WithPreVote, core.transport).request_pre_vote(*target, request, timeout).header
 
     def _on_failure(self, error: Exception) -> None:
         self.error = error
 
-    def _on_response(self, incarnation: str) -> None:
-        self.incarnation = incarnation
+    def _on_response(self, header: RPCHeader) -> None:
+        self.incarnation, self._advertised_address = header.incarnation, header.address
+        self.since, self.error = self._core.runtime.monotonic(), None
