@@ -97,7 +97,7 @@ def wait_for(predicate: Callable[[], bool], seconds: float) -> bool:
 def check_majority(client: RaftClient, leaver: str) -> None:
     """Raise if the voters other than `leaver` could not form a quorum without it.
 
-    The check uses the leader's view, because only the leader knows which voters are reachable.
+    The leader checks this too, but one of 0.5.0 counts a voter whose disk has failed.
     """
     peers = {peer.id: peer for peer in leader_peers(client)}
     check_remaining_quorum(client.get_configuration(), peers, leaver)

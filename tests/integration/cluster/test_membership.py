@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from raft import Config, Configuration, LeadershipLostError, NotLeaderError, RaftState
+from raft import Config, Configuration, LeadershipLostError, NotAppliedError, RaftState
 from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, Cluster, Member
 from raft.testing.fsm import RecordingFSM
@@ -93,7 +93,8 @@ def test_a_removal_without_quorum_fails() -> None:
 
         future = leader.node.remove_server(stayed.id)
 
-        assert isinstance(future.error(ANSWER), LeadershipLostError | NotLeaderError)
+        # The leader refuses the removal if it has already noticed the failures.
+        assert isinstance(future.error(ANSWER), LeadershipLostError | NotAppliedError)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from raft.errors import (
     NotAppliedError,
     NotLeaderError,
     PeerUnreachableError,
+    RemoteError,
     WrongServerError,
 )
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse, RequestPreVoteResponse
@@ -405,3 +406,30 @@ def test_a_voter_can_be_added_again_while_another_server_has_its_address():
     answer_at(leader, "n3:1", WrongServerError("server n9 answers"))
 
     assert leader.change(ADD, "n3", "n3:1").result(0) is None
+
+
+# ---- a voter that answers heartbeats, but stores nothing ----
+
+
+@pytest.mark.parametrize(
+    "change",
+    [(ChangeKind.REMOVE_SERVER, "n2"), (ChangeKind.DEMOTE_VOTER, "n2"), (ADD, "n9", "n9:1")],
+)
+def test_no_change_relies_on_a_voter_whose_disk_has_failed(change):
+    leader = of_three()
+    respond = leader.transport.respond
+
+    def fail_to_store(call):
+        is_failing = call.server_id == "n3" and not call.request.is_heartbeat()
+        return RemoteError("the disk of n3 failed") if is_failing else respond(call)
+
+    leader.transport.respond = fail_to_store
+    leader.node.apply(b"x")
+    leader.runtime.advance(0.1)
+
+    future = leader.change(*change, timeout=1.0)
+    leader.runtime.advance(1.1)
+
+    assert members(leader) == THREE
+    assert isinstance(future.error(0), NotAppliedError)
+    assert leader.change(ChangeKind.REMOVE_SERVER, "n3").result(0) is None

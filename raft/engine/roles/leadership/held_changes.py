@@ -195,7 +195,7 @@ class HeldChanges:
     def _is_needed_for_quorum(self, message: ChangeConfiguration) -> bool:
         """Return True if the other responding voters would be no majority after the change."""
         others = {each.id for each in self._core.membership.latest.voters()} - {message.server_id}
-        return 2 * len(others & self._peers.counting_servers()) <= len(others) + 1
+        return 2 * len(others & self._peers.storing_servers()) <= len(others) + 1
 
     def _is_wiped(self, probe: VoterProbe) -> bool:
         core, server_id = self._core, probe.message.server_id

@@ -160,7 +160,7 @@ class MembershipChanges:
         if message.kind not in _VOTE_REMOVING_KINDS or leaver not in voters:
             return ""
         remaining = voters - {leaver}
-        silent = remaining - self._peers.counting_servers()
+        silent = remaining - self._peers.storing_servers()
         if not silent or 2 * len(silent) < len(remaining):
             return self._reason_to_keep_vote() if remaining and leaver == core.local_id else ""
         return (
