@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import os
+import pickle
 import queue
 import threading
 from concurrent import futures
@@ -80,6 +81,25 @@ def test_apply_gives_the_result_and_the_index(either, leader):
     assert (future.result(ANSWER), future.response(), future.error()) == (1, 1, None)
     assert future.index() == leader.fsm.logs()[-1].index
     assert leader.fsm.logs()[-1].extensions == b""
+
+
+def test_the_admin_code_of_go_runs_on_both(either, leader):
+    members = either.get_configuration()
+    assert (members.error(), members.done()) == (None, True)
+    assert members.configuration() == members.result(ANSWER)
+    assert members.configuration().has_vote(leader.id)
+
+    transfer = either.leadership_transfer()
+    assert (transfer.result(ANSWER), transfer.error(), transfer.done()) == (None, None, True)
+
+
+def test_a_clients_admin_results_still_pass_for_plain_values(client, leader):
+    members, successor = client.get_configuration(), client.leadership_transfer()
+    plain_members = leader.node.get_configuration().result()
+
+    for found, plain in (members, plain_members), (successor, plain_members.server(successor).id):
+        assert (found, plain, hash(found), repr(found)) == (plain, found, hash(plain), repr(plain))
+        assert type(pickle.loads(pickle.dumps(found))) is type(plain)
 
 
 def test_errors_arrive_in_the_future(either):
