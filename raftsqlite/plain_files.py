@@ -97,6 +97,11 @@ def make_state(
             advice = dump_advice
         reason = error if isinstance(error, RefusalError) else f"{error}. {advice}"
         raise SnapshotError(f"cannot import {name}, and nothing was changed: {reason}") from error
+    except MemoryError:
+        raise SnapshotError(
+            f"cannot import {name}, and nothing was changed: a statement or row needs more memory"
+            " than this process can get, so split it, or allow more memory"
+        ) from None
     return warnings
 
 

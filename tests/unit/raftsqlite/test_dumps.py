@@ -71,6 +71,16 @@ def test_line_ends_change_no_text_without_a_warning(text, values, words, encodin
     assert [words in each for each in warnings] == ([True] if words else [])
 
 
+@pytest.mark.parametrize("step", ["split_script", "_execute"])
+def test_a_lack_of_memory_is_explained(step, monkeypatch):
+    def exhaust(*_):
+        raise MemoryError
+
+    monkeypatch.setattr(dumps, step, exhaust)
+
+    assert "nothing was changed: a statement or row needs more memory" in refusal(TEXTS)
+
+
 def test_non_ascii_text_that_powershell_may_have_garbled_gets_a_warning():
     (warning,) = load(TEXTS.replace("'a", "'é"), "utf-16")
     assert "PowerShell" in warning
