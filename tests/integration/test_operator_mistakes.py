@@ -29,6 +29,7 @@ from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import ANSWER
 from tests.integration.cluster.test_failing_disk import WilfulStore
 from tests.integration.cluster.test_page import TOKEN, log_in, press
+from tests.integration.stopped_hosts import ALL, bootstrap, hosts_after, recover
 
 pytestmark = pytest.mark.slow
 
@@ -228,6 +229,11 @@ IS_N4 = "server n4 answers"
 IS_TAKEN = "duplicate address|already uses the address"
 NO_MAJORITY = "without n2 no command would work"
 BRIEFLY = 0.2  # seconds, for a call that the leader would hold back for longer
+MAY_RUN = "n2 may be running"
+HAS_CLUSTER = "stop n2 and call recover_cluster there"
+ALIVE, ALIVE_WITH_TLS = hosts_after("form, stop n1"), hosts_after("use_tls, form, stop n1")
+TWO_LOST = "form, lose n2 n3, stop n1"
+N2_BEGUN = "repair n2 bootstrap n1 n2 n3, start n2"
 
 MISTAKES = [
     Row("add a follower's id", cluster(new_is("n3")), add("n3", "new"), IS_RUNNING),
@@ -263,6 +269,91 @@ MISTAKES = [
     Row("demote the healthy voter", cluster(c_is_down), demote("n2", timeout=BRIEFLY), NO_MAJORITY),
     Row("remove the healthy disk", cluster(c_has_a_failed_disk), remove("n2"), NO_MAJORITY),
     Row("remove the only voter", cluster(voters=1), remove("n1"), "at least one"),
+    Row("recover a living cluster", ALIVE, recover("n1"), "not needed"),
+    Row(
+        "recover one of two survivors",
+        hosts_after("form, lose n3, stop n1"),
+        recover("n1"),
+        "not needed",
+    ),
+    Row(
+        "recover a running server", hosts_after("form, lose n2 n3"), recover("n1"), "still running"
+    ),
+    Row("recover with another secret", ALIVE, recover("n1", SECRET_FILE="other"), MAY_RUN),
+    Row("recover without the secret", ALIVE, recover("n1", SECRET_FILE=""), MAY_RUN),
+    Row(
+        "recover without the secret or the members",
+        hosts_after("form, stop n1, unlist n2 n3"),
+        recover("n1", SECRET_FILE=""),
+        MAY_RUN,
+    ),
+    Row("recover without TLS", ALIVE_WITH_TLS, recover("n1", RAFT_TLS=""), MAY_RUN),
+    Row(
+        "recover with another authority",
+        ALIVE_WITH_TLS,
+        recover("n1", RAFT_TLS="theirs/servers/n1"),
+        MAY_RUN,
+    ),
+    Row(
+        "recover beside another program",
+        hosts_after(f"{TWO_LOST}, serve_http n2"),
+        recover("n1"),
+        "give n2 an unused address",
+    ),
+    Row(
+        "recover a second survivor",
+        hosts_after("form, lose n3, stop n1 n2, repair n2 recover n2, start n2"),
+        recover("n1"),
+        "belongs to another cluster",
+    ),
+    Row(
+        "recover without the application",
+        hosts_after(TWO_LOST),
+        recover("n1", RAFT_APP=""),
+        "no application",
+    ),
+    Row(
+        "recover under another id",
+        hosts_after(TWO_LOST),
+        recover("n2", HOST="n2"),
+        "belong to server n1",
+    ),
+    Row(
+        "recover a mistyped folder",
+        hosts_after(TWO_LOST),
+        recover("n1", FOLDER="n9"),
+        "empty|no raft.db",
+    ),
+    Row("recover without a port", hosts_after(TWO_LOST), recover("n1=localhost"), "host:port"),
+    Row("bootstrap the survivor", hosts_after(TWO_LOST), bootstrap(*ALL), "has data"),
+    Row(
+        "bootstrap beside the survivor",
+        hosts_after("form, lose n1 n3"),
+        bootstrap(*ALL),
+        HAS_CLUSTER,
+    ),
+    Row(
+        "bootstrap a lost server alone", hosts_after("form, lose n1"), bootstrap("n1"), HAS_CLUSTER
+    ),
+    Row(
+        "bootstrap with another secret",
+        hosts_after("form, lose n1"),
+        bootstrap("n1", SECRET_FILE="other"),
+        MAY_RUN,
+    ),
+    Row(
+        "bootstrap each server alone",
+        hosts_after("repair n2 bootstrap n2, start n2"),
+        bootstrap("n1"),
+        HAS_CLUSTER,
+    ),
+    Row(
+        "bootstrap with other members",
+        hosts_after(N2_BEGUN),
+        bootstrap("n1"),
+        "has begun a cluster",
+    ),
+    Row("bootstrap without a port", hosts_after(""), bootstrap("n1", "n2=localhost"), "host:port"),
 ]
 
 TWO, THREE = "n1@a n2@b", "n1@a n2@b n3@c"
@@ -308,6 +399,35 @@ CORRECT_USES = [
     Row("remove the failed disk", cluster(c_has_a_failed_disk), remove("n3"), TWO),
     Row("remove one of three", cluster(), remove("n3"), TWO),
     Row("remove one of two", cluster(voters=2), remove("n2"), "n1@a"),
+    Row("recover the survivor", hosts_after(TWO_LOST), recover("n1"), "n1"),
+    Row("recover with TLS", hosts_after(f"use_tls, {TWO_LOST}"), recover("n1"), "n1"),
+    Row(
+        "recover with a new secret", hosts_after(TWO_LOST), recover("n1", SECRET_FILE="other"), "n1"
+    ),
+    Row("recover again", hosts_after(f"{TWO_LOST}, repair n1 recover n1"), recover("n1"), "n1"),
+    Row(
+        "recover beside empty servers", hosts_after(f"{TWO_LOST}, start n2 n3"), recover("n1"), "n1"
+    ),
+    Row(
+        "recover with another address in MEMBERS",
+        hosts_after(f"{TWO_LOST}, serve_http n2, relist n2"),
+        recover("n1"),
+        "n1",
+    ),
+    Row("bootstrap the first server", hosts_after("start n2"), bootstrap("n1"), "n1"),
+    Row(
+        "bootstrap again",
+        hosts_after("unlist n2 n3, repair n1 bootstrap n1"),
+        bootstrap("n1"),
+        "n1",
+    ),
+    Row("bootstrap the second server", hosts_after(N2_BEGUN), bootstrap(*ALL), "n1 n2 n3"),
+    Row(
+        "bootstrap the last server",
+        hosts_after(f"{N2_BEGUN}, repair n3 bootstrap n1 n2 n3, start n3, write n2"),
+        bootstrap(*ALL),
+        "n1 n2 n3",
+    ),
 ]
 
 
