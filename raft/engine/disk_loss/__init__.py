@@ -9,6 +9,7 @@ committed entries. hashicorp/raft does not detect this.
 - `voters` is the leader's side: it decides which voters count toward a quorum.
 - `rollback_check` is the affected server's side: it learns from its peers that it was rolled back.
 - `startup_probe` makes a sole voter ask the configured servers before it leads alone.
+- `first_election` keeps servers that were wiped and bootstrapped again from outvoting a survivor.
 - `commit_history` and `lost_writes` handle a rollback that was not detected in time: a server that
   still has the lost entries saves them and reports the loss.
 """

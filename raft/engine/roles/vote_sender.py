@@ -55,7 +55,9 @@ class VoteSender:
         except (RaftError, OSError) as error:
             self.core.logger.debug("vote request failed peer=%s error=%s", self.server.id, error)
             vote = self._without_response(reason=describe_error(error))
-            if not isinstance(error, ClusterMismatchError):
+            if isinstance(error, ClusterMismatchError):
+                vote = replace(vote, is_foreign=True)
+            else:
                 vote = replace(vote, members_index=None)
         self.core.inbox.post(vote)
 

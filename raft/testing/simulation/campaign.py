@@ -7,6 +7,7 @@ python -m raft.testing.simulation --count 60 --service
 python -m raft.testing.simulation --count 60 --forgetting
 python -m raft.testing.simulation --count 60 --elections
 python -m raft.testing.simulation --count 60 --losing
+python -m raft.testing.simulation --count 60 --founding
 python -m raft.testing.simulation --count 60 --activation
 python -m raft.testing.simulation --count 60 --persistent
 python -m raft.testing.simulation --count 20 --reads
@@ -44,6 +45,7 @@ _TOPIC_HELP = {
     "forgetting": "also simulate disk rollbacks, data loss with two voters, and mistaken removals",
     "elections": "also simulate elections and handovers that only one particular server can win",
     "losing": "end each run with an undetectable rollback, and check that the lost writes are kept",
+    "founding": "begin without a minority, and end by bootstrapping a wiped majority again",
     "activation": "also simulate the first use of new features while voters are silent",
     "persistent": "use state machines on disk, whose files are lost or replaced by older copies",
     "reads": "also simulate followers that ask a deposed leader for a read index",

@@ -19,6 +19,7 @@ from raft.testing.simulation.faults import (
     NetworkFaults,
     ServerFaults,
 )
+from raft.testing.simulation.founding import FoundingTrials
 from raft.testing.simulation.isolation import ResourceFaults, ServiceTrials
 from raft.testing.simulation.leader_faults import LeaderFaults
 from raft.testing.simulation.liveness import LivenessTrials
@@ -42,13 +43,14 @@ Topic: TypeAlias = Literal[
     "persistent",
     "reads",
     "releases",
+    "founding",
 ]
 """Selects the modules that add faults.
 
 "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`, and "elections" `elections`.
 "activation" adds `activation`, and "losing" ends the run with the trial in `lost_writes`.
 "persistent" adds `state_faults`, and "reads" `reads`. "releases" runs only the deployments of
-`releases`, which aim their own faults.
+`releases`, which aim their own faults. "founding" begins and ends with the trials in `founding`.
 """
 
 _MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
@@ -72,6 +74,7 @@ class Nemesis:
         self._upgrades: UpgradeTrials | None = None
         self._activation: ActivationTrials | None = None
         self._reads: ReadTrials | None = None
+        self._founding: FoundingTrials | None = None
         self.releases: ReleaseTrials | None = None
         self._groups: tuple[FaultGroup, ...] = (
             servers,
@@ -104,6 +107,8 @@ class Nemesis:
         elif about == "activation":
             self._activation = ActivationTrials(cluster, self._operations, self.repair)
             self._groups += (self._activation,)
+        elif about == "founding":
+            self._founding = FoundingTrials(cluster, self._operations, self.repair)
         elif about == "reads":
             self._reads = ReadTrials(cluster, self._operations, self.repair)
             self._groups += (self._reads,)
@@ -144,6 +149,8 @@ class Nemesis:
         if self._reads is not None:
             for name in self._reads.run_each():
                 self.counts[name] += 1
+        if self._founding is not None:
+            self.counts["form_without_minority"] = int(self._founding.form_without_minority())
 
     def run(self, until: float) -> None:
         """Inject faults until the virtual time `until`."""
@@ -208,6 +215,11 @@ class Nemesis:
         """Lose acknowledged writes through a rollback. No invariant can be checked afterwards."""
         setup = TrialSetup(self._cluster, self._operations, self.repair)
         self.counts["lose_writes"] = int(LostWritesTrial(self._cluster, setup).run())
+
+    def wipe_majority(self) -> None:
+        """End a `--founding` run with its last trial. Do nothing in other runs."""
+        if self._founding is not None:
+            self.counts["wipe_majority"] = int(self._founding.bootstrap_beside_survivor())
 
     def _join(self) -> None:
         for task in [task for group in self._groups for task in group.tasks]:

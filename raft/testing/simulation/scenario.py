@@ -249,6 +249,7 @@ class Scenario:
         self._check_end()
         if self._about == "losing":
             self._nemesis.lose_writes()
+        self._nemesis.wipe_majority()
 
     def result(self) -> Result:
         """Return the statistics of the finished run."""

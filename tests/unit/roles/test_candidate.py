@@ -274,7 +274,7 @@ def test_a_transport_without_pre_votes_campaigns_at_once():
         hard_state=HardState(TERM), runtime=node.runtime, transport=Older(node.runtime, "n1:1")
     )
 
-    node.play(Candidate, answers(node, n2=True))
+    node.play(Candidate, answers(node, n2=True, n3=True))
 
     assert node.core.state.role is RaftState.LEADER
 

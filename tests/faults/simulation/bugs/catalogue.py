@@ -9,6 +9,7 @@ from tests.faults.simulation.bugs import (
     elections,
     forgetting,
     forwarding,
+    founding,
     inline,
     leases,
     logs,
@@ -27,6 +28,7 @@ from tests.faults.simulation.bugs import (
 TOPICS = dict.fromkeys(service.BUGS, "service") | dict.fromkeys(forgetting.BUGS, "forgetting")
 TOPICS |= dict.fromkeys(majorities.BUGS, "elections")
 TOPICS |= dict.fromkeys(losing.BUGS, "losing")
+TOPICS |= dict.fromkeys(founding.BUGS, "founding")
 TOPICS |= dict.fromkeys(activation.BUGS, "activation")
 TOPICS |= dict.fromkeys(reads.BUGS, "reads")
 TOPICS |= dict.fromkeys(persistent.BUGS, "persistent")
@@ -56,6 +58,7 @@ SIMULATED = {
     "older copy is not noticed": "invariant",
     "mistyped address stops the cluster": "liveness",
     "committed entries are truncated silently": "invariant",
+    "empty servers outvote the survivor": "invariant",
     "consent ends with the connection": "liveness",
     "asker counts in any term": "oracle",
     "state on disk gets entries twice": "invariant",

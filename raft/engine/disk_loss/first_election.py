@@ -1,0 +1,87 @@
+"""The first election check: keeps empty servers from outvoting a voter that has data.
+
+If a majority is wiped and bootstrapped again, it looks like a new cluster to itself. So a candidate
+whose log has only the bootstrap entry does not win while a voter refuses it. In a cluster that is
+really new, such a voter either grants a later request, or has a longer log and can be elected.
+"""
+
+from __future__ import annotations
+
+import re
+
+from raft.engine.context import NodeContext
+from raft.engine.election_history import DISK_LOSS_REASON
+from raft.engine.inbox_messages import VoteReceived
+from raft.engine.log.raft_log import RaftLog
+from raft.engine.membership.configurations import Membership
+from raft.runtime import Deadline
+from raft.types import ServerID
+
+# Released servers give their reasons only as text, so `request_vote.py` must keep this wording.
+_LONGER_LOG = "log ends earlier than ours"
+# These voters show no data, and may be unable to lead. Entry 2 is the first leader's no-op.
+_HARMLESS_REFUSAL = re.compile(rf"disk is not fit|{_LONGER_LOG} at term \d+ index 2")
+
+
+def _proves_other_history(vote: VoteReceived) -> bool:
+    """Return True if the voter knows an earlier disk of this server, or has another cluster id."""
+    return vote.is_foreign or DISK_LOSS_REASON in vote.reason
+
+
+def _shows_data(vote: VoteReceived) -> bool:
+    return _proves_other_history(vote) or vote.reason.startswith(_LONGER_LOG)
+
+
+class FirstElection:
+    """The refusals that an empty server has received. Main thread only, except for `describe`."""
+
+    def __init__(self, context: NodeContext, raft_log: RaftLog, membership: Membership) -> None:
+        self._context, self._raft_log, self._membership = context, raft_log, membership
+        self._refusals: dict[ServerID, VoteReceived] = {}
+        self._deadline: Deadline | None = None  # of the wait for silent voters
+
+    def is_pending(self) -> bool:
+        """Return True if this server has nothing but its bootstrap entry."""
+        return self._raft_log.last_index() == 1
+
+    def record(self, vote: VoteReceived) -> None:
+        """Record the outcome of a vote or pre-vote request, even if its round is over."""
+        voter = vote.server_id
+        if not self.is_pending() or not self._membership.latest.has_vote(voter):
+            return
+        earlier = self._refusals.get(voter)
+        if vote.header is None and not vote.is_foreign:
+            # A proof outlasts the connection, because a survivor must stop for its recovery.
+            if earlier is not None and not _proves_other_history(earlier):
+                del self._refusals[voter]
+        elif vote.granted or _HARMLESS_REFUSAL.fullmatch(vote.reason):
+            self._refusals.pop(voter, None)
+        else:
+            self._refusals[voter] = vote
+            if _shows_data(vote) and not (earlier is not None and _shows_data(earlier)):
+                self._context.logger.warning("%s", self.describe())
+
+    def accepts_majority(self, *, has_all_responses: bool) -> bool:
+        """Return True if the candidate may win with the majority that it has now.
+
+        A survivor may respond later than the empty servers. The wait for it happens only once,
+        because without pre-vote the voters would depose each candidate during its wait.
+        """
+        if self._refusals:
+            return False
+        if self._deadline is None:
+            self._deadline = Deadline(self._context.runtime, self._context.config.election_timeout)
+        return has_all_responses or self._deadline.is_over()
+
+    def describe(self) -> str:
+        """Return the finding about voters that have data, or "" if none is known."""
+        voters = sorted(i for i, vote in self._refusals.copy().items() if _shows_data(vote))
+        if not voters:
+            return ""
+        return (
+            f"{self._context.config.local_id} is empty, and does not begin a new cluster, because"
+            f" there is other data on {' and '.join(voters)}. If no leader appears, stop the empty"
+            f" servers, and call `recover_cluster` on {' or '.join(voters)}, unless you already"
+            " have. Then start the others with new folders, and add them instead of bootstrapping"
+            " them. To give that data up instead, restart its server with a new folder."
+        )

@@ -1,0 +1,136 @@
+"""Test the first election check: empty servers never outvote a voter that has data."""
+
+import pytest
+
+from raft.engine.diagnostics.explain import explain
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
+from raft.errors import ClusterMismatchError, PeerUnreachableError, RemoteError
+from raft.messages import (
+    RequestPreVoteRequest,
+    RequestPreVoteResponse,
+    RequestVoteRequest,
+    RequestVoteResponse,
+)
+from raft.testing.script import DEADLINE, ScriptedNode, entries, header
+from raft.types import RaftState
+from tests.unit.roles.test_candidate import answers, requests
+
+# Released servers send exactly these texts.
+WIPED = "candidate has another data directory, or another history, than before"
+SHORTER = "log ends earlier than ours at term 2 index 25"
+RECOVERED = ClusterMismatchError("another cluster")
+DOWN = PeerUnreachableError("Connection refused")
+
+
+@pytest.fixture(params=[False, True], ids=["pre-vote", "no pre-vote"])
+def node(request):
+    return ScriptedNode(config={"pre_vote_disabled": request.param})
+
+
+def says(node, peer, result):
+    """A step in which a peer answers the first request of a round. A text is a refusal."""
+    kind, response = RequestPreVoteRequest, RequestPreVoteResponse
+    if node.core.config.pre_vote_disabled:
+        kind, response = RequestVoteRequest, RequestVoteResponse
+    if isinstance(result, str):
+        result = response(header(peer), 1, False, reason=result)
+    return answers(node, kind, **{peer: result})
+
+
+def round_with(node, result):
+    """The steps of a round in which the empty n2 answers before n3."""
+    return says(node, "n2", True), says(node, "n3", result)
+
+
+def has_won(node):
+    node.runtime.run()
+    if node.core.config.pre_vote_disabled:
+        return node.core.state.role is RaftState.LEADER
+    return bool(requests(node, RequestVoteRequest))
+
+
+@pytest.mark.parametrize("refusal", [WIPED, SHORTER, RECOVERED, "leader n4 is known", ""])
+def test_an_empty_majority_does_not_outvote_a_server_with_data(node, refusal):
+    """A Go server gives no reason."""
+    node.play(Candidate, *(*round_with(node, refusal), DEADLINE) * 4)
+
+    assert not has_won(node)
+
+
+@pytest.mark.parametrize("refusal", [WIPED, SHORTER, RECOVERED])
+def test_the_finding_and_the_log_name_recover_cluster(node, refusal, caplog):
+    node.play(Candidate, *round_with(node, refusal), DEADLINE)
+
+    (finding,) = [each for each in explain(node.core) if "`recover_cluster` on n3" in each]
+    assert finding in caplog.text
+
+
+def test_a_rival_is_not_reported_as_having_data(node):
+    node.play(Candidate, *round_with(node, "voted for n3 in this term"), DEADLINE)
+
+    assert "recover_cluster" not in str(explain(node.core))
+
+
+@pytest.mark.parametrize(
+    "result",
+    [DOWN, RemoteError("stopping"), "disk is not fit", SHORTER.replace("25", "2")],
+    ids=["down", "stopping", "failed disk", "only a no-op"],
+)
+def test_a_new_cluster_forms_at_once_without_a_member(node, result):
+    node.play(Candidate, *round_with(node, result))
+
+    assert has_won(node)
+
+
+def test_a_silent_member_delays_a_new_cluster_only_once(node):
+    node.play(Candidate, says(node, "n2", True))
+    assert not has_won(node)
+
+    node.play(Candidate, DEADLINE, says(node, "n2", True))
+
+    assert has_won(node)
+
+
+def test_the_wait_begins_with_the_first_majority(node):
+    alone = says(node, "n2", DOWN), says(node, "n3", DOWN), DEADLINE
+
+    node.play(Candidate, *alone * 3, *round_with(node, WIPED))
+
+    assert not has_won(node)
+
+
+def test_a_refusal_counts_although_it_arrives_after_the_candidacy(node):
+    node.play(Candidate, says(node, "n2", True))
+    node.play(Follower, says(node, "n3", WIPED))
+
+    node.play(Candidate, DEADLINE, says(node, "n2", True))
+
+    assert not has_won(node)
+
+
+def test_a_new_cluster_forms_after_its_first_leader_has_died_with_the_only_entries(node):
+    node.play(Candidate, *round_with(node, SHORTER), DEADLINE, *round_with(node, DOWN))
+
+    assert has_won(node)
+
+
+@pytest.mark.parametrize("refusal", [WIPED, RECOVERED])
+def test_a_survivor_may_be_stopped_for_its_recovery(node, refusal):
+    node.play(Candidate, *round_with(node, refusal), *(DEADLINE, *round_with(node, DOWN)) * 3)
+
+    assert not has_won(node)
+
+
+def test_a_cluster_forms_once_the_survivor_is_empty_too(node):
+    node.play(Candidate, *round_with(node, WIPED), DEADLINE, *round_with(node, True))
+
+    assert has_won(node)
+
+
+def test_a_candidate_with_data_needs_only_a_majority():
+    node = ScriptedNode(log=entries(2, terms=[1]))
+
+    node.play(Candidate, says(node, "n3", SHORTER), says(node, "n2", True))
+
+    assert has_won(node)
