@@ -379,6 +379,17 @@ def test_a_server_with_a_new_address_is_moved(hosts):
     hosts.assert_healthy()
 
 
+@pytest.mark.slow
+def test_a_sole_voter_is_moved_on_its_own_host(hosts):
+    hosts.form(1)
+    hosts.members["n1"] = free_address()
+    restart(hosts, "n1")
+
+    message(hosts, "n1", "` on the host of n1").run("move")
+
+    hosts.succeed("n1", "raft doctor")
+
+
 @follows(_advise_on_peer="move")
 def test_the_leader_finds_the_new_address_in_members(hosts):
     hosts.form()
