@@ -80,7 +80,9 @@ class Machines:
         disk = self.disks.setdefault(machine, WilfulStore())
         transport = TCPTransport(self.addresses[machine])
         node = Raft(config, RecordingFSM(), disk, disk, InmemSnapshotStore(), transport)
-        self.nodes[machine] = self._stack.enter_context(node)
+        self.nodes[machine] = node
+        # Leaving `with node` would wait for a handover to followers that have already stopped.
+        self._stack.callback(lambda: node.shutdown().result(ANSWER))
         return node
 
     def found(self, machine: str, server_id: str) -> Raft:
