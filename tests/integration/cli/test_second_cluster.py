@@ -87,6 +87,7 @@ def test_a_second_cluster_of_the_first_server_is_reported(hosts):
     hosts.start("n2", "n3")
 
     hosts.read("n2", "n1 runs in a second cluster")
+    hosts.read("n1", "calls this server from a second cluster")
 
 
 def test_servers_that_were_each_recovered_alone_say_so(hosts, caplog):
@@ -110,3 +111,4 @@ def test_servers_that_were_each_bootstrapped_alone_get_advice_on_that(hosts):
         hosts.start(name)
 
     hosts.read("n1", "bootstrap only the first server")
+    hosts.read("n1", "bootstrap only the first server", f"raft add n2 {hosts.members['n2']}")
