@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from pathlib import Path
 
 from raft.messages import SnapshotReader
-from raft.snapshots.archive import open_backup, write_backup
+from raft.snapshots.archive import write_backup
 from raft.types import SnapshotMeta
 from raft.util.files import make_directories
 
@@ -15,7 +14,7 @@ _ROOM_FACTOR = 3  # a backup leaves room for two snapshots, which the node needs
 
 
 class BackupFolder:
-    """Writes and reads the backups in one folder, which is created on first use."""
+    """Writes the backups in one folder, which is created on first use."""
 
     def __init__(self, path: Path, check_room: Callable[[int], None]) -> None:
         self.path, self._check_room = path, check_room
@@ -25,7 +24,3 @@ class BackupFolder:
         self._check_room(_ROOM_FACTOR * meta.size)
         make_directories(self.path)
         write_backup(meta, reader, self.path / name)
-
-    def open(self, name: str) -> AbstractContextManager[tuple[SnapshotMeta, SnapshotReader]]:
-        """Verify a backup, and return its metadata and content."""
-        return open_backup(self.path / name)
