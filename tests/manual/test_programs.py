@@ -44,7 +44,7 @@ PROGRAMS = {
         "servers.md": ["# shop.py", "# web.py", "# views.py", "# tasks.py", "# node.py"],
     },
     "e2e/processes/test_web_guides.py": {"servers.md": ["# visits.py"], "asyncio.md": ["# api.py"]},
-    "e2e/processes/test_web_servers.py": {
+    "e2e/processes/web_hosts.py": {
         "servers.md": [
             "# embedded.py",
             "# app.py",

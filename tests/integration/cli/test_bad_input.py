@@ -106,7 +106,7 @@ def run(address, capfd, monkeypatch):
         "runs.Worker": stop,
         "runs.configure_logging": lambda **_: None,
         "runs.sys.path": list(sys.path),
-        "serve.start_node": stop,
+        "serve.start_service": stop,
         "serve.system.limit_malloc_arenas": lambda: None,
         "serve.configure_logging": lambda **_: None,
         "serve.sys.setswitchinterval": lambda _: None,
