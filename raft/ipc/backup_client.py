@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, cast
 
 from raft.compat.texts import is_unknown_method
-from raft.errors import NotAppliedError, RaftError
+from raft.errors import NotAppliedError, RaftError, SnapshotError
 from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.snapshots.archive import (
@@ -91,6 +91,26 @@ def download_backup(
         with suppress(RaftError, TimeoutError):  # the backup is complete nonetheless
             ask("record_backup", *current_at)
     return index
+
+
+def download_replaced_state(
+    ask: SendRequest, path: str, saved: int, progress: Progress | None
+) -> None:
+    """Update a backup that ends at entry `saved` to the state that a restore has just replaced.
+
+    After an error, the file is unchanged.
+    """
+
+    def read_from_leader(_: str, number: bytes, size: int) -> Any:
+        return ask("read_replaced_state", number, min(size, _CHUNK_BYTES))
+
+    number, packed = ask("open_replaced_state")
+    meta = unpack_metadata(packed)
+    with closing(_RemoteSnapshotReader(read_from_leader, number)) as reader:
+        if meta.index < saved:  # that is from an earlier restore
+            raise SnapshotError("another server has become the leader")
+        if meta.index > saved:
+            write_backup(meta, ProgressReader(reader, meta.size, progress), path)
 
 
 @contextmanager

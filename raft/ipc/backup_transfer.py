@@ -23,7 +23,7 @@ from raft.backup import (
 from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotError
 from raft.interfaces import WithRoom
 from raft.ipc.backup_client import pack_metadata, unpack_metadata
-from raft.ipc.node_internals import internals_of, restore_after_backup
+from raft.ipc.node_internals import internals_of, replaced_snapshot
 from raft.ipc.restore_upload import RestoreUpload
 from raft.messages import SnapshotReader
 from raft.node import Raft
@@ -38,8 +38,6 @@ _MAX_READ_BYTES = 1 << 20  # bytes returned by one `read_state` request
 # Seconds after which an idle transfer is dropped. A transfer normally ends with its client's
 # connection, but the leader is not notified if the node that forwards for the client crashes.
 _IDLE_TIMEOUT = 600.0
-# Seconds after a backup for which a restore relies on the backup's snapshot to roll back to.
-_ROLLBACK_SNAPSHOT_MAX_AGE = 60.0
 _UNKNOWN_TRANSFER_MESSAGE = (
     "the node no longer has this backup or restore in progress: start it again"
 )
@@ -63,7 +61,6 @@ class BackupTransfers:
         self._transfers: dict[bytes, _Transfer] = {}
         self._slots = threading.Semaphore(_MAX_TRANSFERS)  # only acquired without blocking
         self._is_closed = False
-        self._last_backup = ("", 0.0)  # its snapshot's id, and the time of its last read
 
     def methods(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers for backup and restore requests, by request name."""
@@ -73,6 +70,8 @@ class BackupTransfers:
             "record_backup": self.record_backup,
             "open_described_state": self.open_described_state,
             "open_snapshot": self.open_snapshot,
+            "open_replaced_state": self.open_replaced_state,
+            "read_replaced_state": self.read_replaced_state,
             "describe_state": self.describe_state,
             "read_state": self.read_state,
             "begin_restore": self.begin_restore,
@@ -165,6 +164,21 @@ class BackupTransfers:
         number, meta = self._add(lambda: internals_of(self._node).snapshots.open(snapshot_id))
         return [number, pack_metadata(meta)]
 
+    def open_replaced_state(self) -> list[bytes]:
+        """Like `open_state`, for the state that the leader's last restore has replaced."""
+        self._require_leader()
+        if (replaced := replaced_snapshot(self._node)) is None:
+            raise SnapshotError("the leader has not saved the state that was replaced")
+        store, cluster_id = internals_of(self._node).snapshots, self._node.cluster_id()
+        number, meta = self._add(lambda: as_backup(*store.open(replaced.id), cluster_id))
+        return [number, pack_metadata(meta)]
+
+    def read_replaced_state(self, number: bytes, size: int) -> bytes:
+        """Like `read_state`, for a transfer on the leader."""
+        if number not in self._transfers:
+            self._require_leader()
+        return self.read_state(number, size)
+
     def describe_state(self) -> bytes:
         """Return encoded snapshot metadata for the current state, or b"" if the cluster is new.
 
@@ -195,7 +209,6 @@ class BackupTransfers:
         if size:
             copy = self._find(number)
             data = cast(bytes, copy.content.read(size))
-            self._last_backup = (copy.meta.id, THREADS.monotonic())
         if not data:
             self._drop(number)
         return data
@@ -206,17 +219,8 @@ class BackupTransfers:
         meta, store = unpack_metadata(packed), internals_of(self._node).snapshots
         if isinstance(store, WithRoom):
             store.check_room(meta.size)
-        upload = RestoreUpload(meta.size, partial(self._run_restore, meta))
+        upload = RestoreUpload(meta.size, partial(self._node.restore, meta))
         return self._add(lambda: (meta, upload))[0]
-
-    def _run_restore(self, meta: SnapshotMeta, reader: SnapshotReader) -> None:
-        snapshot_id, read_at = self._last_backup
-        is_recent = THREADS.monotonic() - read_at < _ROLLBACK_SNAPSHOT_MAX_AGE
-        newest = internals_of(self._node).snapshots.list()[:1]
-        if is_recent and [each.id for each in newest] == [snapshot_id]:
-            restore_after_backup(self._node, meta, reader)
-        else:
-            self._node.restore(meta, reader)
 
     def write_restore(self, number: bytes, offset: int, data: bytes) -> None:
         """Write one chunk of an uploaded backup at `offset`. Repeating a write is harmless."""
@@ -262,11 +266,11 @@ class ConnectionTransfers:
         if method in ("restore", "drop_copy"):
             self.transfer_ids.discard(arguments[0])  # first, so a disconnect cannot abort a restore
         result = self._run(method, arguments)
-        if method in ("open_state", "open_current_state", "open_described_state", "open_snapshot"):
+        if method.startswith("open_"):
             self.transfer_ids.add(result[0])
         elif method == "begin_restore":
             self.transfer_ids.add(result)
-        elif method == "read_state" and not result:
+        elif method in ("read_state", "read_replaced_state") and not result:
             self.transfer_ids.discard(arguments[0])
         return result
 

@@ -21,7 +21,7 @@ from raft.engine.fsm.versions import VersionTracker
 from raft.engine.membership.feature_records import FeatureRecords
 from raft.errors import LogNotFoundError, NotAppliedError, NotLeaderError, OutcomeUnknownError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
-from raft.messages import RPC, RPCHeader, SnapshotReader
+from raft.messages import RPC, RPCHeader
 from raft.node import Raft
 from raft.runtime import Deadline
 from raft.types import LogType, ServerID, SnapshotMeta
@@ -58,12 +58,9 @@ def internals_of(node: Raft) -> NodeInternals:
     return node._core
 
 
-def restore_after_backup(node: Raft, meta: SnapshotMeta, reader: SnapshotReader) -> None:
-    """Run `Raft.restore` without taking a snapshot first, because a backup has just taken one.
-
-    If the restore fails, the node loads that snapshot and replays the entries after it.
-    """
-    node._restore(meta, reader, None, can_roll_back=True)
+def replaced_snapshot(node: Raft) -> SnapshotMeta | None:
+    """Return the snapshot of the state that the latest restore under this node has replaced."""
+    return node._checked_core.snapshotter.kept_states.replaced
 
 
 def accept_results(node: Raft) -> int:

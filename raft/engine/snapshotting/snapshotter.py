@@ -315,7 +315,9 @@ class Snapshotter:
     def _write(self, view: Capture) -> SnapshotMeta:
         last, configuration = view.last, view.configuration
         meta = SnapshotMeta("", last.index, last.term, configuration, view.configuration_index)
-        count_bytes = self._count_bytes if self._world.config.release else None
+        # Counting slows small writes down, so do it only if a caller may watch the progress.
+        is_watched = self._world.config.release or (self._current and not self._current.done())
+        count_bytes = self._count_bytes if is_watched else None
 
         def fill(sink: SnapshotSink) -> None:
             with self._fsm.timings.timing("persist"):

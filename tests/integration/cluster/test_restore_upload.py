@@ -66,20 +66,20 @@ def upload(client: RaftClient, missing: int = 0) -> bytes:
     return bytes(number)
 
 
-def test_a_restore_on_a_busy_leader_takes_one_snapshot(
+def test_a_restore_on_a_busy_leader_takes_one_snapshot_before_the_upload_and_one_after(
     cluster: Cluster, created: list[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = RaftClient._request_once
 
     def write_first(self: RaftClient, method: str, *arguments: Any) -> Any:
-        if "state" in method or method == "begin_restore":
+        if ("state" in method and "replaced" not in method) or method == "begin_restore":
             apply_count(cluster.leader(), 1, b"meanwhile")
         return request(self, method, *arguments)
 
     monkeypatch.setattr(RaftClient, "_request_once", write_first)
 
     assert main(["restore", "backup"]) == 0
-    assert created == [False, True]
+    assert created == [False, True, False]
     assert len(cluster.assert_same_state()) == 3
 
 
@@ -101,7 +101,7 @@ def test_a_refused_restore_keeps_the_writes_since_the_backup(
         client.restore_backup("foreign")
 
     client.read_barrier().result(ANSWER)
-    assert created == [True]
+    assert created == [True, False]
     assert len(cluster.assert_same_state()) == 5
 
 

@@ -394,7 +394,7 @@ def test_a_paused_command_does_not_block_a(event, tmp_path, monkeypatch):
             servers.restart(servers["n1"])
         else:
             monkeypatch.setattr(node, "read_barrier", lambda _: snapshot)  # as if it came earlier
-            node._restore(*snapshot.open(), PATIENCE, can_roll_back=True)
+            node.restore(*snapshot.open(), PATIENCE)
 
         assert servers.sql("select 1") == [(1,)]
         assert node.failure is None

@@ -9,7 +9,7 @@ the snapshot.
 The snapshot's source may be slow or hang, so the leader accepts commands until the whole snapshot
 is stored. A snapshot store needs to know the index before it receives the data. The leader
 therefore picks an index far enough ahead to leave room for the commands that arrive in the
-meantime.
+meantime. It then rejects commands, and saves the state that the restore replaces.
 """
 
 from __future__ import annotations
@@ -31,11 +31,18 @@ from raft.engine.inbox_messages import (
     UserRestore,
 )
 from raft.engine.log.writer import Write
+from raft.engine.roles.leadership.replaced_state import snapshot_whole_log
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.engine.snapshotting.writer import copy_snapshot
 from raft.engine.state import mark_restore_finished, mark_restore_started
 from raft.engine.validation import MAX_INDEX
-from raft.errors import RaftError, RestoreInProgressError, SnapshotError, StorageFailedError
+from raft.errors import (
+    NoThreadError,
+    RaftError,
+    RestoreInProgressError,
+    SnapshotError,
+    StorageFailedError,
+)
 from raft.metrics import timed
 from raft.runtime import Event
 from raft.types import SNAPSHOT_VERSION, LogType, SnapshotMeta
@@ -59,10 +66,12 @@ class _Restore:
     started_at: float
     label: str  # the release that the snapshot is stored for
     is_stored: bool = False  # True once the snapshot is fully stored; commands are then rejected
+    has_replaced_log: bool = False
     # Appends the entries that must directly follow the restored snapshot.
     append_followup_entries: Callable[[], None] = lambda: None
     # Set while the leader's FSM is loading the snapshot to check that it is usable.
     trial: TrialRestore | None = None
+    replaced: SnapshotMeta | None = None  # the snapshot of the whole log before the restore
 
 
 class UserRestores:
@@ -174,7 +183,7 @@ class UserRestores:
         return error
 
     def on_snapshot_stored(self, message: RestoreStored) -> bool:
-        """Load the stored snapshot into the leader's FSM, to check that it is usable.
+        """Reject further commands, and save the state that the stored snapshot will replace.
 
         Fail the restore instead if the snapshot could not be stored, or is no longer valid. Return
         False if the message does not belong to the current restore.
@@ -196,6 +205,23 @@ class UserRestores:
             self._fail_restore(current, refusal)
             return True
         current.meta, current.is_stored = meta, True
+        last = core.raft_log.last()
+
+        def save() -> None:
+            current.replaced = snapshot_whole_log(core, last, current.stopped)
+            core.inbox.post(LeaderCallback(self._term, partial(self._begin_test_load, current)))
+
+        try:
+            core.threads.spawn("restore", save)
+        except NoThreadError as no_thread:
+            self._fail_restore(current, self._remove_failed_snapshot(meta, no_thread))
+        return True
+
+    def _begin_test_load(self, current: _Restore) -> None:
+        """Load the stored snapshot into the leader's FSM, to check that it is usable."""
+        core, meta = self._core, current.meta
+        if current is not self._current:
+            return
         check, current.append_followup_entries = self._upgrades.plan_restore(
             current.message.meta.id
         )
@@ -209,7 +235,6 @@ class UserRestores:
 
         last = meta.last
         core.disk.submit("restore begins", lambda: mark_restore_started(core.stable, last), begin)
-        return True
 
     def _check_still_valid(self, meta: SnapshotMeta, label: str) -> RestoreInProgressError | None:
         """Return an error if membership changes or new entries have invalidated the snapshot."""
@@ -244,6 +269,8 @@ class UserRestores:
         """Tell the main thread whether the FSM could load the snapshot. Runs on the FSM thread."""
         if error is not None:
             error = self._remove_failed_snapshot(restore.meta, error)
+        else:
+            self._core.snapshotter.kept_states.keep_replaced(restore.replaced)
         self._core.inbox.post(
             LeaderCallback(self._term, partial(self._finish_test_load, restore, error))
         )
@@ -267,6 +294,7 @@ class UserRestores:
                 core.disk.submit("restore ended", lambda: mark_restore_finished(core.stable, last))
             self._fail_restore(current, error)
             return
+        current.has_replaced_log = True
         # Advance the FSM first, because entries that it has not applied are about to be deleted.
         core.fsm.accept_trial(trial)
         core.raft_log.set_snapshot_boundary(last)
@@ -312,5 +340,6 @@ class UserRestores:
         current.stopped.set()
         if current.trial is not None:
             self._core.fsm.restores.cancel_trial(current.trial)
+        if current.is_stored and not current.has_replaced_log:
             self._core.pending_restore.discard(current.meta)
         current.message.fail(error)

@@ -1,0 +1,106 @@
+"""The file that undoes a restore has every acknowledged write, or the command says otherwise."""
+
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raft.backup import open_backup, restore_backup
+from raft.ipc.backup_transfer import BackupTransfers
+from raft.ipc.restore_upload import RestoreUpload
+from tests.integration.cli.hosts import PATIENCE, Ledger
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+
+@pytest.fixture
+def during_upload(hosts, monkeypatch):
+    """Return a list of functions, each of which runs once before an upload ends."""
+    finish, actions = RestoreUpload.finish, [hosts.write]
+
+    def act_and_finish(upload):
+        while actions:
+            actions.pop(0)()
+        finish(upload)
+
+    monkeypatch.setattr(RestoreUpload, "finish", act_and_finish)
+    return actions
+
+
+def begin(hosts):
+    """Form a cluster without spurious elections, and write before and after a backup."""
+    timeouts = dict.fromkeys(("heartbeat_timeout", "election_timeout", "leader_lease_timeout"), 1.0)
+    hosts.config = replace(hosts.config, **timeouts)
+    hosts.form()
+    hosts.succeed("n1", "raft backup wrong.raft")
+    hosts.write()
+
+
+def rows(hosts):
+    return hosts.nodes[hosts.leader()].query(b"", PATIENCE)
+
+
+def fail(_):
+    raise ValueError("broken")
+
+
+@pytest.mark.usefixtures("during_upload", "unit_release")
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_the_undo_has_the_writes_that_arrive_during_the_upload(hosts, role):
+    begin(hosts)
+    host = hosts.leader() if role == "leader" else hosts.followers()[0]
+    hosts.acknowledged.append("x" * 200_000)  # several messages between servers
+    hosts.nodes[host].call(hosts.acknowledged[-1].encode(), PATIENCE)
+
+    report = json.loads(hosts.run(host, "raft restore wrong.raft --json")[1])
+    assert (rows(hosts), report["kept_may_lack_writes"]) == (["row 0"], False)
+
+    hosts.succeed(host, f"raft restore {report['kept']}")
+    assert rows(hosts) == hosts.acknowledged
+
+
+def test_the_leader_keeps_the_states_before_its_last_three_restores(hosts):
+    begin(hosts)
+    leader = hosts.leader()
+
+    for _ in range(4):
+        last = hosts.write()
+        restore_backup(hosts.nodes[leader], "wrong.raft")
+
+    kept = sorted(Path(leader).glob("before-switch/restore-*"))
+    assert len(kept) == 3
+    restore_backup(hosts.nodes[leader], kept[-1])
+    assert rows(hosts) == ["row 0", last]
+
+
+@pytest.mark.parametrize("obstacle", ["broken snapshot", "older leader"])
+def test_the_command_says_what_the_file_lacks(hosts, during_upload, monkeypatch, obstacle):
+    if obstacle == "older leader":
+        methods = BackupTransfers.methods
+        monkeypatch.setattr(
+            BackupTransfers,
+            "methods",
+            lambda self: {name: i for name, i in methods(self).items() if "replaced" not in name},
+        )
+    else:
+        during_upload.append(lambda: monkeypatch.setattr(Ledger, "snapshot", fail))
+    begin(hosts)
+
+    status, output = hosts.run(hosts.followers()[0], "raft restore wrong.raft --quiet")
+
+    assert (status, rows(hosts)) == (0, ["row 0"])
+    with open_backup(re.search(r"before-\S+\.raft", output)[0]) as (meta, _):
+        assert f"ends at entry {meta.index}, and lacks any writes" in output
+
+
+def test_a_state_that_cannot_be_saved_is_replaced_only_with_yes(hosts, monkeypatch):
+    begin(hosts)
+    monkeypatch.setattr(Ledger, "snapshot", fail)
+
+    assert "Add --yes" in hosts.run("n1", "raft restore wrong.raft")[1]
+    assert rows(hosts) == hosts.acknowledged
+
+    assert "was not saved" in hosts.succeed("n1", "raft restore wrong.raft --yes")
+    assert rows(hosts) == ["row 0"]
