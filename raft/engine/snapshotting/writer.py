@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from raft.engine.fsm.faults import safe_repr
 from raft.errors import SnapshotError
 from raft.interfaces import FSMSnapshot, SnapshotSink, SnapshotStore, WithRoom
 from raft.logs import get_logger
@@ -90,7 +91,7 @@ def persist(
         view.persist(held)
     except BaseException as error:
         reraise_if_thread_exit(error)
-        raise SnapshotError(f"failed to persist snapshot: {error!r}") from error
+        raise SnapshotError(f"failed to persist snapshot: {safe_repr(error)}") from error
     if held.is_cancelled:
         raise SnapshotError("failed to persist snapshot: the FSM cancelled it")
 
