@@ -19,7 +19,7 @@ from typing import Protocol
 
 from raft.errors import ConnectionLostError
 from raft.logs import get_logger
-from raft.runtime import THREADS, LazyThread, can_run_signal_handlers
+from raft.runtime import THREADS, LazyThread, can_run_signal_handlers, reraise_if_thread_exit
 from raft.transport.stream import SocketStream
 from raft.util.lockfree import drain
 
@@ -59,14 +59,21 @@ class Client(Protocol):
 class IOLoop:
     """A selector loop that serves each added client until its connection ends."""
 
-    def __init__(self, name: str, after_reads: Callable[[], float | None]) -> None:
+    def __init__(
+        self,
+        name: str,
+        after_reads: Callable[[], float | None],
+        on_failure: Callable[[BaseException], None] | None = None,
+    ) -> None:
         """Create the loop, whose thread starts with the first client.
 
         `after_reads` is called after each round of reads. It returns the longest time in seconds
-        until it must be called again, or None for no limit.
+        until it must be called again, or None for no limit. `on_failure` gets an exception that
+        ends the loop.
         """
         self.clients: dict[Client, None] = {}
         self._after_reads = after_reads
+        self._on_failure = on_failure
         self._thread = LazyThread(name, self._run)
         self._selector = selectors.DefaultSelector()
         # Wakes the I/O thread from select().
@@ -83,6 +90,7 @@ class IOLoop:
         # For each client whose socket is full: its deadline to resume reading, and the unsent
         # bytes. Ordered by deadline, earliest first.
         self.stalled_writes: dict[Client, tuple[float, memoryview]] = {}
+        self._failed: dict[Client, Exception | None] = {}  # clients to which sending has failed
         self._is_closed = False
 
     # ---- called from any thread ----
@@ -144,7 +152,10 @@ class IOLoop:
     def _run(self) -> None:
         try:
             self._serve(memoryview(bytearray(_READ_BUFFER_BYTES)))
-        except Exception:  # noqa: BLE001 - top of the thread, so log any failure
+        except BaseException as error:  # noqa: BLE001 - top of the thread, so report any failure
+            reraise_if_thread_exit(error)
+            if self._on_failure is not None:
+                self._on_failure(error)
             _log.exception("endpoint I/O loop failed, no longer serving clients")
         finally:
             self._is_closed = True
@@ -170,10 +181,12 @@ class IOLoop:
                 if events & EVENT_READ:
                     self._receive(key.data, piece)
             for client in drain(self._new_clients):
-                with suppress(ValueError):  # the socket is already closed
+                try:
                     self._selector.register(client.stream.sock, EVENT_READ, client)
                     if client.pidfd() >= 0:
                         self._selector.register(client.pidfd(), EVENT_READ, client)
+                except (ValueError, OSError):  # the socket is closed, or the selector is full
+                    self._disconnect(client, None)
                 self._receive(client, piece)  # data may have arrived with the handshake
             seconds = self._after_reads()
             for client in dict.fromkeys(drain(self._ready)):
@@ -183,6 +196,8 @@ class IOLoop:
     def _wait(self, seconds: float | None) -> list[tuple[selectors.SelectorKey, int]]:
         """Drop clients that have stopped reading, then wait up to `seconds` for socket events."""
         self._needs_wakeup.append(True)  # set before checking the queues, so no wake-up is lost
+        while self._failed:
+            self._disconnect(*self._failed.popitem())
         while self.stalled_writes:
             client, (until, _) = next(iter(self.stalled_writes.items()))
             left = until - THREADS.monotonic()
@@ -218,7 +233,7 @@ class IOLoop:
 
     def _send(self, client: Client) -> None:
         """Write as much of a client's pending output as its socket accepts without blocking."""
-        if client not in self.clients:
+        if client not in self.clients or client in self._failed:
             return
         _, rest = self.stalled_writes.get(client, (0.0, memoryview(b"")))
         try:
@@ -227,11 +242,10 @@ class IOLoop:
                 rest = rest[sent:]
                 if rest:
                     break
-        except OSError:
-            self._disconnect(client, None)  # the client has disconnected
-            return
         except Exception as error:  # noqa: BLE001 - close only this connection
-            self._disconnect(client, error)
+            # Leave that to the I/O thread, whose select() may fail if another closes a socket.
+            self._failed[client] = None if isinstance(error, OSError) else error
+            self._wake()
             return
         if bool(rest) != (client in self.stalled_writes):
             wanted = EVENT_READ | (EVENT_WRITE if rest else 0)

@@ -46,6 +46,7 @@ class NodeInternals(Protocol):
     log_store: LogStore  # the endpoint must not write to it
     snapshots: SnapshotStore
     fsm_layers: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps
+    failed_endpoints: dict[str, str]  # the error by address; any of them makes the node not ready
     # Handles admin requests forwarded by other servers. Set by an endpoint; must not block.
     admin_request_handler: Callable[[RPC, bool], None] | None
 

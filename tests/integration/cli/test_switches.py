@@ -76,7 +76,7 @@ def test_a_state_that_cannot_be_kept_is_reported_and_stops_nothing(hosts):
     form(hosts, 1)
     deploy(hosts, "b")
 
-    hosts.read("n1", "could not keep the state from before the last switch")
+    hosts.read("n1", "could not keep the state from before a switch or restore")
     assert rows_of(hosts) == [hosts.acknowledged]
 
 
