@@ -3,6 +3,9 @@
 If a majority is wiped and bootstrapped again, it looks like a new cluster to itself. So a candidate
 whose log has only the bootstrap entry does not win while a voter refuses it. In a cluster that is
 really new, such a voter either grants a later request, or has a longer log and can be elected.
+
+Likewise, two survivors may be recovered with different logs, and an empty third would elect the
+older one. So in the first election after a recovery, a refusal for a longer log counts too.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from raft.engine.inbox_messages import VoteReceived
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.membership.configurations import Membership
 from raft.runtime import Deadline
-from raft.types import ServerID
+from raft.types import EntryID, ServerID
 
 # Released servers give their reasons only as text, so `request_vote.py` must keep this wording.
 _LONGER_LOG = "log ends earlier than ours"
@@ -35,13 +38,24 @@ def _shows_data(vote: VoteReceived) -> bool:
 class FirstElection:
     """The refusals that an empty server has received. Main thread only, except for `describe`."""
 
-    def __init__(self, context: NodeContext, raft_log: RaftLog, membership: Membership) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        raft_log: RaftLog,
+        membership: Membership,
+        recovered: EntryID | None,
+    ) -> None:
+        """`recovered` is the last entry of this server's latest recovery, if it has had one."""
+        self._recovered = recovered
         self._context, self._raft_log, self._membership = context, raft_log, membership
         self._refusals: dict[ServerID, VoteReceived] = {}
         self._deadline: Deadline | None = None  # of the wait for silent voters
 
     def is_pending(self) -> bool:
-        """Return True if this server has nothing but its bootstrap entry."""
+        """Return True if this server has only its bootstrap entry, or only its recovered state."""
+        return self._is_empty() or self._raft_log.last() == self._recovered
+
+    def _is_empty(self) -> bool:
         return self._raft_log.last_index() == 1
 
     def record(self, vote: VoteReceived) -> None:
@@ -50,7 +64,11 @@ class FirstElection:
         if not self.is_pending() or not self._membership.latest.has_vote(voter):
             return
         earlier = self._refusals.get(voter)
-        if vote.header is None and not vote.is_foreign:
+        if not self._is_empty():
+            self._refusals.pop(voter, None)
+            if vote.reason.startswith(_LONGER_LOG):
+                self._refusals[voter] = vote
+        elif vote.header is None and not vote.is_foreign:
             # A proof outlasts the connection, because a survivor must stop for its recovery.
             if earlier is not None and not _proves_other_history(earlier):
                 del self._refusals[voter]

@@ -12,8 +12,9 @@ from raft.messages import (
     RequestVoteRequest,
     RequestVoteResponse,
 )
-from raft.testing.script import DEADLINE, ScriptedNode, entries, header
+from raft.testing.script import DEADLINE, ScriptedNode, entries, header, servers
 from raft.types import RaftState
+from tests.unit.engine.test_recovery import Site
 from tests.unit.roles.test_candidate import answers, requests
 
 # Released servers send exactly these texts.
@@ -134,3 +135,15 @@ def test_a_candidate_with_data_needs_only_a_majority():
     node.play(Candidate, says(node, "n3", SHORTER), says(node, "n2", True))
 
     assert has_won(node)
+
+
+@pytest.mark.parametrize(("result", "wins"), [(SHORTER, False), (RECOVERED, True), (DOWN, True)])
+def test_an_empty_voter_does_not_elect_the_older_of_two_recovered_servers(result, wins):
+    """A member that was not recovered has another cluster id, and must not block the others."""
+    site = Site()
+    site.recover(servers("n1", "n2", "n3"))
+    node = site.node()
+
+    node.play(Candidate, *round_with(node, result))
+
+    assert has_won(node) == wins
