@@ -209,6 +209,7 @@ def describe_lost_writes(core: Core) -> Iterator[str]:
         yield (
             f"{lost} {own} saved them in {', '.join(files[:_MAX_FILES_NAMED])}{more}. Repeat the"
             " writes that you need, and then move the file out of that folder (`raft help backup`)."
+            " If it lacks some, they were only in a snapshot, as after a recovery: keep the folder."
         )
     if history.save_error:
         yield (

@@ -10,6 +10,7 @@ import pytest
 import raft
 from examples.kv.tour import free_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
+from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import PATIENCE, Ledger
 
 
@@ -87,3 +88,17 @@ def test_a_bad_variable_is_refused_before_the_folder_is_created(monkeypatch, nam
         raft.embed()
 
     assert not os.path.exists("n1")
+
+
+def test_a_removed_leader_tells_its_web_server_why_it_has_stopped(hosts):
+    with raft.embed() as node:
+        node.call(b"paid", PATIENCE)
+        hosts.members["n2"] = free_address()
+        hosts.start("n2", heartbeat_timeout=1.0, election_timeout=1.0)
+        node.add_voter("n2", hosts.members["n2"], catch_up=True).result(PATIENCE)
+
+        node.remove_server("n1").result(PATIENCE)
+
+        wait_for(lambda: node.state() is raft.RaftState.SHUTDOWN, PATIENCE)
+        with pytest.raises(raft.RaftShutdownError, match="removed as the leader"):
+            node.apply(b"refused").result(PATIENCE)
