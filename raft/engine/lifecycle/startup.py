@@ -11,6 +11,7 @@ from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import save_incarnation
 from raft.engine.fsm.application_locks import holds_lock
 from raft.engine.fsm.faults import halted_at, record_halt, safe_repr
+from raft.engine.fsm.releases import parse_release_entry
 from raft.engine.fsm.resuming import PersistentState
 from raft.engine.fsm.thread import (
     Caller,
@@ -118,6 +119,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     if lost is not None and core.raft_log.durable_index() == NO_INDEX:
         _handle_lost_snapshot(core, lost)
     _check_state_on_disk(core)
+    _restore_if_still_sealed(core, with_callers_context(call), meta)
     core.corruption.clear_if_repaired()
     save_incarnation(core.stable, core.header.incarnation)
     load_legacy_limit(core.features.sessions, core.stable, core.snapshots, core.raft_log.last())
@@ -139,6 +141,20 @@ def _check_state_on_disk(core: Core) -> None:
     """Raise `StateMismatchError` if the state of a `PersistentFSM` was not built from the log."""
     if core.fsm.persistent is not None and core.fsm.restores.failure is None:
         core.fsm.persistent.check_log(core.raft_log, read_former_log_end(core.stable))
+
+
+def _restore_if_still_sealed(core: Core, call: Caller, meta: SnapshotMeta | None) -> None:
+    """Restore a sealed snapshot over a later state on disk, unless a release has opened between.
+
+    Membership changes advance the position of sealed state. This must follow the checks of the log
+    and the state, because a state that fails them may be the only copy of its data.
+    """
+    persistent, log = core.fsm.persistent, core.raft_log
+    if not (meta and persistent and persistent.skip_upto and core.features.release.is_inherited):
+        return
+    passed = range(meta.index + 1, min(persistent.skip_upto, log.last_index()) + 1)
+    if not any(parse_release_entry(log.entries(index, 1, 1)[0]) for index in passed):
+        restore_newest([meta], partial(_replace_state, core, call, persistent), core.log_store)
 
 
 def _check_sole_voter_version(core: Core) -> None:
@@ -313,6 +329,12 @@ def _start_persistent_machine(
         # Sealed state on disk may be from another release, whose `restore` may have converted it.
         if not (core.features.release.is_inherited and persistent.skip_upto == meta.index):
             return
+    _replace_state(core, call, persistent, meta)
+
+
+def _replace_state(
+    core: Core, call: Caller, persistent: PersistentState, meta: SnapshotMeta
+) -> None:
     mark_restore_started(core.stable, meta.last)
     persistent.before_restore()  # if this restore fails, an older snapshot must be restored too
     _start_from(core, call, meta, read=True)
