@@ -2,7 +2,7 @@
 
 The leader rejects new entries during a transfer, so that the target can catch up. If the target
 does not take over within twice `election_timeout`, plus the time for a few disk writes, the leader
-resumes normal operation.
+resumes normal operation. It does not wait that long for a target that accepts no connection.
 """
 
 from __future__ import annotations
@@ -94,6 +94,7 @@ class _Transfer:
     message: TransferLeadership
     target: Server
     last_index: int  # the target must replicate the log up to this index
+    started_at: float
     deadline: float
     phase: _Phase = _Phase.CATCHING_UP
 
@@ -144,8 +145,8 @@ class LeadershipTransfers:
             raise LeadershipTransferError(
                 f"{target.id} has lost data and cannot be elected: remove it and add it again"
             )
-        last_index = core.raft_log.last_index()
-        self._current = _Transfer(message, target, last_index, self._phase_deadline())
+        last_index, now = core.raft_log.last_index(), core.runtime.monotonic()
+        self._current = _Transfer(message, target, last_index, now, self._phase_deadline())
         self._commitment.watch(target.id, last_index)
         self._peers.kick()
         core.state.record_event(f"{core.local_id} hands leadership to {target.id}")
@@ -261,10 +262,12 @@ class LeadershipTransfers:
             transfer.deadline = self._phase_deadline()
 
     def on_tick(self, now: float) -> None:
-        """Fail the transfer if the target has not taken over by the deadline."""
+        """Fail the transfer if the target is down, or has not taken over by the deadline."""
         current = self._current
         if current is not None and now >= current.deadline:
             self._fail(current, f"leadership transfer timeout: {current.phase.value}")
+        elif current is not None and self._peers.is_down(current.target.id, current.started_at):
+            self._fail(current, f"{current.target.id} accepts no connection, so it cannot lead")
 
     def transfer_to(self, peer: Peer, reason: str) -> None:
         """Start a transfer to `peer` on the leader's own initiative, and log `reason`."""
