@@ -175,3 +175,15 @@ def test_it_steps_down_when_its_state_machine_has_recovered():
     harness.runtime.advance(0.03)
 
     assert not harness.is_leading()
+
+
+def test_a_leader_that_meets_the_opening_of_another_release_names_a_successor():
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.lagging = {"n2"}
+    harness.runtime.advance(0.03)
+
+    harness.core.fsm.restores.failure = error = OtherReleaseError("another release")
+    harness.core.inbox.post(FSMRestoreFailed(error))
+    harness.runtime.run()
+
+    assert (harness.is_leading(), asked(harness)) == (False, ["n3"])

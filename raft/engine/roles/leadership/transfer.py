@@ -194,7 +194,7 @@ class LeadershipTransfers:
     def name_successor(self, then: Callable[[], None]) -> None:
         """Send TimeoutNow to the best voter in the background, and call `then` afterwards.
 
-        This is for a leader that has lost its vote and stepped down. If it fails, an ordinary
+        This is for a leader that has stepped down, because it cannot lead. If it fails, an ordinary
         election follows.
         """
         core = self._core

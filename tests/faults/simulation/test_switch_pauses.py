@@ -1,0 +1,107 @@
+"""Kill one host at each stage of a switch, and measure the pause of writes in virtual time.
+
+n1 and n2 get the new release, so n3 leads the switch. `pytest -s` prints the pauses.
+"""
+
+from itertools import count
+
+import pytest
+
+from raft.engine.fsm.releases import SEALED
+from raft.testing.simulation.cluster import SimCluster
+from raft.testing.simulation.machine import Program
+from raft.testing.simulation.runtime import Scheduler
+from raft.types import RaftState
+
+OLD, NEW = Program(code=1, release="r1"), Program(code=2, release="r2")
+SEEDS = range(3)
+
+
+def has_state(core):
+    return core.release_report().state == "sealed"
+
+
+# Each stage begins when its condition first holds for the old host and the new ones.
+STAGES = {
+    "sealing": lambda old, _: old.leadership and "switching" in old.leadership.write_obstacle,
+    "saving": lambda old, _: old.features.release.label == SEALED,
+    "sending": lambda old, _: has_state(old) and not old.snapshotter.is_busy(),
+    "restoring": lambda old, new: has_state(old) and any(i.fsm.restores.requested for i in new),
+    "one restored": lambda _, new: any(map(has_state, new)),
+    "both restored": lambda _, new: all(map(has_state, new)),
+    "handover": lambda old, _: old.leadership and old.leadership.transfers.target(),
+    "election": lambda _, new: any(i.state.role is RaftState.CANDIDATE for i in new),
+    "opening": lambda _, new: any(i.leadership for i in new),
+    "open": lambda _, new: any(i.release_report().state == "active" for i in new),
+}
+ONLY_COPY = {("sealing", "n3"), ("saving", "n3"), ("sending", "n3")}
+CASES = [(s, host) for s in STAGES for host in ("n1", "n2", "n3") if (s, host) not in ONLY_COPY]
+
+
+class Switch:
+    """Three hosts with the default timeouts."""
+
+    def __init__(self, seed):
+        self.scheduler = Scheduler(seed)
+        self.cluster = SimCluster(self.scheduler, lambda _: None)
+        self.hosts = [self.cluster.add() for _ in range(3)]
+        self.cluster.bootstrap(self.hosts)
+        self.cluster.choose_program = lambda host: NEW if host.incarnation > 1 else OLD
+        self.numbers = count()
+
+    def write(self, host):
+        def call(node):
+            return node.call(b"%d" % next(self.numbers), 60)
+
+        self.cluster.wait_for(lambda: isinstance(host.call(call, 60)[1], int), 60, "a write")
+
+    def kill(self, host):
+        host.crash(is_power_failure=False)
+        for transport in self.cluster.network.hosts.values():
+            transport.reset_pipelines_to(host.address)
+
+    def begin(self):
+        n1, n2, n3 = self.hosts
+        self.cluster.revive()
+        for host in n1, n2:
+            self.write(host)
+            self.scheduler.sleep(0.5)  # until the leader knows that this stop needs no seal
+            host.call(lambda node: node.shutdown().result(), 60)
+            self.kill(host)
+            self.write(n3)
+            host.start()
+            host.fsm.delay = 0.05
+
+    def measure(self, stage, victim):
+        """Return the election timeouts from a kill until each survivor has completed a write."""
+        self.begin()
+        *new, old = (host.node._core for host in self.hosts)
+
+        def on_step(process):
+            self.cluster.check(process)
+            if STAGES[stage](old, new):
+                self.scheduler.on_step = self.cluster.check
+                self.kill(self.cluster.servers[victim])
+                self.killed_at = self.scheduler.now
+
+        self.scheduler.on_step = on_step
+        self.cluster.wait_for(lambda: len(self.cluster.live_servers()) == 2, 10, stage)
+        for host in self.cluster.live_servers():
+            self.write(host)
+        return (self.scheduler.now - self.killed_at) / old.config.election_timeout
+
+
+def pause_after_kill(stage, victim, seed):
+    switch, pauses = Switch(seed), []
+    switch.scheduler.run(lambda: pauses.append(switch.measure(stage, victim)))
+    return pauses[0]
+
+
+@pytest.mark.parametrize(("stage", "victim"), CASES)
+def test_writes_resume_within_two_election_timeouts_of_a_kill(stage, victim, monkeypatch):
+    monkeypatch.setattr("raft.testing.simulation.runtime._STALL_PROBABILITY", 0.0)
+
+    longest = max(pause_after_kill(stage, victim, seed) for seed in SEEDS)
+
+    print(f"{stage}, {victim} killed: {longest:.2f} election timeouts")
+    assert longest < 2
