@@ -184,7 +184,7 @@ class ClusterView:
         """Return the label of a server's most serious problem, or "" if none is known."""
         if is_silent or (not self.leader and is_unreachable(peer.last_error)):
             return "unreachable"
-        if server.suffrage is ServerSuffrage.VOTER and peer.counts is False:
+        if server.suffrage is not ServerSuffrage.NONVOTER and peer.counts is False:
             return "excluded from quorum"
         if server.id in self.health.get("diverged", ()):
             return "diverged"

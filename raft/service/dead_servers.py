@@ -59,11 +59,14 @@ def remove_dead_server(node: Raft, after: float) -> ServerID:
 def _longest_unreachable(node: Raft, after: float) -> ServerID:
     peers = node.peers()
     voters = 1 + sum(peer.suffrage is ServerSuffrage.VOTER for peer in peers)
+    may_remove = {
+        ServerSuffrage.VOTER: voters > MIN_VOTERS,
+        ServerSuffrage.STAGING: voters >= MIN_VOTERS,  # a voter that is being readmitted
+        ServerSuffrage.NONVOTER: True,
+    }
     silent = [
         (peer.last_contact, peer.id)
         for peer in peers
-        if peer.last_contact is not None
-        and peer.last_contact > after
-        and (peer.suffrage is not ServerSuffrage.VOTER or voters > MIN_VOTERS)
+        if peer.last_contact is not None and peer.last_contact > after and may_remove[peer.suffrage]
     ]
     return max(silent)[1] if silent else ""

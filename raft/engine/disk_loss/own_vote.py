@@ -13,6 +13,11 @@ def is_staging(configuration: Configuration, server_id: ServerID) -> bool:
     return server is not None and server.suffrage is ServerSuffrage.STAGING
 
 
+def intended_voters(configuration: Configuration) -> list[ServerID]:
+    """Return the voters and the staging servers, which are voters for everything but the quorum."""
+    return [i.id for i in configuration.servers if i.suffrage is not ServerSuffrage.NONVOTER]
+
+
 def _awaits_promotion(core: Core, latest: Configuration) -> bool:
     """Return True if a leader has demoted this server in order to readmit it."""
     known, own = core.incarnations, core.local_id

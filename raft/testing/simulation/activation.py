@@ -129,7 +129,7 @@ class ActivationTrials(ClientTrials):
         """Roll out a version amid crashes and rollbacks, and use it while a minority is down.
 
         The command must succeed if every voter ran the version when it was last up, and must be
-        rejected otherwise. A wiped voter that is down blocks it too, until its readmission begins.
+        rejected otherwise.
         """
         if not self._deployed.shared or not (members := self._settle()):
             return False
@@ -138,9 +138,7 @@ class ActivationTrials(ClientTrials):
         for _ in range(1 + self._scheduler.pick(_MAX_ROUNDS)):
             running = self._restart_some(voters, old, new)
         blockers = [server for server in voters if server.program.shared != new.shared]
-        before_wipe = self._configuration_index()
-        wiped = None if blockers else self._wipe_one(voters, running)
-        if wiped is not None:
+        if not blockers and (wiped := self._wipe_one(voters, running)):
             blockers = [] if wiped.is_up() else [wiped]
             running = [server for server in running if server is not wiped]
         if senders := [server for server in running if server.program.shared == new.shared]:
@@ -149,18 +147,11 @@ class ActivationTrials(ClientTrials):
                 down = ", ".join(server.id for server in voters if server not in running)
                 what = f"version {new.shared}, which all voters have reported (down: {down})"
                 self._cluster.wait_for(partial(self._use_features, sender), RECOVERY_TIMEOUT, what)
-            elif self._use_features(sender) and (
-                wiped is None or self._configuration_index() == before_wipe
-            ):
+            elif self._use_features(sender):
                 raise SimulationError(f"version {new.shared} was activated without {blockers[0]}")
         self._deploy(new)
         self._repair()
         return True
-
-    def _configuration_index(self) -> int:
-        """Return the index of the latest membership change, such as a readmission's demotion."""
-        nodes = [server.node for server in self._cluster.live_servers()]
-        return max(node.get_configuration().index() for node in nodes if node is not None)
 
     def _restart_some(self, voters: list[SimServer], old: Program, new: Program) -> list[SimServer]:
         """Crash a minority, restart some of the others, and return those others once they serve."""
@@ -195,4 +186,7 @@ class ActivationTrials(ClientTrials):
         if self._scheduler.pick(2):
             victim.crash()
             self._scheduler.sleep(_REPORT_SECONDS)  # until the leader knows that it is silent
+            node = cluster.wait_for(cluster.leader, RECOVERY_TIMEOUT, "a leader").node
+            if any(peer.id == victim.id and peer.counts for peer in node.peers()):
+                victim.start()  # the crash came after its promotion, too late to block anything
         return victim

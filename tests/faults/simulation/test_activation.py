@@ -14,7 +14,7 @@ def quick(config):
     config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = TIMEOUT
 
 
-def test_a_wiped_voter_need_not_block_a_version_once_its_readmission_has_begun():
+def test_a_wiped_voter_still_blocks_a_version_once_its_readmission_has_begun():
     def story(cluster, _):
         cluster.oracle.is_exactly_once = True  # the shared parts need sessions
         cluster.session_lifetime = 600.0
@@ -32,8 +32,10 @@ def test_a_wiped_voter_need_not_block_a_version_once_its_readmission_has_begun()
             leader = cluster.leader()
             victim = next(each for each in voters if each is not leader)
             victim.restart_with_data_loss()
-            cluster.wait_for(lambda: leader.node.get_configuration().index() > 1, 60, "a demotion")
+            while leader.node.get_configuration().index() == 1:
+                cluster.scheduler.sleep(0.001)  # the promotion follows within milliseconds
             victim.crash()
+            cluster.scheduler.sleep(2 * TIMEOUT)
             wiped.append(victim)
             return victim
 

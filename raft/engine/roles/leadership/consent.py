@@ -10,6 +10,7 @@ consent, and the leader activates a feature only under these conditions:
    (`engine/membership/feature_records.py`).
 
 A voter that has lost its data is no part of the majority, and consents only while it responds.
+That also holds while it is being readmitted, as a staging server.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections.abc import Callable
 
 from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import IncarnationVerdict
+from raft.engine.disk_loss.own_vote import intended_voters, is_staging
 from raft.engine.fsm.versions import Versions, advertised_versions
 from raft.engine.inbox_messages import PeerFeaturesSeen
 from raft.engine.roles.leadership.peers import Peers
@@ -97,7 +99,7 @@ class Consent:
             if header is not None and (lacking := _missing_feature(header, needed)):
                 return f"{server_id} has not said that it knows {lacking}: {_UPGRADE_ADVICE}"
         absent = self._absent(headers)
-        if 2 * len(absent) >= len(headers):
+        if len(headers) - len(absent) < self._core.membership.latest.quorum():
             return _describe_no_majority(absent, needed)
         if needed.shared > 1:
             for server_id, header in headers.items():
@@ -147,6 +149,7 @@ class Consent:
             for i, header in self.voter_headers().items()
         }
         absent = self._absent(headers)
+        has_majority = len(headers) - len(absent) >= core.membership.latest.quorum()
         records = {i: core.feature_records.get(i) for i in absent}
 
         def check() -> str:
@@ -154,7 +157,7 @@ class Consent:
                 if header is not None and (lacking := features.missing_on_peer(header)):
                     return f"{server_id} lacks {lacking}: {_UPGRADE_ADVICE}"
             needed = features.in_use().newer_than(before)
-            if any(needed) and 2 * len(absent) >= len(headers):
+            if any(needed) and not has_majority:
                 return _describe_no_majority(absent, needed)
             for server_id, record in records.items():
                 if record.incarnation and max(1, record.shared) < needed.shared:
@@ -170,10 +173,10 @@ class Consent:
         return [i for i, h in headers.items() if not h or self._has_lost_data(i, h.incarnation)]
 
     def voter_headers(self) -> dict[ServerID, RPCHeader | None]:
-        """Return the latest header of each voter, or None for a voter that is unreachable."""
+        """Return the latest header of each voter and staging server, or None if unreachable."""
         core = self._core
         said = {core.local_id: core.header, **self._peers.reachable_headers()}
-        return {voter.id: said.get(voter.id) for voter in core.membership.latest.voters()}
+        return {i: said.get(i) for i in intended_voters(core.membership.latest)}
 
     def _header_before_interruption(self, server_id: ServerID) -> RPCHeader | None:
         """Return an unreachable voter's last header, if that is less than a heartbeat timeout old.
@@ -189,5 +192,7 @@ class Consent:
     def _has_lost_data(self, server_id: ServerID, incarnation: str) -> bool:
         if server_id == self._core.local_id:
             return False
+        if is_staging(self._core.membership.latest, server_id):
+            return True
         verdict = self._core.incarnations.verdict(server_id, incarnation)
         return verdict is IncarnationVerdict.ANOTHER or server_id in self._peers.voters.excluded

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 
 from raft.encoding.sql_control import PAUSING_RULES, Action, Report, SQLControl
 from raft.engine.core import Core
+from raft.engine.disk_loss.own_vote import intended_voters
 from raft.engine.fsm import releases
 from raft.engine.roles.leadership.peers import Peers
 from raft.messages import RPCHeader
@@ -44,7 +45,7 @@ class SQLAborts:
         reports = {p.id: Report.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
         reports[core.local_id], self.finding = own, ""
         if rules < PAUSING_RULES:  # no server waits, so all voters must be stuck
-            voters = {each.id for each in core.membership.latest.voters()}
+            voters = set(intended_voters(core.membership.latest))
             stuck = {i for i, each in reports.items() if each.stuck == own.stuck > self._decided}
             if rules and voters <= stuck & self._peers.counting_servers():
                 self._decide(Action.ABORT, own.stuck)

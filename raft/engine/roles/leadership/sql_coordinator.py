@@ -191,8 +191,10 @@ class SQLCoordinator:
         """Return True once the state is current, and each voter has responded or failed to."""
         if not self._is_empty():
             return True
-        responding = [each for each in headers.values() if each is not None]
-        is_heard = 2 * len(responding) > len(headers) and all(i.id or i.address for i in responding)
+        members = self._core.membership.latest
+        responding = {i: each for i, each in headers.items() if each is not None}
+        has_majority = sum(map(members.has_vote, responding)) >= members.quorum()
+        is_heard = has_majority and all(each.id or each.address for each in responding.values())
         return is_heard and self._core.state.applied_index >= self._start_index
 
     def _update_budget(self, reports: list[Report]) -> None:

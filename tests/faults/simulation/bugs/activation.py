@@ -10,7 +10,11 @@ BUGS = (
         "silence is consent",
         "one upgraded leader paused for a second, and both other servers stopped applying",
         (
-            Change("Consent.find_objection", "if 2 * len(absent) >= len(headers):", "if False:"),
+            Change(
+                "Consent.find_objection",
+                "if len(headers) - len(absent) < self._core.membership.latest.quorum():",
+                "if False:",
+            ),
             Change("Consent.find_objection", " or self._header_before_interruption(server_id)", ""),
         ),
         caught_by="tests/unit/roles/test_consent.py::test_a_leader_that_hears_no_majority_activates_nothing",
