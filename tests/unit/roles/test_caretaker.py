@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.fsm.releases import OtherReleaseError
+from raft.engine.fsm.releases import SEALED, OtherReleaseError
 from raft.engine.inbox_messages import FSMRestoreFailed
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
@@ -187,3 +187,16 @@ def test_a_leader_that_meets_the_opening_of_another_release_names_a_successor():
     harness.runtime.run()
 
     assert (harness.is_leading(), asked(harness)) == (False, ["n3"])
+
+
+@pytest.mark.parametrize("has_pre_vote", [True, False])
+@pytest.mark.parametrize("state", ["active", "sealed", "standby"])
+def test_the_election_timer_is_short_in_a_switch_if_a_pre_vote_settles_ties(state, has_pre_vote):
+    node = ScriptedNode(config={"pre_vote_disabled": not has_pre_vote})
+    node.runtime.random = lambda: 0.9
+    node.core.features.release.label = SEALED if state == "sealed" else "a"
+    node.core.fsm.restores.failure = OtherReleaseError("b") if state == "standby" else None
+
+    seconds = node.start(Follower).deadline - node.runtime.now
+
+    assert (seconds < 0.11) == (has_pre_vote and state != "active")
