@@ -21,6 +21,7 @@ from raft.engine.replication import heartbeat
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Request, TimeoutNowRequest
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.fault_limits import (
+    can_elect_leader,
     can_tolerate_loss_of,
     possible_configurations,
     would_detect_disk_loss,
@@ -28,12 +29,15 @@ from raft.testing.simulation.fault_limits import (
 from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.runtime import SimRuntime
+from raft.testing.simulation.runtime import SimRuntime, SimulationError
 from raft.testing.simulation.transport import SimTransport
 from raft.types import ServerID
 
 STAGES = ("standby", "sealing", "sealed", "transfer", "handover", "opening")
 _RECOVERY_SECONDS = 20.0  # allows for a switch that is given up
+# Election timeouts for service after a kill. A leader that awaits the dead host takes 30.
+_KILL_TIMEOUTS = 15
+_SEAL_POLL_INTERVAL = 0.005  # seconds
 _STOP_SECONDS = 60.0
 _MAX_FAULT_SECONDS = 1.5
 _MAX_FSM_DELAY = 0.1  # seconds per call of a slow state machine
@@ -59,7 +63,12 @@ class ReleaseTrials(FaultGroup):
         self._advice = "", 0.0  # the code that a message names, and since when
         self.write: Callable[[SimServer], bool] = bool  # returns True if it was acknowledged
         self.counts = dict.fromkeys([*STAGES, "adoption", "turning_off", "rollback", "advice"], 0)
-        self.weighted_faults = [(5, self.roll_out), (2, self.stop_all), (1, self.install_and_crash)]
+        self.weighted_faults = [
+            (5, self.roll_out),
+            (2, self.stop_all),
+            (1, self.install_and_crash),
+            (2, self.kill_in_switch),
+        ]
         cluster.has_persistent_fsms = self._scheduler.pick(4) == 0
         self._has_long_logs = self._scheduler.pick(2) > 0
         cluster.choose_program = self._choose_program
@@ -108,6 +117,35 @@ class ReleaseTrials(FaultGroup):
         for server in servers:
             self._install(server, self._target)
         self._finish()
+
+    def kill_in_switch(self) -> None:
+        """Upgrade a bare majority, kill one of it at the seal, and expect service without that."""
+        servers, self._stage = self._begin(), ""
+        voters = [server for server in servers if server in self._voters()]
+        upgraded = voters[: len(voters) // 2 + 1]
+        for server in upgraded:
+            self._expect(self._serves, f"service before {server} restarts")
+            self._stop(server)
+            self._install(server, self._target)
+        victim = self._rng.choice(upgraded)
+        left = [server for server in voters if server is not victim and server.is_up()]
+        if self._await_seal(voters[-1]) and can_elect_leader(self._cluster, left):
+            victim.crash()
+            began, limit = self._scheduler.now, _KILL_TIMEOUTS * victim.config.election_timeout
+            what = f"service without {victim}"
+            self._cluster.wait_for(partial(self._serves, left[-1]), limit, what)
+            if (pause := self._scheduler.now - began) > limit:  # a held write succeeds late
+                raise SimulationError(f"waited {pause:g} s for {what}")
+        self._finish()
+
+    def _await_seal(self, server: SimServer) -> bool:
+        """Return True once the state of `server` is sealed, or False if that takes too long."""
+        until = self._scheduler.now + _MAX_FAULT_SECONDS
+        while server.node is not None and self._scheduler.now < until:
+            if server.node._core.release_report().state == "sealed":
+                return True
+            self._scheduler.sleep(_SEAL_POLL_INTERVAL)
+        return False
 
     def _begin(self) -> list[SimServer]:
         """Choose the next release and the stage of its fault. Return the hosts in random order."""

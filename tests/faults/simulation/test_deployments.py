@@ -2,8 +2,9 @@
 
 import pytest
 
-from raft.testing.simulation.releases import STAGES
-from raft.testing.simulation.scenario import run_seed
+from raft.engine.roles.leadership.peers import Peers
+from raft.testing.simulation.releases import STAGES, ReleaseTrials
+from raft.testing.simulation.scenario import SeedFailedError, run_seed
 
 pytestmark = pytest.mark.slow
 
@@ -17,3 +18,15 @@ def test_runs_about_releases_reach_every_stage_and_kind_of_deployment():
             break
 
     assert not missing
+
+
+def test_a_switch_that_waits_for_a_dead_host_fails_the_run(monkeypatch):
+    monkeypatch.setattr(Peers, "is_down", lambda *_: False)
+    monkeypatch.setattr(ReleaseTrials, "roll_out", ReleaseTrials.kill_in_switch)
+
+    def run_seeds():
+        for seed in range(20):
+            run_seed(seed, seconds=3.0, about="releases")
+
+    with pytest.raises(SeedFailedError, match="for service without"):
+        run_seeds()
