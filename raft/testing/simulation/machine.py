@@ -108,6 +108,7 @@ class MarkedFSM(RecordingFSM):
         self.code = 0  # see `Program.code`
         self.convert: Conversion = lambda _code, logs: logs
         self.padding_bytes = 0  # bytes of padding added to each snapshot
+        self.errors: dict[str, Exception] = {}  # what "snapshot" and "persist" raise
         self.delay = 0.0  # seconds per apply, snapshot and restore; infinity makes them hang
         self.sleep: Callable[[float], None] = lambda _: None
 
@@ -159,7 +160,11 @@ class MarkedFSM(RecordingFSM):
     def snapshot(self) -> FSMSnapshot:
         """Return a snapshot of the current state."""
         self._sleep_for_delay()
-        return MarkedSnapshot(self.mark, list(self._logs), self.padding_bytes)
+        if error := self.errors.get("snapshot"):
+            raise error
+        snapshot = MarkedSnapshot(self.mark, list(self._logs), self.padding_bytes)
+        snapshot.error = self.errors.get("persist")
+        return snapshot
 
     def restore(self, reader: SnapshotReader) -> None:
         """Replace the state with a snapshot, or simulate a failure partway through."""
@@ -283,6 +288,7 @@ class MarkedSnapshot:
     """A point-in-time snapshot of a `MarkedFSM`."""
 
     def __init__(self, mark: bytes, logs: list[Log], padding_bytes: int = 0) -> None:
+        self.error: Exception | None = None  # raised in the middle of `persist`
         self._mark = mark
         self._padding_bytes = padding_bytes
         self._logs = logs
@@ -291,6 +297,8 @@ class MarkedSnapshot:
         """Write the snapshot in two chunks, so that other tasks can run in between."""
         data = pack_state(self._mark, self._logs, self._padding_bytes)
         sink.write(data[: len(data) // 2])
+        if self.error is not None:
+            raise self.error
         sink.write(data[len(data) // 2 :])
 
     def release(self) -> None:

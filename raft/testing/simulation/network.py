@@ -29,6 +29,11 @@ from raft.messages import (
 )
 from raft.testing.invariants import Invariants
 from raft.testing.simulation.runtime import ProcessState, Scheduler, SimRuntime
+from raft.transport.connection import (
+    _DEFAULT_MAX_PAYLOAD,
+    _MAX_PAYLOAD_BY_TYPE,
+    _MAX_RESPONSE_BY_TYPE,
+)
 from raft.transport.delivery import describe, error_kind, remote_error
 from raft.types import NO_INDEX, EntryID, Log, ServerAddress, ServerID
 
@@ -36,6 +41,7 @@ _MIN_DELAY = 0.0003  # minimum one-way latency, in seconds
 _MAX_NORMAL_DELAY = 0.004
 _MAX_LONG_DELAY = 0.15
 _LONG_DELAY_PROBABILITY = 0.02
+_SMALL_FRAME_BYTES = 512  # such a frame has no long text, and is not worth decoding twice
 _LATE_DELAY_EXPONENT = 3.0  # a late message takes up to 4 ** (1 + this) times the normal latency
 
 
@@ -327,7 +333,9 @@ class SimNetwork:
             isinstance(request, AppendEntriesRequest) and bool(request.entries)
         )
         may_repeat = not isinstance(request, ForwardRequest)
-        return Frame(*encode_message(request), cluster_id, wanted, is_large, may_repeat)
+        frame = Frame(*encode_message(request), cluster_id, wanted, is_large, may_repeat)
+        self._check_limits(request.header.id, frame, _MAX_PAYLOAD_BY_TYPE)
+        return frame
 
     def pack_response(
         self,
@@ -342,7 +350,21 @@ class SimNetwork:
             if wanted and wanted != host:
                 self.invariants.fail(f"identity: {host} answered a request meant for {wanted}")
             self._check_response(host, request, response)
-        return EncodedResponse.of(response, error)
+        encoded = EncodedResponse.of(response, error)
+        if encoded.frame is not None:
+            self._check_limits(host, encoded.frame, _MAX_RESPONSE_BY_TYPE)
+        return encoded
+
+    def _check_limits(self, sender: ServerID, frame: Frame, limits: dict[int, int]) -> None:
+        """Check that a receiver would accept a frame. A refusal would look like a lost message."""
+        size = len(frame.payload)
+        if size > limits.get(frame.code, _DEFAULT_MAX_PAYLOAD):
+            self.invariants.fail(f"wire: {sender} sends {size} bytes of type {frame.code}")
+        elif size > _SMALL_FRAME_BYTES:
+            try:
+                decode_message(frame.code, frame.payload)
+            except ProtocolError as error:
+                self.invariants.fail(f"wire: {sender} sends a message that is refused: {error}")
 
     def _check_response(self, host: ServerID, request: Request, response: Response) -> None:
         """Check a granted vote or an acknowledgement against the responder's disk."""

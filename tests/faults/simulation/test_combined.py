@@ -10,9 +10,13 @@ from tests.faults.simulation.combined import release_checks, run
 from tests.faults.simulation.combined.scenario import COMMAND, TOPICS, CombinedScenario, draw_topics
 
 
-def deploy_until_a_seed_fails():
+def deploy_until_a_seed_fails(message=""):
     for seed in range(20):
-        run_scenario(CombinedScenario(seed, ["releases"]), "")
+        try:
+            run_scenario(CombinedScenario(seed, ["releases"]), "")
+        except SeedFailedError as error:
+            if message in str(error):  # an injected bug may trip another checker first
+                raise
 
 
 @pytest.mark.quick
@@ -37,7 +41,7 @@ def test_a_release_that_only_a_minority_runs_fails_the_run(monkeypatch):
     monkeypatch.setattr(Deployments, "_end_seal_if_due", open_newest)
 
     with pytest.raises(SeedFailedError, match="minority: entry"):
-        deploy_until_a_seed_fails()
+        deploy_until_a_seed_fails("minority: entry")
 
 
 def test_a_detail_that_is_erased_without_a_rollback_fails_the_run(monkeypatch):
@@ -56,3 +60,11 @@ def test_a_failed_seed_prints_the_command_that_repeats_it(monkeypatch, capsys):
     assert run.main(["--first", "7", "--count", "2"]) == 1
 
     assert capsys.readouterr().out.endswith(f"failed: {COMMAND} --first 8\n")
+
+
+def test_a_header_with_an_unbounded_error_text_fails_the_run(monkeypatch):
+    monkeypatch.setattr("raft.codec.sendable_text", ascii)
+    monkeypatch.setattr("raft.engine.snapshotting.writer.safe_repr", repr, raising=False)
+
+    with pytest.raises(SeedFailedError, match="wire: "):
+        deploy_until_a_seed_fails()

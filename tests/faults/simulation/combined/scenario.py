@@ -37,6 +37,7 @@ from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.leaving import LeavingTrial
 from tests.faults.simulation.combined.readmission import UnattendedDisks
 from tests.faults.simulation.combined.release_checks import ReleaseChecks
+from tests.faults.simulation.combined.snapshot_errors import SnapshotErrors
 
 COMMAND = "python -m tests.faults.simulation.combined.run"
 # A seed draws from each row, by these weights. The topics of the first row exclude each other,
@@ -56,7 +57,7 @@ _CLUSTER_SIZES = (3, 5, 3, 2, 3, 1, 3, 3, 4, 3, 3)  # no other choice has a peri
 # These groups demand no service, so their faults can strike in the middle of a deployment.
 _PLAIN_GROUPS = ServerFaults, NetworkFaults, DiskFaults, Operations, StateFaults, ResourceFaults
 # The possible numbers of turns in a run. "" has the faults of every run. Other topics have one.
-_TURNS = {"": (0, 1), "persistent": (2, 3), "releases": (1, 1, 2)}
+_TURNS = {"": (0, 1), "errors": (0, 1), "persistent": (2, 3), "releases": (1, 1, 2)}
 _MAX_FAULT_INTERVAL = 0.5  # seconds
 _READINESS_SECONDS = 10.0
 
@@ -97,6 +98,9 @@ class CombinedNemesis(Nemesis):
             self._groups = tuple(disks if isinstance(i, DiskFaults) else i for i in self._groups)
             self._decks["readmit"] = [disks.come_back_empty, disks.interrupt_readmission]
         self._decks[""] = _deck(self._groups)
+        errors = SnapshotErrors(cluster)
+        self._groups += (errors,)
+        self._decks["errors"] = _deck([errors])
         for topic in self._topics:
             before = self._groups
             if topic == "releases":
