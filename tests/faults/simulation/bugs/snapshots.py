@@ -69,7 +69,7 @@ BUGS = (
     bug(
         "backup is not tried first",
         "a snapshot that no state machine can read takes the place of the log (user restore)",
-        "on_snapshot_stored.begin",
+        "_begin_test_load.begin",
         "                core.fsm.restores.start_trial(trial)\n",
         "                self._on_test_load_done(current, None)\n",
         caught_by="tests/unit/roles/test_restore.py::test_a_backup_that_the_fsm_cannot_read_is_refused_and_removed",
