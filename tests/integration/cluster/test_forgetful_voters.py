@@ -295,6 +295,8 @@ def test_a_snapshot_does_not_make_a_wiped_voter_ready(monkeypatch):
         cluster.stop(wiped)
         wipe(cluster, wiped)
         apply_count(leader, 3, b"missed")
+        # Until the leader has noticed the stop, it keeps the entries, and would send no snapshot.
+        cluster.wait_for(lambda: len(leader.node._core.leadership.peer_indexes()) == 1)
         leader.node.snapshot().result(ANSWER)
         monkeypatch.setattr(append_entries, "_learn_from_leader", await_restore)
 
