@@ -29,7 +29,7 @@ class Service(NamedTuple):
 
     node: Raft
     endpoints: ExitStack
-    client_port: Endpoint | None  # the endpoint of RAFT_CLIENTS
+    port: Endpoint | None  # the endpoint of RAFT_CLIENTS
 
 
 def start_service(

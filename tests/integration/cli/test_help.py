@@ -124,6 +124,7 @@ TOPICS = {
     "recovering in containers": "[backup] ### Recovering in containers\n",
     "fixing a broken release": "[releases] ## Fixing a broken release\n",
     "getting forgotten data back": "[releases] ## Getting forgotten data back\n",
+    "restoring a backup": "[backup] ## Restoring a backup\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "reverting a mistake": "[backup] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",
