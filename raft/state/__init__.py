@@ -6,8 +6,9 @@ early. So the list of types is closed, and whatever cannot be restored exactly i
 Read `machine.py` first. It implements the FSM interface, as a hand-written machine does.
 `methods.py` turns calls into commands, and `writer.py` and `reader.py` convert values. `schema.py`
 checks the classes, `values.py` lists the built-in types, and `search.py` finds unstorable values.
+`conversion.py` runs migrations, and `shapes.py` compares values with their annotations.
 """
 
-from raft.state.machine import StateMachine, command, query
+from raft.state.machine import StateMachine, command, migration, query
 
-__all__ = ["StateMachine", "command", "query"]
+__all__ = ["StateMachine", "command", "migration", "query"]

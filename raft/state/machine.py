@@ -28,14 +28,15 @@ from typing import (
 
 from raft.interfaces import FSMSnapshot, SnapshotSink
 from raft.logs import get_logger
+from raft.state.conversion import MIGRATIONS, TYPES, Conversion, Migrations, describe_types
 from raft.state.defaults import describe_defaults
-from raft.state.methods import DEPLOYMENT_ADVICE, Operation
-from raft.state.reader import MALFORMED, StateReader, from_line
+from raft.state.methods import DEPLOYMENT_ADVICE, IS_DEFERRED, Operation
+from raft.state.reader import MALFORMED, StateReader
 from raft.state.schema import DefinitionError, Schema, default_of, describe_undeclared
 from raft.state.search import check_storable
-from raft.state.writer import DigestWriter, StateWriter, to_line
+from raft.state.writer import DigestWriter, StateWriter, to_line, write_state
 from raft.types import Log
-from raft.util.machine_status import WithStatus
+from raft.util.machine_status import Code, WithStatus
 
 if TYPE_CHECKING:
     from raft.client import RaftClient
@@ -43,12 +44,14 @@ if TYPE_CHECKING:
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+_F = TypeVar("_F", bound=Callable[[Any], object])
 
 _log = get_logger("raft.state")
 
 _FORMAT = b"raft.state "
 _FIRST_LINE = _FORMAT + b"1\n"
 _COMMAND, _QUERY = "command", "query"
+_MIGRATION_MARK = "_raft_is_migration"
 _OPTIONAL_FSM_METHODS = ("apply_batch", "store_configuration")
 _ITEMS_CHECKED_IN_TESTS = 50  # at the end of each container. A node checks one
 
@@ -82,6 +85,8 @@ class StateMachine(WithStatus):
         def __setattr__(self, name, value):
             kind = type(self)
             is_field = name in _define(kind).schema.fields[kind]
+            if not is_field and _define(kind).migrations:  # which may change a discarded field
+                is_field = name in getattr(self, "__dict__", ())
             if not (is_field or hasattr(getattr(kind, name, None), "__set__")):
                 raise AttributeError(describe_undeclared(kind, name))
             super().__setattr__(name, value)
@@ -116,6 +121,10 @@ class StateMachine(WithStatus):
             return datetime.now(UTC)
         return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=nanoseconds // 1000)
 
+    def _raft_describe_code(self) -> Code:
+        definition = _define(type(self))
+        return Code(list(definition.migrations), to_line(definition.header[TYPES]))
+
     # ---- the FSM interface, which the node calls ----
 
     def apply(self, log: Log, /) -> Any:
@@ -129,9 +138,11 @@ class StateMachine(WithStatus):
 
     def snapshot(self) -> FSMSnapshot:
         """Encode the whole state now, because later commands change its objects in place."""
-        defaults = to_line(_define(type(self)).defaults)
+        definition, skipped = _define(type(self)), self._raft_status.skipped_migrations
+        done = [name for name in definition.migrations if name not in skipped]
+        header = to_line(definition.header | ({MIGRATIONS: done} if done else {}))
         with self._raft_status.visiting_whole_state(), _collector_paused():
-            return _Lines([_FIRST_LINE, defaults, *_write(self, StateWriter)])
+            return _Lines([_FIRST_LINE, header, *_write(self, StateWriter)])
 
     def digest(self) -> bytes:
         """Return a hash of the state, by which the servers are compared."""
@@ -142,7 +153,10 @@ class StateMachine(WithStatus):
         return digest.digest()
 
     def restore(self, reader: BinaryIO, /) -> None:
-        """Replace the state. Raise `ValueError`, and change nothing, if data would be lost."""
+        """Replace the state, after running the migrations that the snapshot does not list.
+
+        Raise `ValueError`, and change nothing, if data would be lost or a migration fails.
+        """
         with self._raft_status.visiting_whole_state(), _collector_paused():
             start = reader.read(len(_FIRST_LINE))
             if start == _FIRST_LINE:
@@ -172,6 +186,20 @@ def command(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
 def query(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
     """Mark a method that only reads the state."""
     return Method(function, _QUERY)
+
+
+def migration(function: _F) -> _F:
+    """Mark a method without arguments that converts the data of earlier releases.
+
+    Migrations run once, in the order of the class, on a snapshot that does not list their names: at
+    a switch of releases, or when an old backup is restored. A new cluster skips them. A migration
+    must be deterministic, and must stay in the class under its name.
+    """
+    is_plain = inspect.isfunction(function) and not any(check(function) for check in IS_DEFERRED)
+    if not is_plain or len(inspect.signature(function).parameters) != 1:
+        raise DefinitionError("a @migration must be a plain `def` that takes only `self`")
+    setattr(function, _MIGRATION_MARK, True)
+    return function
 
 
 class Method(Generic[_P, _R]):
@@ -251,8 +279,9 @@ class _Definition:
         if not is_dataclass(cast(object, kind)):
             raise DefinitionError(f"{title} needs the decorator @dataclass")
         methods = dict(_marked_methods(kind))
+        self.migrations = _find_migrations(kind)
         self.schema = schema = Schema(kind, renamed)
-        for name in (*methods, *schema.fields[kind]):
+        for name in (*methods, *self.migrations, *schema.fields[kind]):
             if name in vars(StateMachine) or name in _OPTIONAL_FSM_METHODS:
                 raise DefinitionError(f"{title}.{name}: the library uses that name. Choose another")
         inherited = {i for i, each in vars(StateMachine).items() if getattr(kind, i, None) is each}
@@ -263,11 +292,16 @@ class _Definition:
                 " it, and keep its `restore` under the name `restore_legacy`"
             )
         self.operations = {
-            name: Operation(schema, name, each._function, each._role)
+            name: Operation(
+                schema, name, each._function, each._role, is_strict=bool(self.migrations)
+            )
             for name, each in methods.items()
         }
         self.by_head = {f"@{name}".encode(): each for name, each in self.operations.items()}
-        self.defaults = describe_defaults(schema)
+        self.header: dict[str, object] = {
+            **describe_defaults(schema),
+            TYPES: describe_types(schema),
+        }
         calls = {name: _proxy_method(each) for name, each in self.operations.items()}
         self.proxy = type(f"{title}Proxy", (_Proxy,), {"__slots__": (), **calls})
 
@@ -284,6 +318,22 @@ def _marked_methods(kind: type) -> Iterator[tuple[str, Method[..., Any]]]:
             )
         elif any(isinstance(vars(base).get(name), Method) for base in kind.__mro__):
             raise DefinitionError(f"{kind.__name__}.{name} overrides a marked method. Mark it too")
+
+
+def _find_migrations(kind: type) -> Migrations:
+    """Return the migrations in the order of their definition, beginning with the base classes."""
+    found = {}
+    for base in reversed(kind.__mro__):
+        for name, member in vars(base).items():
+            inner = member.__func__ if isinstance(member, classmethod | staticmethod) else member
+            inner = inner._function if isinstance(inner, Method) else inner
+            if inspect.isfunction(inner) and hasattr(inner, _MIGRATION_MARK):
+                if inner is not member:
+                    raise DefinitionError(
+                        f"{kind.__name__}.{name}: a @migration must be a plain method"
+                    )
+                found[name] = getattr(kind, name)
+    return found
 
 
 _define: Callable[[type], _Definition] = cache(_Definition)
@@ -362,20 +412,22 @@ class _Lines(list[bytes]):
 
 
 def _write(machine: StateMachine, writer: type[StateWriter]) -> Iterator[bytes]:
-    schema = _define(type(machine)).schema
-    try:
-        yield from writer(schema).lines(machine)
-    except TypeError:
-        check_storable(schema, machine, type(machine).__name__)  # raises with the path
-        raise
+    return write_state(_define(type(machine)).schema, machine, writer)
 
 
 def _read(machine: StateMachine, reader: BinaryIO) -> dict[str, Any]:
-    schema = _define(type(machine)).schema
+    definition, status = _define(type(machine)), machine._raft_status
     try:
-        return StateReader(schema, from_line(reader.readline())).fields(reader, machine)
+        conversion = Conversion(definition.schema, definition.migrations, status, reader)
+        values, objects = conversion.read(machine)
+        if definition.has_own_snapshot_code:
+            status.final_check = partial(conversion.check_machine, machine)
+        else:
+            conversion.check_types(objects)
     except MALFORMED as error:
         raise ValueError(f"the snapshot cannot be read: {error!r}") from error
+    status.migrated, status.skipped_migrations = conversion.durations, conversion.skipped
+    return values
 
 
 def _read_legacy(machine: StateMachine, data: bytes) -> dict[str, Any]:

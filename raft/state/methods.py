@@ -9,16 +9,17 @@ import inspect
 import json
 import re
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from itertools import accumulate
 from json.encoder import encode_basestring
 from types import UnionType
 from typing import Any
 
-from raft.state.reader import MALFORMED, ArgumentReader, ResultReader
+from raft.state.reader import MALFORMED, ArgumentReader, ResultReader, StrictArgumentReader
 from raft.state.schema import DefinitionError, Schema, is_constant
 from raft.state.search import check_storable
+from raft.state.shapes import Shape, describe_shape, find_misfits, shape_of
 from raft.state.values import JSON_TYPES, check_not_from_clock, is_json_scalar
 from raft.state.writer import KEEP_SURROGATES, ArgumentWriter, Writer, to_json
 
@@ -31,7 +32,7 @@ _MAX_NESTING = 100  # of a request's brackets. The JSON parser's own limit depen
 _NOT_BRACKETS = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[^"\[\]{}]++', re.DOTALL)
 _DECODER = json.JSONDecoder()
 _NAMED_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
-_IS_DEFERRED = (
+IS_DEFERRED = (
     inspect.iscoroutinefunction,
     inspect.isgeneratorfunction,
     inspect.isasyncgenfunction,
@@ -41,11 +42,14 @@ _IS_DEFERRED = (
 class Operation:
     """One command or query of a machine's class. Creating it checks its signature."""
 
-    def __init__(self, schema: Schema, name: str, function: Callable[..., Any], role: str) -> None:
+    def __init__(
+        self, schema: Schema, name: str, function: Callable[..., Any], role: str, *, is_strict: bool
+    ) -> None:
+        """With `is_strict`, the node refuses arguments that contradict their annotations."""
         self.name, self.function, self.role = name, function, role
-        self._schema = schema
+        self._schema, self._is_strict = schema, is_strict
         self._title = title = f"{schema.root.__name__}.{name}"
-        if any(check(function) for check in _IS_DEFERRED):
+        if any(check(function) for check in IS_DEFERRED):
             raise DefinitionError(f"{title} must be a plain `def`, without `async` or `yield`")
         _, *parameters = inspect.signature(function).parameters.values()
         annotations = schema.annotations(function)
@@ -62,6 +66,10 @@ class Operation:
         self._names = {each.name for each in parameters}
         self._required = {each.name for each in parameters if each.default is each.empty}
         self._types = {i.name: _outer_types(annotations.get(i.name, Any)) for i in parameters}
+        self._shapes = {
+            i: shape_of(annotations.get(i, Any), schema.annotations) for i in self._names
+        }
+        self._annotations = annotations
 
     # ---- in the caller ----
 
@@ -136,6 +144,7 @@ class Operation:
     def read_arguments(self, body: bytes) -> dict[str, Any]:
         """Return the arguments in a request. Raise `TypeError` if the method cannot take them."""
         arguments: dict[str, Any]
+        objects: Iterable[object] = ()
         try:
             text = body.decode("utf-8", KEEP_SURROGATES).rstrip(" \r\n")
             is_flat = "[" not in text and text.rfind("{") == 0  # so each tree is its own value
@@ -145,9 +154,10 @@ class Operation:
             if end != len(text):
                 raise ValueError("other text follows them")
             if not is_flat:
-                reader = ArgumentReader(self._schema)
+                reader = (StrictArgumentReader if self._is_strict else ArgumentReader)(self._schema)
                 arguments = {name: reader.value(tree) for name, tree in arguments.items()}
                 reader.finish(arguments, "arguments")
+                objects = reader.objects
         except (ValueError, *MALFORMED) as error:
             raise TypeError(
                 f"the arguments of {self._title} cannot be read: {error}. {DEPLOYMENT_ADVICE}"
@@ -157,7 +167,34 @@ class Operation:
                 f"{self._title} takes {list(self._types)}, but got {list(arguments)!r:.200}."
                 f" {DEPLOYMENT_ADVICE}"
             )
+        if self._is_strict:
+            self._check_shapes(arguments, objects)
         return arguments
+
+    def _check_shapes(self, arguments: dict[str, Any], objects: Iterable[object]) -> None:
+        """Refuse data in the shape from before a migration, which would never be converted."""
+        for name, value in arguments.items():
+            if type(value) is not self._annotations.get(name):  # the usual case is quick
+                self._check_shape(
+                    name, value, self._shapes[name], self._signature.parameters[name].default
+                )
+        for record in objects:
+            kind = type(record)
+            for name, shape in self._schema.shapes.get(kind, {}).items():
+                default = self._schema.fields[kind][name].default
+                self._check_shape(f"{kind.__name__}.{name}", getattr(record, name), shape, default)
+
+    def _check_shape(self, name: str, value: object, shape: Shape, default: object) -> None:
+        # A default may contradict its own annotation, as in `note: str = None`.
+        if (found := find_misfits(value, shape)) and not (
+            type(value) is type(default) and value == default
+        ):
+            path, actual = min(found)
+            raise TypeError(
+                f"{self._title} expects {name} as {describe_shape(shape)}, but {name}{path} has a"
+                f" value of the type {actual}. If the caller has older code, deploy the new code"
+                " there"
+            )
 
     def write_result(self, result: object) -> Any:
         """Return a result as plain data, which no later command can change."""

@@ -33,7 +33,7 @@ class Reader:
 
     def __init__(self, schema: Schema) -> None:
         self._schema = schema
-        self._objects: list[Any] = []  # by their numbers
+        self.objects: list[Any] = []  # by their numbers
         self._unfinished: dict[int, str] = {}  # the stored type of each object that continues later
         # A key cannot be hashed before it is complete, so dicts are filled last.
         self._dict_items: list[tuple[Any, list[Any]]] = []
@@ -49,10 +49,10 @@ class Reader:
                 return tuple([self.value(each) for each in items])
             if tag == "ref":
                 (number,) = items
-                return self._objects[number]
+                return self.objects[number]
             container = deque(maxlen=items.pop(0)) if tag == "deque" else CONTAINERS[tag]()
-            self._objects.append(container)
-            self._add_items(len(self._objects) - 1, container, tag, items)
+            self.objects.append(container)
+            self._add_items(len(self.objects) - 1, container, tag, items)
             return container
         if type(tree) is dict:
             ((name, body),) = tree.items()
@@ -60,9 +60,9 @@ class Reader:
             if type(body) is str:
                 return self._enum_member(kind, name, body)
             record = object.__new__(kind) if kind in self._schema.fields else self._unknown(name)
-            self._objects.append(record)
+            self.objects.append(record)
             if body is None:
-                self._unfinished[len(self._objects) - 1] = name
+                self._unfinished[len(self.objects) - 1] = name
             else:
                 self._set_fields(record, name, body)
             return record
@@ -123,16 +123,18 @@ class Reader:
         }
         kind = type(record)
         if kind is Unknown:
+            vars(record).update(values)
             return
         if values.keys() != self._schema.fields[kind].keys():
-            values = self._adapt(kind, class_name, values, trees)
+            values = self._adapt(record, class_name, values, trees)
         for name, value in values.items():
             object.__setattr__(record, name, value)  # the class may be frozen
 
     def _adapt(
-        self, kind: type, class_name: str, stored: dict[str, Any], trees: dict[str, Any]
+        self, record: object, class_name: str, stored: dict[str, Any], trees: dict[str, Any]
     ) -> dict[str, Any]:
-        """Return the fields for `kind`, given those that other code has written."""
+        """Return the fields for `record`, given those that other code has written."""
+        kind = type(record)
         fields, values, unknown = self._schema.fields[kind], {}, {}
         for old, value in stored.items():
             name = old if old in fields else self._schema.current_name(kind, old)
@@ -140,7 +142,9 @@ class Reader:
                 raise ValueError(f"two stored fields would become {kind.__name__}.{name}")
             if name in fields:
                 values[name] = value
-            elif name is not None:
+            elif name is None:
+                self._discard(record, old, value)
+            else:
                 unknown[old] = trees[old]
         new = [name for name in fields if name not in values]
         for name, tree in unknown.items():
@@ -152,6 +156,9 @@ class Reader:
                     f"the data has no {kind.__name__}.{name}. Give that field a default"
                 )
         return {name: values[name] for name in fields}
+
+    def _discard(self, record: object, name: str, value: object) -> None:
+        """Drop the value of a field that `renamed` maps to None."""
 
     def _check_unknown_field(
         self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
@@ -168,6 +175,13 @@ class ArgumentReader(Reader):
         if SCALARS[tag].dump(value) != items:
             raise ValueError(f"a value of the type {tag} is not in its standard form")
         return value
+
+
+class StrictArgumentReader(ArgumentReader):
+    """For a class with migrations, which may have moved the data of a discarded field elsewhere."""
+
+    def _discard(self, record: object, name: str, value: object) -> None:
+        raise ValueError(f"this code has no {type(record).__name__}.{name}")
 
 
 class ResultReader(Reader):
@@ -190,18 +204,22 @@ class StateReader(Reader):
     def fields(self, lines: Iterable[bytes], machine: object) -> dict[str, Any]:
         """Return the values of the fields. They may refer to `machine`, which is not changed."""
         draft: object = object.__new__(type(machine))
-        self._objects.append(machine)
+        self.objects.append(machine)
+        self._read_lines(lines, draft)
+        self.finish(draft, type(machine).__name__)
+        self.objects[0] = draft
+        return self._schema.field_values(draft)
+
+    def _read_lines(self, lines: Iterable[bytes], draft: object) -> None:
         self._unfinished[0] = ""
         for line in lines:
             number, *content = from_line(line)
             stored_type = self._unfinished.pop(number)
-            target = self._objects[number] if number else draft
+            target = self.objects[number] if number else draft
             if isinstance(target, list | deque | dict):
                 self._add_items(number, target, stored_type, content)
             else:
                 self._set_fields(target, stored_type, *content)
-        self.finish(draft, type(machine).__name__)
-        return self._schema.field_values(draft)
 
     def _check_unknown_field(
         self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
@@ -214,3 +232,32 @@ class StateReader(Reader):
                 f' keep the field. To rename it, set renamed = {{"{field}": "new_name"}} in'
                 f" {self._schema.root.__name__}. None as the new name discards the data"
             )
+
+
+class DraftReader(StateReader):
+    """Reads a state for migrations, which may need fields and classes that the code has lost."""
+
+    def __init__(self, schema: Schema, defaults: Defaults) -> None:
+        super().__init__(schema, defaults)
+        self._discarded: list[tuple[object, str]] = []
+        self.advice = ""  # to append to the error of a migration
+
+    def draft(self, lines: Iterable[bytes]) -> object:
+        """Return a new machine with the state."""
+        self.objects.append(draft := object.__new__(self._schema.root))
+        self._read_lines(lines, draft)
+        self._has_unknown = False  # saving the draft finds those that the migrations leave
+        self.finish(draft, "")
+        return draft
+
+    def _discard(self, record: object, name: str, value: object) -> None:
+        if hasattr(record, "__dict__"):
+            vars(record)[name] = value
+            self._discarded.append((record, name))
+        else:
+            self.advice = f". To read `{name}`, remove slots=True from {type(record).__name__}"
+
+    def remove_discarded_fields(self) -> None:
+        """Call this after the migrations."""
+        for record, name in self._discarded:
+            vars(record).pop(name, None)

@@ -1,6 +1,6 @@
 """Finds the classes that a machine can store, and refuses those that would not survive a restore.
 
-Annotations only name classes. They convert nothing, because each stored value has its own tag.
+Annotations convert nothing, because each stored value has its own tag.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from types import MemberDescriptorType, UnionType
 from typing import Any, ClassVar, Final
 
 from raft.errors import RaftError
+from raft.state.shapes import Misfit, Shape, find_misfits, shape_of
 from raft.state.values import BUILT_IN_TYPES, CONTAINERS, built_in_tag, refusal
 
 RECORD, ENUM = "record", "enum"  # the tags of the user's classes
@@ -30,7 +31,7 @@ class Unknown:
     """Stands for a stored object whose class or enum member this code does not have."""
 
     def __init__(self, name: str) -> None:
-        self.name = name
+        self._raft_name = name  # the object's fields are its other attributes
 
 
 def default_of(field: Field[Any]) -> Any:
@@ -58,6 +59,7 @@ class Schema:
         self.renamed = renamed
         self.classes: dict[str, Any] = {}  # by their bare names, so that they can move
         self.fields: dict[type, dict[str, Field[Any]]] = {}
+        self.shapes: dict[type, dict[str, Shape]] = {}  # of the fields' annotations
         self.default_ids: set[int] = set()  # of the frozen dataclasses that are defaults
         self._plain_fields: dict[type, tuple[str, ...]] = {}  # of classes without slots or setters
         self._tags: dict[type, str] = {}
@@ -147,6 +149,9 @@ class Schema:
                 )
             if is_dataclass(field.default):
                 self.default_ids.add(id(field.default))
+        self.shapes[kind] = {
+            i: shape_of(annotations[i], self.annotations) for i in self.fields[kind]
+        }
 
     def current_name(self, kind: type, stored: str) -> str | None:
         """Return today's name of a stored field or enum member, or None if it is discarded."""
@@ -155,6 +160,10 @@ class Schema:
 
     # ---- values ----
 
+    def misfits_of_default(self, kind: type, name: str) -> set[Misfit]:
+        """Return how a field's own default contradicts its annotation, as in `note: str = None`."""
+        return find_misfits(default_of(self.fields[kind][name]), self.shapes[kind][name])
+
     def tag(self, value: Any) -> str:
         """Return the tag with which a value is stored. Raise `TypeError` if it cannot be."""
         kind = type(value)
@@ -162,7 +171,7 @@ class Schema:
         if tag is None:
             if kind is Unknown:
                 raise TypeError(
-                    f"this code has no {value.name}. Declare it, and name its class in an"
+                    f"this code has no {value._raft_name}. Declare it, and name its class in an"
                     f" annotation. If it has a new name, add that to {self.root.__name__}.renamed"
                 )
             if (tag := built_in_tag(kind)) is None:

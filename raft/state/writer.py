@@ -12,6 +12,7 @@ from enum import Enum
 from typing import Any
 
 from raft.state.schema import ENUM, RECORD, Schema, is_constant
+from raft.state.search import check_storable
 from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 
 # The JSON module holds the GIL for a whole line, so lines must be short enough for heartbeats.
@@ -152,3 +153,12 @@ class DigestWriter(StateWriter):
 
     def _keeps_identity(self, record: object) -> bool:
         return not is_constant(record)
+
+
+def write_state(schema: Schema, machine: object, writer: type[StateWriter]) -> Iterator[bytes]:
+    """Yield the lines of a state. Raise `TypeError` with the path of an unstorable value."""
+    try:
+        yield from writer(schema).lines(machine)
+    except TypeError:
+        check_storable(schema, machine, type(machine).__name__)
+        raise

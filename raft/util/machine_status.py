@@ -5,8 +5,9 @@ Nothing in it is replicated, and nothing in it changes a result.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from raft.util import system
 
@@ -17,9 +18,20 @@ class MachineStatus:
     """The FSM thread writes this, and any thread may read it."""
 
     has_node = False
+    is_development = False  # such a node starts with data that it cannot convert
+    is_serving = False  # False until the node's startup has checked the code
+    migrated: Mapping[str, float] = {}  # the seconds of each migration in the latest restore
+    skipped_migrations: Sequence[str] = ()
+    final_check: Callable[[], None] | None = None
     needs_rehearsal = True  # False if a restore proves that the state can be saved again
     problem = ""  # a finding for `raft doctor`
     is_digest_slow = False  # if so, it is computed only on request, or when results differ
+
+    def finish_restore(self) -> None:
+        """Check what the user's own `restore` has left. Raise `ValueError` to refuse it."""
+        check, self.final_check = self.final_check, None
+        if check is not None:
+            check()
 
     @contextmanager
     def visiting_whole_state(self) -> Iterator[None]:
@@ -28,6 +40,13 @@ class MachineStatus:
         yield
         self.is_digest_slow = system.monotonic() - began > _MAX_DIGEST_SECONDS
         self.problem = ""
+
+
+class Code(NamedTuple):
+    """The parts of a machine's class that its node compares between starts."""
+
+    migrations: list[str]
+    types: bytes  # describes all fields
 
 
 class WithStatus:
@@ -41,6 +60,9 @@ class WithStatus:
         if status is None:
             object.__setattr__(self, "_raft_own_status", status := MachineStatus())
         return status
+
+    def _raft_describe_code(self) -> Code:
+        raise NotImplementedError
 
 
 def status_of(fsm: object) -> MachineStatus:

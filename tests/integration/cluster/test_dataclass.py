@@ -17,10 +17,11 @@ from raft.state import StateMachine, command, query
 from raft.testing import Cluster
 from raft.util import machine_status
 from tests.unit.state.graphs import entry, restored
+from tests.unit.state.versions import load
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/dataclasses.md").read_text()
-STORE, BUY, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+STORE, BUY, FLAGS, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 @dataclass
@@ -161,3 +162,11 @@ def test_raft_serve_prints_a_mistake_in_the_class_without_a_traceback():
     assert done.returncode == 1
     (line,) = done.stderr.splitlines()
     assert "Order.item: set cannot be stored" in line
+
+
+def test_the_migration_of_the_guide_converts_the_earlier_code():
+    old = load(FLAGS.replace("list[str]", "str").partition("    @migration")[0])
+
+    flags = restored(load(FLAGS).Flags(), old.Flags({"beta": old.Flag("de,en")})).flags
+
+    assert flags["beta"].languages == ["de", "en"]

@@ -24,7 +24,10 @@ def test_the_released_snapshot_is_read_and_written():
     data = (VECTORS / "snapshot.bin").read_bytes()
 
     assert survey(restored(Graph(), data))[0] == survey(every_type())[0]
-    assert snapshot_bytes(every_type()) == data
+    written = snapshot_bytes(every_type()).splitlines(keepends=True)
+    assert written[1] == (VECTORS / "second_line.json").read_bytes()
+    written[1] = written[1].partition(b',":types"')[0] + b"}\n"  # which 0.5.0 ignores
+    assert b"".join(written) == data
     assert every_type().digest().hex() == (VECTORS / "digest.txt").read_text().strip()
 
 

@@ -46,8 +46,8 @@ def test_a_machine_that_restarts_stays_equal_to_one_that_does_not(seed, monkeypa
 BUGS = {
     "shared containers part": (
         reader.Reader.value,
-        "self._objects[number]",
-        "__import__('copy').copy(self._objects[number])",
+        "self.objects[number]",
+        "__import__('copy').copy(self.objects[number])",
     ),
     "a deque loses its limit": (writer.Writer.tree, "value.maxlen", "None"),
     "a Counter becomes a dict": (

@@ -1,0 +1,125 @@
+"""Describes an annotation as JSON data, its *shape*, and finds the values that do not fit it.
+
+Snapshots store shapes, and shapes decide which commands a class with migrations refuses. So these
+rules must never change, nor depend on modules or on the version of Python.
+
+A shape is a list of alternatives. Each is a type's name, followed by the shapes of its items:
+`list[str] | None` is `[["NoneType"], ["list", [["str"]]]]`.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections import abc, deque
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+from functools import cache, partial
+from itertools import repeat
+from types import NoneType, UnionType
+from typing import Any
+
+from raft.state.values import built_in_tag, is_json_scalar
+
+Shape = list[list[Any]]
+Misfit = tuple[str, str]  # the path into a value's containers, and the name of the type found there
+
+_ANYTHING: Shape = [["object"]]
+# These names are no identifiers, so no class has them.
+_LITERAL, _FIXED_TUPLE, _TYPED_DICT = ":Literal", ":tuple", ":TypedDict"
+_WRAPPERS = (typing.Final, typing.Annotated, typing.Required, typing.NotRequired)
+_ABSTRACT_TYPES = (
+    *(abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence),
+    *(abc.Mapping, abc.MutableMapping),
+)
+
+
+def shape_of(annotation: Any, hints: Callable[[Any], Any], outer: tuple[Any, ...] = ()) -> Shape:
+    """Return an annotation's shape. `hints` evaluates the annotations of a `TypedDict`."""
+    if annotation is Any or annotation in outer:  # a recursive type is followed only once
+        return _ANYTHING
+    inner = partial(shape_of, hints=hints, outer=(*outer, annotation))
+    kind, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if kind in (UnionType, typing.Union):
+        return sorted((each for argument in arguments for each in inner(argument)), key=str)
+    if kind is typing.Literal:
+        return [
+            [type(i).__name__] if isinstance(i, Enum) else [_LITERAL, ascii(i)] for i in arguments
+        ]
+    if kind in _WRAPPERS and arguments:
+        return inner(arguments[0])
+    if not isinstance(kind, type):  # None, a NewType, a `type` statement or a TypeVar
+        meaning = getattr(kind, "__supertype__", getattr(kind, "__value__", Any))
+        return inner(NoneType if kind is None else meaning)
+    if typing.is_typeddict(kind):
+        return [[_TYPED_DICT, {key: inner(each) for key, each in hints(kind).items()}]]
+    if kind.__module__ in ("collections.abc", "numbers") and kind not in _ABSTRACT_TYPES:
+        return _ANYTHING
+    is_fixed = kind is tuple and arguments and arguments[-1] is not ...
+    name = _FIXED_TUPLE if is_fixed else built_in_tag(kind) or kind.__name__
+    return [[name, *(inner(each) for each in arguments if each is not ...)]]
+
+
+def rename_classes(shape: Any, renamed: Mapping[str, str | None]) -> Any:
+    """Return a stored shape with today's names of its classes."""
+    if isinstance(shape, list):
+        return [rename_classes(each, renamed) for each in shape]
+    if isinstance(shape, dict):
+        return {key: rename_classes(each, renamed) for key, each in shape.items()}
+    return renamed.get(shape) or shape
+
+
+def describe_shape(shape: Shape) -> str:
+    """Return a shape in the notation of annotations."""
+    texts = []
+    for name, *items in shape:
+        inner = [i if name in (_LITERAL, _TYPED_DICT) else describe_shape(i) for i in items]
+        listed = ", ".join(inner[0] if name == _TYPED_DICT else inner)
+        texts.append(name.lstrip(":").replace("NoneType", "None") + (listed and f"[{listed}]"))
+    return " | ".join(texts)
+
+
+def find_misfits(value: Any, shape: Shape, path: str = "") -> set[Misfit]:
+    """Return the parts of a value that contradict a shape. A dataclass is not entered."""
+    names, closest = _names_of(type(value)), None
+    for name, *items in shape:
+        if name in names and not items:
+            return set()
+        if name in names or _is_special_match(value, name, items):
+            found: set[Misfit] = set()
+            for step, parts, inner in _parts(value, name, items):
+                found.update(
+                    *filter(None, map(find_misfits, parts, repeat(inner), repeat(path + step)))
+                )
+            if not found:
+                return found
+            closest = closest or found
+    return closest or {(path, type(value).__name__)}
+
+
+@cache
+def _names_of(kind: type) -> frozenset[str]:
+    """Return the names of all types that accept an instance of `kind`."""
+    kinds = [*kind.__mro__, *(each for each in _ABSTRACT_TYPES if issubclass(kind, each))]
+    if issubclass(kind, int):
+        kinds.append(float)
+    return frozenset(each.__name__ for each in kinds)
+
+
+def _is_special_match(value: Any, name: str, items: list[Any]) -> bool:
+    if name == _LITERAL:
+        is_simple = is_json_scalar(value) or type(value) is bytes
+        return is_simple and [ascii(value)] == items
+    if name == _FIXED_TUPLE:
+        return type(value) is tuple and len(value) == len(items)
+    return name == _TYPED_DICT and isinstance(value, dict)
+
+
+def _parts(value: Any, name: str, items: list[Any]) -> Iterable[tuple[str, Iterable[Any], Shape]]:
+    """Return the groups of a container's items, each between its step of the path and its shape."""
+    if name == _TYPED_DICT:
+        return [(f"[{key!r}]", [value[key]], i) for key, i in items[0].items() if key in value]
+    if name == _FIXED_TUPLE:
+        return [(f"[{number}]", [value[number]], each) for number, each in enumerate(items)]
+    if isinstance(value, dict):
+        return zip((".keys()", "[...]"), (value, value.values()), items, strict=False)
+    return [("[...]", value, items[0])] if isinstance(value, list | tuple | deque) else []

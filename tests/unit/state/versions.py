@@ -1,0 +1,45 @@
+"""Builds versions of one application from their source, as deployments would."""
+
+import itertools
+import sys
+import textwrap
+import types
+
+from tests.unit.state.graphs import entry
+
+IMPORTS = """
+import enum, random
+from collections import Counter, deque
+from collections.abc import *
+from dataclasses import dataclass, field, replace
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any, ClassVar, Literal, NewType, Optional, TypedDict
+from raft.state import StateMachine, command, migration, query
+"""
+_numbers = itertools.count()
+
+
+def load(source, path=None):
+    """Return a new module with this code. With a `path`, also save the code there."""
+    module = types.ModuleType(f"version_{next(_numbers)}")
+    source = IMPORTS + textwrap.dedent(source)
+    if path is not None:
+        path.write_text(source)
+        module.__file__ = str(path)
+    sys.modules[module.__name__] = module
+    exec(source, vars(module))
+    return module
+
+
+class Node:
+    """Lets a caller of any version `connect` to a machine."""
+
+    def __init__(self, machine):
+        self.machine = machine
+
+    def call(self, data, **_):
+        return self.machine.apply(entry(data))
+
+    def query(self, data, **_):
+        return self.machine.query(data)
