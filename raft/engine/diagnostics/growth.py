@@ -24,6 +24,8 @@ _DIGEST_ADVICE = "Hash the state in pieces on another thread (`raft help state-m
 
 def forecasts(core: Core) -> Iterator[str]:
     """Yield this server's forecasts. Thread-safe and lock-free."""
+    if edit := core.fsm.checks.replay.edits.describe(is_harmful=False):
+        yield f"{FORECAST} {edit}"
     timings, timeout = core.fsm.timings, core.config.heartbeat_timeout
     is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
     is_in_memory = core.fsm.persistent is None

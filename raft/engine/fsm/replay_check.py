@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from raft.engine.fsm.edited_replay import EditedReplay
 from raft.engine.fsm.marks import RAISED, differ
 from raft.engine.fsm.result_record import ResultRecord
 from raft.engine.fsm.state_hash import UNAVAILABLE, StateHasher, are_comparable
@@ -38,6 +39,13 @@ class ReplayCheck:
         self._hasher, self._logger = hasher, logger
         self._keep_copy = keep_copy  # copies the stores, and returns the folder
         self.is_development = is_development  # there the code changes all day, so only log
+        self.edits = EditedReplay(
+            record, hasher, logger, self._copy_stores, is_development=is_development
+        )
+        self.hashes_every_stop = False  # for `edits`, also on a server that acknowledges nothing
+        # After an edit under the old release name, the server that has acknowledged a command may
+        # stand by, and never replay it.
+        self.checks_every_result = False
         self.has_acknowledged = False
         self.suspects: list[int] = []  # the changed entries that have not been judged yet
         self._has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
@@ -62,6 +70,7 @@ class ReplayCheck:
 
     def at_last_stop(self) -> None:
         """Compare the state, now that the replay has reached the position of the last stop."""
+        self.edits.at_last_stop()
         before = self._record.findings.stopped_state
         if self.suspects and are_comparable(before, now := self._hasher.hash_and_wait(before)):
             self._is_confirmed = now != before
@@ -82,8 +91,8 @@ class ReplayCheck:
     def finish(self, end: int) -> None:
         """Judge a replay that has reached `end`, the last entry that was applied before it."""
         record, found = self._record, self._record.findings
-        if self.is_development and self.suspects:
-            self._logger.info("the replay has changed a result index=%d", self.suspects[0])
+        if self.is_development:
+            self.edits.report_to_developer(self.suspects)
             self._excuse(self.suspects)
         elif found.results_vary and not self._is_confirmed:
             varied = [i for i in self.suspects if RAISED not in record.slot(i)[2:]]
@@ -103,7 +112,8 @@ class ReplayCheck:
             self._excuse([i for i in self.suspects if not self._has_begun_to_raise(i)])
         if self._has_compared:
             found.results_vary = self._has_varied
-        if self.suspects and not found.changed:
+        has_copy = found.edited_from and found.copy_name  # from before the first edit
+        if self.suspects and not (found.changed or has_copy):
             found.copy_name, found.copy_end = self._copy_stores(), end
         if self._is_repeated or not found.changed:  # or else a snapshot has the changed state
             found.changed = self.suspects[0] if self.suspects else NO_INDEX
@@ -128,7 +138,8 @@ class ReplayCheck:
     def on_stop(self, position: int) -> None:
         """Store the hash of the state at a clean stop, or at the exit of the interpreter."""
         record, found = self._record, self._record.findings
-        is_needed = self.has_acknowledged and record.path and not self.is_development
+        is_wanted = self.has_acknowledged or self.hashes_every_stop
+        is_needed = is_wanted and record.path and not self.is_development
         if is_needed and position == record.highest and not found.changed:
             found.stopped, found.stopped_state = position, self._hasher.hash_unless_locked()
             record.save()
@@ -137,7 +148,7 @@ class ReplayCheck:
         """Return the finding, or "" if there is none. For any thread."""
         found, path, own = self._record.findings, self._record.path, self._server_id
         if not found.changed:
-            return ""
+            return self.edits.describe(is_harmful=True)
         if found.changed > found.copy_end:
             return (
                 f"The earlier results of {own} are back. But it has acknowledged entry"

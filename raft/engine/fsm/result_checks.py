@@ -199,6 +199,8 @@ class ResultChecks:
             self._clear(index := log.index - 1)
         if index != log.index:
             before = acknowledged = 0
+        if self.replay.checks_every_result and log.type is LogType.COMMAND:
+            acknowledged = acknowledged or before
         found = record.findings
         is_skipped = log.type is LogType.COMMAND and self._was_skipped(log.index, mark)
         # Right after a clean stop, the state shows whether the machine has really skipped it.
@@ -263,5 +265,6 @@ class ResultChecks:
             self.record.accept(each)
         found.checked = found.decided = index
         found.changed = found.disputed = found.stopped = NO_INDEX
+        found.edited_from = 0
         self._answer = None
         self.record.save()
