@@ -185,7 +185,20 @@ class StrictArgumentReader(ArgumentReader):
 
 
 class ResultReader(Reader):
-    """Ignores added fields, because nodes are deployed before their callers."""
+    """Sets added fields aside, because nodes are deployed before their callers."""
+
+    def _adapt(
+        self, record: object, class_name: str, stored: dict[str, Any], trees: dict[str, Any]
+    ) -> dict[str, Any]:
+        values, current = (
+            super()._adapt(record, class_name, stored, trees),
+            self._schema.current_name,
+        )
+        if newer := {
+            i: each for i, each in stored.items() if current(type(record), i) not in (None, *values)
+        }:
+            self._schema.newer_fields.keep(record, newer)
+        return values
 
     def _check_unknown_field(
         self, kind: type, class_name: str, name: str, tree: Any, new: list[str]

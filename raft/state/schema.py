@@ -15,6 +15,7 @@ from types import MemberDescriptorType, UnionType
 from typing import Any, ClassVar, Final
 
 from raft.errors import RaftError
+from raft.state.newer_fields import NewerFields
 from raft.state.shapes import Misfit, Shape, find_misfits, shape_of
 from raft.state.values import BUILT_IN_TYPES, CONTAINERS, built_in_tag, refusal
 
@@ -30,8 +31,10 @@ class DefinitionError(RaftError, TypeError):
 class Unknown:
     """Stands for a stored object whose class or enum member this code does not have."""
 
+    __slots__ = ("__dict__", "_raft_name")  # the former has the object's fields
+
     def __init__(self, name: str) -> None:
-        self._raft_name = name  # the object's fields are its other attributes
+        self._raft_name = name
 
 
 def default_of(field: Field[Any]) -> Any:
@@ -60,6 +63,7 @@ class Schema:
         self.classes: dict[str, Any] = {}  # by their bare names, so that they can move
         self.fields: dict[type, dict[str, Field[Any]]] = {}
         self.shapes: dict[type, dict[str, Shape]] = {}  # of the fields' annotations
+        self.newer_fields = NewerFields()
         self.default_ids: set[int] = set()  # of the frozen dataclasses that are defaults
         self._plain_fields: dict[type, tuple[str, ...]] = {}  # of classes without slots or setters
         self._tags: dict[type, str] = {}

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any
 
-from raft.state.schema import ENUM, RECORD, Schema, is_constant
+from raft.state.schema import ENUM, RECORD, Schema, Unknown, is_constant
 from raft.state.search import check_storable
 from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 
@@ -94,8 +94,25 @@ class ArgumentWriter(Writer):
     That is safe only here, because every server gets the same plain value.
     """
 
+    def _fields(self, number: int, record: object, depth: int) -> dict[str, Any] | None:
+        values = self._schema.field_values(record) | self._schema.newer_fields.of(record)
+        return {name: self.tree(value, depth) for name, value in values.items()}
+
+    def _repeat_unknown(self, value: Unknown) -> Any:
+        """Write an object of a class that only the node has, as it has arrived in a newer field."""
+        name, is_enum, member = value._raft_name.partition(".")
+        if is_enum:
+            return {name: member}
+        if id(value) in self._numbers:
+            return ["ref", self._numbers[id(value)]]
+        self._numbers[id(value)] = self._count
+        self._count += 1
+        return {name: {field: self.tree(each) for field, each in vars(value).items()}}
+
     def _refuse(self, value: Any, error: TypeError) -> Any:
         kind = type(value)  # `isinstance` would believe a lazy proxy
+        if kind is Unknown:
+            return self._repeat_unknown(value)
         if issubclass(kind, str):
             return str.__str__(value)
         if issubclass(kind, Enum) and issubclass(kind, int):
