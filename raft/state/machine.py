@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import MISSING, is_dataclass
 from datetime import UTC, datetime, timedelta
+from decimal import Context, localcontext
 from functools import cache, partial
 from typing import (
     TYPE_CHECKING,
@@ -31,6 +32,7 @@ from raft.logs import get_logger
 from raft.state.conversion import MIGRATIONS, TYPES, Conversion, Migrations, describe_types
 from raft.state.defaults import describe_defaults
 from raft.state.methods import DEPLOYMENT_ADVICE, IS_DEFERRED, Operation
+from raft.state.mistakes import Mistakes
 from raft.state.reader import MALFORMED, StateReader
 from raft.state.schema import DefinitionError, Schema, default_of, describe_undeclared
 from raft.state.search import check_storable
@@ -245,7 +247,8 @@ class Method(Generic[_P, _R]):
             )
         # Copy the arguments and the result as a node does, so that a unit test shows the same.
         operation = _define(type(machine)).operations[self._name]
-        result = _run(machine, self._role, operation.encode(args, kwargs))
+        with localcontext(Context()):  # the thread of a node has a fresh decimal context, too
+            result = _run(machine, self._role, operation.encode(args, kwargs))
         return cast(_R, operation.read_result(result))
 
 
@@ -302,6 +305,7 @@ class _Definition:
             **describe_defaults(schema),
             TYPES: describe_types(schema),
         }
+        self.mistakes = Mistakes(schema)
         calls = {name: _proxy_method(each) for name, each in self.operations.items()}
         self.proxy = type(f"{title}Proxy", (_Proxy,), {"__slots__": (), **calls})
 
@@ -309,6 +313,14 @@ class _Definition:
 def _marked_methods(kind: type) -> Iterator[tuple[str, Method[..., Any]]]:
     for name, member in inspect.getmembers_static(kind):
         inner = member.fget if isinstance(member, property) else None
+        function = member._function if isinstance(member, Method) else member
+        if isinstance(function, classmethod | staticmethod) and (
+            function is not member or isinstance(function.__func__, Method)
+        ):
+            raise DefinitionError(
+                f"{kind.__name__}.{name}: a command or a query needs `self`, which has the state."
+                f" Remove @{type(function).__name__}"
+            )
         if isinstance(member, Method):
             yield name, member
         elif isinstance(inspect.getattr_static(member, "__wrapped__", inner), Method):
@@ -354,12 +366,32 @@ def _run(machine: StateMachine, role: str, request: bytes, time: int | None = No
     arguments = operation.read_arguments(body)
     token = _running.set((role, time))
     try:
-        result = operation.function(machine, **arguments)
+        if role == _COMMAND:
+            result = _run_command(definition, machine, operation, arguments)
+        else:
+            result = operation.function(machine, **arguments)
     finally:
         _running.reset(token)
-        if role == _COMMAND:
-            _check_after_command(definition.schema, machine, operation.name, arguments)
     return operation.write_result(result)
+
+
+def _run_command(
+    definition: _Definition, machine: StateMachine, operation: Operation, arguments: dict[str, Any]
+) -> Any:
+    mistakes, status = definition.mistakes, machine._raft_status
+    counters = mistakes.read_counters() if mistakes.counters else None
+    before = mistakes.encode_small_state(machine, status) if status.is_development else b""
+    try:
+        return operation.function(machine, **arguments)
+    except Exception:
+        if before:
+            after = mistakes.encode_small_state(machine, status)
+            mistakes.check_failed_command(operation.name, before, after)
+        raise
+    finally:
+        if counters:
+            mistakes.check_counters(counters)
+        _check_after_command(definition.schema, machine, operation.name, arguments)
 
 
 def _check_after_command(

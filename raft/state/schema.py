@@ -202,7 +202,8 @@ def describe_undeclared(kind: type, name: str) -> str:
     """Return the refusal of an attribute that is not a field."""
     return (
         f"{kind.__name__}.{name} would not be saved. Declare it as a field of the @dataclass, with"
-        " an annotation. If it is a constant, a logger or a lock, make it a ClassVar"
+        " an annotation. If it is a constant or a logger, make it a ClassVar. If it is a lock,"
+        " remove it, because commands and queries run one at a time"
     )
 
 

@@ -117,6 +117,7 @@ _ALTERNATIVES = {
         "Convert it with list()",
     ),
     **dict.fromkeys(("Model", "QuerySet"), "Use primary keys, or a dataclass with the values"),
+    **dict.fromkeys(("lock", "RLock"), "Remove it, because commands and queries run one at a time"),
     "defaultdict": "A query that reads it would change one server. Use Counter or dict.setdefault",
     "dict": "Use a plain dict",
     "tuple": "Use a plain tuple, or a @dataclass(frozen=True)",

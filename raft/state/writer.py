@@ -54,7 +54,10 @@ class Writer:
         if tag is ENUM:
             return {kind.__name__: value._name_}
         if depth > _MAX_DEPTH:
-            raise TypeError("the value is nested too deeply. Use a list, or refer to objects by id")
+            raise TypeError(
+                "the value is nested too deeply, since it includes all objects that it refers to."
+                " Pass or return an id instead, or use a list"
+            )
         if tag == "tuple":
             return [tag, *[self.tree(each, depth + 1) for each in value]]
 

@@ -19,6 +19,7 @@ class MachineStatus:
 
     has_node = False
     is_development = False  # such a node starts with data that it cannot convert
+    is_small = True  # while it is, that node compares the state around a command that raises
     is_serving = False  # False until the node's startup has checked the code
     migrated: Mapping[str, float] = {}  # the seconds of each migration in the latest restore
     skipped_migrations: Sequence[str] = ()

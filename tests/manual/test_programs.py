@@ -27,7 +27,7 @@ PROGRAMS = {
         "state-machines.md": ["import sys"],
     },
     "integration/cluster/test_dataclass.py": {
-        "dataclasses.md": ["# store.py", "# buy.py", "# flags.py", "# converted.py"],
+        "dataclasses.md": ["# store.py", "# buy.py", "# bank.py", "# flags.py", "# converted.py"],
     },
     "e2e/examples/test_other_programs.py": {
         "interop.md": ["HashicorpTransport"],

@@ -13,6 +13,7 @@ import pytest
 from examples.kv.tour import free_address
 from raft import Config, ExactlyOnce, SnapshotError, open_node
 from raft.endpoint import Endpoint
+from raft.service.dev_node import open_dev_node
 from raft.state import StateMachine, command, query
 from raft.testing import Cluster
 from raft.util import machine_status
@@ -21,7 +22,7 @@ from tests.unit.state.versions import load
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/dataclasses.md").read_text()
-STORE, BUY, FLAGS, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+STORE, BUY, BANK, FLAGS, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 @dataclass
@@ -170,3 +171,16 @@ def test_the_migration_of_the_guide_converts_the_earlier_code():
     flags = restored(load(FLAGS).Flags(), old.Flags({"beta": old.Flag("de,en")})).flags
 
     assert flags["beta"].languages == ["de", "en"]
+
+
+@pytest.mark.parametrize(("decorator", "left", "warnings"), [("@atomic", 9, 0), ("", 5, 1)])
+def test_the_failed_transfer_of_the_guide(tmp_path, caplog, decorator, left, warnings):
+    bank = load(BANK.replace("@atomic", decorator)).Bank({"ada": 9})
+
+    with open_dev_node(tmp_path, bank) as node:
+        for sender in "nobody", "ada", "ada":
+            with pytest.raises(KeyError):
+                bank.connect(node).transfer(sender, "bob", 2)
+
+    assert bank.balances == {"ada": left}
+    assert caplog.text.count("`transfer` raised after it had changed the state") == warnings
