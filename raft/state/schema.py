@@ -21,7 +21,7 @@ from raft.state.values import BUILT_IN_TYPES, CONTAINERS, built_in_tag, refusal
 
 RECORD, ENUM = "record", "enum"  # the tags of the user's classes
 _INTERNAL_PREFIXES = ("__", "_abc_", "_raft_")
-_MAX_CONSTANT_DEPTH = 5
+MAX_CONSTANT_DEPTH = 5
 
 
 class DefinitionError(RaftError, TypeError):
@@ -42,7 +42,7 @@ def default_of(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def is_constant(value: Any, depth: int = _MAX_CONSTANT_DEPTH) -> bool:
+def is_constant(value: Any, depth: int = MAX_CONSTANT_DEPTH) -> bool:
     """Return True for a small immutable value, for which a copy is as good as the original."""
     kind = type(value)
     if options := getattr(kind, "__dataclass_params__", None):

@@ -9,9 +9,9 @@ import json
 from collections import deque
 from collections.abc import Iterator
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
-from raft.state.schema import ENUM, RECORD, Schema, Unknown, is_constant
+from raft.state.schema import ENUM, MAX_CONSTANT_DEPTH, RECORD, Schema, Unknown, is_constant
 from raft.state.search import check_storable
 from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 
@@ -19,6 +19,7 @@ from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 _LINE_BYTES = 1 << 16  # a container continues in a later line after about this many bytes
 _LINE_OBJECTS = 1 << 16
 _LINE_DEPTH = 30  # so a long chain of objects needs no deep recursion
+_LARGE_CONSTANT_BYTES = 512
 _MAX_DEPTH = 130  # of what cannot continue in a later line: tuples, arguments and results
 
 KEEP_SURROGATES = "surrogatepass"  # JSON's escapes would join two lone ones into one character
@@ -168,11 +169,38 @@ class StateWriter(Writer):
         return [*trees, {}]
 
 
+class _EncodedConstant(NamedTuple):
+    record: object  # keeps its id from being reused
+    tree: dict[str, Any] | None
+    objects: int
+    size: int
+
+
 class DigestWriter(StateWriter):
     """Ignores the identity of constants, of which a restored server has only copies."""
 
+    def __init__(self, schema: Schema) -> None:
+        super().__init__(schema)
+        self._large_constants: dict[int, _EncodedConstant] = {}  # by their ids
+
     def _keeps_identity(self, record: object) -> bool:
-        return not is_constant(record)
+        return id(record) not in self._large_constants and not is_constant(record)
+
+    def _fields(self, number: int, record: object, depth: int) -> dict[str, Any] | None:
+        """Reuse the tree of a large constant, wherever the end of a line would not cut it."""
+        if id(record) in self._numbers or depth + MAX_CONSTANT_DEPTH >= _LINE_DEPTH:
+            return super()._fields(number, record, depth)
+        known = self._large_constants.get(id(record))
+        if known is not None and self._count + known.objects <= self._line_end:
+            self._count += known.objects
+            self._size += known.size
+            return known.tree
+        count, size = self._count, self._size
+        tree = super()._fields(number, record, depth)
+        if self._size - size > _LARGE_CONSTANT_BYTES and self._count <= self._line_end:
+            encoded = _EncodedConstant(record, tree, self._count - count, self._size - size)
+            self._large_constants[id(record)] = encoded
+        return tree
 
 
 def write_state(schema: Schema, machine: object, writer: type[StateWriter]) -> Iterator[bytes]:

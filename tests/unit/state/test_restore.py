@@ -5,6 +5,8 @@ import random
 import sys
 import textwrap
 from collections import defaultdict
+from copy import deepcopy
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +14,7 @@ from raft.state import reader, values, writer
 from raft.testing.determinism import snapshot_bytes
 from tests.amounts import amount
 from tests.unit.state.graphs import CONSTANTS, Graph, Link, entry, insert, restored, survey
+from tests.unit.state.versions import load
 
 SEEDS = range(amount(25, full=500))
 
@@ -94,3 +97,28 @@ def test_a_long_chain_and_a_long_list_are_written_in_short_lines():
 
     assert max(map(len, snapshot_bytes(machine).splitlines())) < 80_000
     assert restored(Graph(), machine).digest() == machine.digest()
+
+
+PRICES = """
+@dataclass(frozen=True)
+class Prices:
+    parts: tuple
+
+@dataclass
+class Shop(StateMachine):
+    orders: list[Prices]
+"""
+
+
+@pytest.mark.parametrize("line_objects", [7, 51, 52, 53, 120, 1 << 16])
+def test_a_shared_constant_is_encoded_once_and_has_the_digest_of_its_copies(
+    line_objects, monkeypatch
+):
+    code = load(PRICES)
+    prices = code.Prices(tuple(code.Prices((number,)) for number in range(50)))
+    monkeypatch.setattr(writer, "_LINE_OBJECTS", line_objects)
+    expected = code.Shop([deepcopy(prices) for _ in range(20)]).digest()
+    monkeypatch.setattr(writer, "is_constant", spy := Mock(wraps=writer.is_constant))
+
+    assert code.Shop([prices] * 20).digest() == expected
+    assert spy.call_count == 51 or line_objects < 20 * 51
