@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import argparse
 import io
+import json
 import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
@@ -29,6 +30,9 @@ from raft.sessions import SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC, PrefixedStrea
 from raft.snapshots.archive import SQLITE_MAGIC, ProgressReader, open_backup, sync_backup_directory
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import with_checksum
+from raft.state.export import export_state
+from raft.state.machine import FIRST_LINE
+from raft.state.reader import MALFORMED
 from raft.types import Configuration, SnapshotMeta, one_line
 from raft.util import system
 from raft.util.files import open_file
@@ -62,23 +66,31 @@ def read_settings(options: argparse.Namespace, *, is_plain: bool) -> Settings:
 
 
 def export(client: RaftClient | None, options: argparse.Namespace) -> CommandResult:
-    """Write the database of a SQLiteFSM to a plain SQLite file, from a node or from a backup."""
+    """Write a SQLiteFSM to a SQLite file, or a dataclass to JSON, from a node or a backup."""
     if pipes.is_stdout(options.file):
-        raise UsageError("a database cannot be written to standard output: specify a file name")
+        raise UsageError("an export cannot be written to standard output: specify a file name")
     target = Path(options.file).absolute()
     _check_unused(target)
     with _folder_beside(target) as folder, show_progress(options) as line:
         path = Path(folder, "database")
-        if client is None:
-            index, is_current = copy_backup_state(options.backup, path, line), True
-        else:
-            index, is_current = copy_node_state(client, path, line)
-        line.text = "removing the library's tables"
-        migrations, is_recursive, has_keys = make_plain(path)
+        with open_state(client, options.backup, line) as (meta, snapshot, is_current):
+            state = _skip_wrappers(snapshot)
+            start = state.read(len(FIRST_LINE))
+            if is_dataclass := start == FIRST_LINE:
+                _write_json(state, path)
+            else:
+                _write_database(_unread(start, state), path)
+        line.text = "finishing the file"
+        settings = None if is_dataclass else make_plain(path)
         _publish(path, target)
-    text = f"{options.file} has the database up to entry {index}"
+    index, content = meta.index, "state" if is_dataclass else "database"
+    text = f"{options.file} has the {content} up to entry {index}"
     if not is_current:
         text += f". {_STALE}"
+    if settings is None:
+        report = {"index": index, "may_be_stale": not is_current}
+        return CommandResult(text, report, has_warning=not is_current)
+    migrations, is_recursive, has_keys = settings
     flags = f" --migrations {migrations}" * (migrations > 0)
     for name, is_on in ("recursive-triggers", is_recursive), ("foreign-keys", has_keys):
         flags += {True: f" --{name}", False: f" --no-{name}", None: ""}[is_on]
@@ -116,25 +128,32 @@ def _publish(path: Path, target: Path) -> None:
     sync_backup_directory(target.parent)
 
 
-def copy_node_state(client: RaftClient, path: Path, line: StatusLine) -> tuple[int, bool]:
-    """Write a node's state to the new file `path`, by way of a snapshot.
+@contextmanager
+def open_state(
+    client: RaftClient | None, backup: str, line: StatusLine
+) -> Iterator[tuple[SnapshotMeta, SnapshotReader, bool]]:
+    """Open a new snapshot of a node, or without a client a backup.
 
-    Return the index of its last entry, and whether it certainly has every acknowledged write.
+    The last value is False if the node may lack acknowledged writes.
     """
-    progress = line.track("taking a snapshot", "copying the database", "syncing the database")
-    with open_remote_state(client._request_once) as (meta, reader, is_current):
-        _extract_state(ProgressReader(reader, meta.size, progress), path, "the node")
-    return meta.index, is_current
+    with ExitStack() as opened:
+        if client is None:
+            checking = line.track(
+                "opening the backup", "checking the backup", "checking the backup"
+            )
+            source = opened.enter_context(pipes.open_source(backup))
+            meta, reader = opened.enter_context(open_backup(source, progress=checking))
+            is_current = True
+        else:
+            line.text = "taking a snapshot"
+            meta, reader, is_current = opened.enter_context(open_remote_state(client._request_once))
+        progress = line.track("copying the state", "copying the state", "syncing the state")
+        yield meta, ProgressReader(reader, meta.size, progress), is_current
 
 
-def copy_backup_state(name: str, path: Path, line: StatusLine) -> int:
-    """Write the state in a backup to the new file `path`. Return the index of its last entry."""
-    checking = line.track("opening the backup", "checking the backup", "checking the backup")
-    with pipes.open_source(name) as source, open_backup(source, progress=checking) as opened:
-        meta, reader = opened
-        progress = line.track("reading the backup", "copying the database", "syncing the database")
-        _extract_state(ProgressReader(reader, meta.size, progress), path, "the backup")
-    return meta.index
+def copy_database(snapshot: SnapshotReader, path: Path) -> None:
+    """Write the state of a `SQLiteFSM` to the new file `path`."""
+    _write_database(_skip_wrappers(snapshot), path)
 
 
 def copy_plain_state(
@@ -176,7 +195,7 @@ def open_as_snapshot(
             yield meta, _unread(header, file), warnings
 
 
-def _extract_state(reader: SnapshotReader, path: Path, origin: str) -> None:
+def _skip_wrappers(reader: SnapshotReader) -> io.BufferedReader:
     stream = _unread(b"", reader)
     read_versions(stream)
     for magic in (SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC):
@@ -184,9 +203,27 @@ def _extract_state(reader: SnapshotReader, path: Path, origin: str) -> None:
             list(read_rows(stream, lambda _: ()))  # skips the table without decoding it
         else:
             stream = _unread(start, stream)
+    return stream
+
+
+def _write_json(lines: io.BufferedReader, path: Path) -> None:
+    lines.readline()  # the defaults and types
+    try:
+        fields = export_state(lines)
+    except (ValueError, *MALFORMED) as error:
+        raise SnapshotError(f"the snapshot cannot be read: {error!r}") from error
+    descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+    # For a lone surrogate, that handler writes JSON's own escape.
+    with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
+        json.dump(fields, file, ensure_ascii=False, check_circular=False, indent=1)
+        print(file=file, flush=True)
+        sync(file.fileno())
+
+
+def _write_database(stream: io.BufferedReader, path: Path) -> None:
     if stream.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
         raise SnapshotError(
-            f"{origin} has no SQLite database, because its state machine is not a SQLiteFSM. Use"
+            "the state has no SQLite database, because its state machine is not a SQLiteFSM. Use"
             " `raft backup` and `raft restore` for such a state"
         )
     with open(open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import io
 import tempfile
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 
 import raftsqlite
@@ -12,10 +15,20 @@ from raft.cli import arguments as types
 from raft.cli import databases
 from raft.cli.admin import CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
+from raft.engine.fsm.faults import safe_repr
+from raft.engine.fsm.streams import RestoreReader
+from raft.engine.fsm.versions import VersionTracker
+from raft.engine.lifecycle import rehearsal
 from raft.errors import RaftError
-from raft.interfaces import fsm_layers
+from raft.interfaces import FSM, fsm_layers
+from raft.logs import get_logger
+from raft.messages import SnapshotReader
 from raft.runtime import THREADS
 from raft.service.application import Application, application_name
+from raft.state import StateMachine
+from raft.types import SnapshotMeta
+
+_BLOCK_BYTES = 1 << 20
 
 
 def add_rehearse_arguments(parser: argparse.ArgumentParser) -> None:
@@ -28,13 +41,16 @@ def add_rehearse_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def rehearse(options: argparse.Namespace) -> CommandResult:
-    """Try the new migrations of a SQLiteFSM on a temporary copy of the data."""
+    """Try the new migrations of a SQLiteFSM or a dataclass on a temporary copy of the data."""
     is_plain = bool(options.backup) and databases.is_database(options.backup)
     if is_plain != (options.migrations is not None):
         raise UsageError("--migrations N goes with --from and a plain SQLite file, which needs it")
     with tempfile.TemporaryDirectory(prefix="raft-rehearse-") as name:
         folder = Path(name)
-        machine = _load_machine(options.node or application_name(), folder)
+        fsm = _load_machine(options.node or application_name(), folder)
+        *_, machine = fsm_layers(fsm)
+        if not isinstance(machine, raftsqlite.SQLiteFSM):
+            return _rehearse_dataclass(fsm, options)
         # The application's own machine may have the folder of the real node.
         copy = raftsqlite.SQLiteFSM(folder, machine._apply, migrations=machine._migrations)
         with show_progress(options) as line, closing(copy):
@@ -55,27 +71,62 @@ def rehearse(options: argparse.Namespace) -> CommandResult:
     return CommandResult("\nwarning: ".join([text, *warnings]), data, has_warning=bool(warnings))
 
 
-def _load_machine(name: str, folder: Path) -> raftsqlite.SQLiteFSM:
+def _load_machine(name: str, folder: Path) -> FSM:
     if not name:
         raise UsageError(
             "name the application, as in `raft rehearse shop:machine`, or set RAFT_APP"
         )
     found = Application(name, lambda: folder).load_machine(of_any_node=True)
-    machine = None if found is None else list(fsm_layers(found))[-1]
-    if not isinstance(machine, raftsqlite.SQLiteFSM):
-        raise RaftError(f"{name} has no migrations, because its state machine is not a SQLiteFSM")
-    return machine
+    kinds = StateMachine, raftsqlite.SQLiteFSM
+    if found is None or not isinstance(list(fsm_layers(found))[-1], kinds):
+        raise RaftError(
+            f"{name} has no migrations, because its state machine is not a SQLiteFSM or a dataclass"
+        )
+    return found
+
+
+@contextmanager
+def _open_state(
+    options: argparse.Namespace, line: StatusLine
+) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
+    with (
+        nullcontext() if options.backup else options.connect() as client,
+        databases.open_state(client, options.backup, line) as (meta, snapshot, _),
+    ):
+        yield meta, snapshot
+
+
+def _rehearse_dataclass(fsm: FSM, options: argparse.Namespace) -> CommandResult:
+    """Do what the first host of a deployment does with the state."""
+    databases.read_settings(options, is_plain=False)
+    program = VersionTracker(fsm)
+    program.status.has_node = True
+    with show_progress(options) as line, _open_state(options, line) as (meta, snapshot):
+        content = io.BytesIO(b"".join(iter(partial(snapshot.read, _BLOCK_BYTES), b"")))
+    reader = RestoreReader(THREADS, content, meta, get_logger(__name__))
+    try:
+        with reader, program.restoring(reader, meta.index):
+            fsm.restore(reader)
+        migrated = program.status.migrated
+        if rehearsal.needs_rehearsal(program):
+            rehearsal.rehearse(program, meta, THREADS)
+    except Exception as error:  # the user's `restore` may raise anything
+        reason = str(error) if isinstance(error, ValueError | RaftError) else safe_repr(error)
+        raise RaftError(f"the first host would refuse this code: {reason}") from error
+    lines = [f"migration {name}: {seconds:.2f} s" for name, seconds in migrated.items()]
+    lines.append(
+        f"this code accepts the state up to entry {meta.index}. Deploy it under a new RAFT_RELEASE"
+    )
+    listed = [{"name": name, "seconds": seconds} for name, seconds in migrated.items()]
+    return CommandResult("\n".join(lines), {"index": meta.index, "migrations": listed})
 
 
 def _copy_state(options: argparse.Namespace, path: Path, line: StatusLine) -> list[str]:
     settings = databases.read_settings(options, is_plain=options.migrations is not None)
-    if not options.backup:
-        with options.connect() as client:
-            databases.copy_node_state(client, path, line)
-    elif options.migrations is None:
-        databases.copy_backup_state(options.backup, path, line)
-    else:
+    if options.migrations is not None:
         return databases.copy_plain_state(options.backup, path, line, settings)
+    with _open_state(options, line) as (_, snapshot):
+        databases.copy_database(snapshot, path)
     return []
 
 

@@ -51,7 +51,7 @@ _F = TypeVar("_F", bound=Callable[[Any], object])
 _log = get_logger("raft.state")
 
 _FORMAT = b"raft.state "
-_FIRST_LINE = _FORMAT + b"1\n"
+FIRST_LINE = _FORMAT + b"1\n"
 _COMMAND, _QUERY = "command", "query"
 _MIGRATION_MARK = "_raft_is_migration"
 _OPTIONAL_FSM_METHODS = ("apply_batch", "store_configuration")
@@ -144,7 +144,7 @@ class StateMachine(WithStatus):
         done = [name for name in definition.migrations if name not in skipped]
         header = to_line(definition.header | ({MIGRATIONS: done} if done else {}))
         with self._raft_status.visiting_whole_state(), _collector_paused():
-            return _Lines([_FIRST_LINE, header, *_write(self, StateWriter)])
+            return _Lines([FIRST_LINE, header, *_write(self, StateWriter)])
 
     def digest(self) -> bytes:
         """Return a hash of the state, by which the servers are compared."""
@@ -160,8 +160,8 @@ class StateMachine(WithStatus):
         Raise `ValueError`, and change nothing, if data would be lost or a migration fails.
         """
         with self._raft_status.visiting_whole_state(), _collector_paused():
-            start = reader.read(len(_FIRST_LINE))
-            if start == _FIRST_LINE:
+            start = reader.read(len(FIRST_LINE))
+            if start == FIRST_LINE:
                 values = _read(self, reader)
             elif start.startswith(_FORMAT):
                 raise ValueError("a newer version of raft-threads wrote this snapshot. Upgrade it")

@@ -246,7 +246,7 @@ class SharedConnection:
         try:
             query = V1_PREFIX + dump_value(["get", "", []])
             has_shared_fsm = node.query(query, self.timeout, is_consistent=False) == {}
-        except FSMError:
+        except (FSMError, TypeError):  # a dataclass raises the latter for an unknown query
             has_shared_fsm = False
         except ResultTimeoutError as error:
             raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None

@@ -1,5 +1,6 @@
 """A dataclass's code changes under running nodes: with migrations, and without a new name."""
 
+import json
 import re
 
 import pytest
@@ -196,3 +197,34 @@ def test_the_development_node_prints_one_line_for_an_edit(tmp_path, caplog):
 
     (line,) = [each.message for each in caplog.records if "replayed" in each.message]
     assert "edited code, so the migration to_cents could not convert" in line
+
+
+@pytest.mark.parametrize("source", ["", "--from old.raft"])
+def test_a_rehearsal_gives_the_verdict_of_the_first_host(hosts, source):
+    begin(hosts, "a")
+    hosts.succeed("n1", "raft backup old.raft")
+
+    for code, expected, words in (
+        (IN_CENTS, 0, r"migration to_cents: \d\.\d\d s"),
+        (DEARER, 0, "accepts the state"),
+        (SHOP.replace("list[int]", "list[str]"), 1, "would refuse.*Shop.paid is declared"),
+        (IN_CENTS.replace("100 *", "random.random() *"), 1, "two different states"),
+    ):
+        check_out(hosts, code)
+        status, output = hosts.run("n1", f"raft rehearse {source}")
+        assert (status, bool(re.search(words, output))) == (expected, True), output
+    assert prices(hosts) == [5]
+
+
+@pytest.mark.parametrize("source", ["", "--from old.raft"])
+def test_an_export_needs_no_code_and_overwrites_nothing(hosts, source):
+    begin(hosts, "a", source=SHOP + "\n    note: str = '\\xe9\\ud800'")
+    hosts.succeed("n1", "raft backup old.raft")
+    hosts.variables["RAFT_APP"] = ""
+
+    hosts.succeed("n1", f"raft export state.json {source}")
+
+    state = json.loads((hosts.root / "state.json").read_text("utf-8"))
+    assert state == {"paid": [5], "note": "\xe9\ud800"}
+    assert "exists" in hosts.run("n1", f"raft export state.json {source}")[1]
+    assert "SharedMachine" in hosts.run("n1", "raft shared")[1]
