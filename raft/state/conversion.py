@@ -74,8 +74,11 @@ class Conversion:
                 schema.classes.get(schema.renamed.get(stored) or stored) if stored else schema.root
             )
             for old_name, shape in shapes.items():
-                if kind is not None and (name := schema.current_name(kind, old_name)):
-                    yield (kind, name), rename_classes(shape, schema.renamed)
+                if kind is not None:
+                    yield (
+                        (kind, schema.last_name(kind, old_name)),
+                        rename_classes(shape, schema.renamed),
+                    )
 
     def read(self, machine: object) -> tuple[dict[str, Any], Iterable[object]]:
         """Return the values of the fields, and the objects for `check_types`."""

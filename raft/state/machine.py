@@ -87,8 +87,9 @@ class StateMachine(WithStatus):
         def __setattr__(self, name, value):
             kind = type(self)
             is_field = name in _define(kind).schema.fields[kind]
-            if not is_field and _define(kind).migrations:  # which may change a discarded field
-                is_field = name in getattr(self, "__dict__", ())
+            if not is_field and _define(kind).migrations and _running.get() is None:
+                # A migration may change a field that is discarded afterwards.
+                is_field = _define(kind).schema.current_name(kind, name) is None
             if not (is_field or hasattr(getattr(kind, name, None), "__set__")):
                 raise AttributeError(describe_undeclared(kind, name))
             super().__setattr__(name, value)

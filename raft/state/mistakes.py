@@ -44,7 +44,8 @@ class Mistakes:
         modules = {kind.__module__ for kind in schema.fields}
         known = {base.__name__ for kind in schema.fields for base in kind.__mro__}
         for base in schema.fields.keys() - {schema.root}:
-            for kind in base.__subclasses__():
+            subclasses: list[type] = base.__subclasses__()
+            for kind in subclasses:
                 if kind.__name__ not in known and kind.__module__ in modules:
                     self._warn(
                         f"{kind.__name__} cannot be stored, because no annotation names it. If a"

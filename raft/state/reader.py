@@ -137,7 +137,7 @@ class Reader:
         kind = type(record)
         fields, values, unknown = self._schema.fields[kind], {}, {}
         for old, value in stored.items():
-            name = old if old in fields else self._schema.current_name(kind, old)
+            name = old if old in fields else self._current_name(kind, old)
             if name in values:
                 raise ValueError(f"two stored fields would become {kind.__name__}.{name}")
             if name in fields:
@@ -156,6 +156,9 @@ class Reader:
                     f"the data has no {kind.__name__}.{name}. Give that field a default"
                 )
         return {name: values[name] for name in fields}
+
+    def _current_name(self, kind: type, stored: str) -> str | None:
+        return self._schema.current_name(kind, stored)
 
     def _discard(self, record: object, name: str, value: object) -> None:
         """Drop the value of a field that `renamed` maps to None."""
@@ -223,6 +226,10 @@ class StateReader(Reader):
         self.objects[0] = draft
         return self._schema.field_values(draft)
 
+    def _current_name(self, kind: type, stored: str) -> str | None:
+        """Follow several renames, for an old backup. Commands follow one, as in 0.5.0."""
+        return self._schema.current_name(kind, self._schema.last_name(kind, stored))
+
     def _read_lines(self, lines: Iterable[bytes], draft: object) -> None:
         self._unfinished[0] = ""
         for line in lines:
@@ -252,12 +259,12 @@ class DraftReader(StateReader):
 
     def __init__(self, schema: Schema, defaults: Defaults) -> None:
         super().__init__(schema, defaults)
-        self._discarded: list[tuple[object, str]] = []
         self.advice = ""  # to append to the error of a migration
 
     def draft(self, lines: Iterable[bytes]) -> object:
         """Return a new machine with the state."""
-        self.objects.append(draft := object.__new__(self._schema.root))
+        draft: object = object.__new__(self._schema.root)
+        self.objects.append(draft)
         self._read_lines(lines, draft)
         self._has_unknown = False  # saving the draft finds those that the migrations leave
         self.finish(draft, "")
@@ -265,12 +272,15 @@ class DraftReader(StateReader):
 
     def _discard(self, record: object, name: str, value: object) -> None:
         if hasattr(record, "__dict__"):
-            vars(record)[name] = value
-            self._discarded.append((record, name))
+            vars(record)[self._schema.last_name(type(record), name)] = value
         else:
             self.advice = f". To read `{name}`, remove slots=True from {type(record).__name__}"
 
     def remove_discarded_fields(self) -> None:
-        """Call this after the migrations."""
-        for record, name in self._discarded:
-            vars(record).pop(name, None)
+        """Call this after the migrations, one of which may have filled such a field itself."""
+        schema = self._schema
+        for record in self.objects if None in schema.renamed.values() else ():
+            if (kind := type(record)) in schema.fields:
+                for name in getattr(record, "__dict__", {}).keys() - schema.fields[kind]:
+                    if schema.current_name(kind, name) is None:
+                        del vars(record)[name]

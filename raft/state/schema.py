@@ -162,6 +162,14 @@ class Schema:
         keys = (f"{base.__name__}.{stored}" for base in kind.__mro__)
         return next((self.renamed[key] for key in keys if key in self.renamed), stored)
 
+    def last_name(self, kind: type, stored: str) -> str:
+        """Follow the renames of a field to today's name, or to the one that is discarded."""
+        for _ in self.renamed:  # which bounds a cycle
+            if (new := self.current_name(kind, stored)) in (None, stored):
+                break
+            stored = str(new)
+        return stored
+
     # ---- values ----
 
     def misfits_of_default(self, kind: type, name: str) -> set[Misfit]:

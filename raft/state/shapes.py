@@ -80,7 +80,8 @@ def describe_shape(shape: Shape) -> str:
 
 def find_misfits(value: Any, shape: Shape, path: str = "") -> set[Misfit]:
     """Return the parts of a value that contradict a shape. A dataclass is not entered."""
-    names, closest = _names_of(type(value)), None
+    kind: type = type(value)
+    names, closest = _names_of(kind), None
     for name, *items in shape:
         if name in names and not items:
             return set()
@@ -93,7 +94,7 @@ def find_misfits(value: Any, shape: Shape, path: str = "") -> set[Misfit]:
             if not found:
                 return found
             closest = closest or found
-    return closest or {(path, type(value).__name__)}
+    return closest or {(path, kind.__name__)}
 
 
 @cache

@@ -50,7 +50,8 @@ class CodeRecord(NamedTuple):
         code = machine._raft_describe_code()
         others = [each for each in self.migrations.items() if each[0] != release]
         migrations = dict([*others, (release, code.migrations)][-_KEPT_RELEASES:])
-        return CodeRecord(_hash_code(type(machine)), zlib.crc32(code.types), migrations)
+        kind: type = type(machine)
+        return CodeRecord(_hash_code(kind), zlib.crc32(code.types), migrations)
 
     def new_migrations(self, machine: WithStatus, release: str) -> list[str]:
         """Return the migrations that `release` did not have here, or without one the last code."""

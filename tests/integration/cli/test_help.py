@@ -125,6 +125,7 @@ TOPICS = {
     "fixing a broken release": "[releases] ## Fixing a broken release\n",
     "getting forgotten data back": "[releases] ## Getting forgotten data back\n",
     "restoring a backup": "[backup] ## Restoring a backup\n",
+    "when a command raises": "[dataclasses] ### When a command raises\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "reverting a mistake": "[backup] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",

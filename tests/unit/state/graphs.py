@@ -1,7 +1,10 @@
 """A machine that builds random object graphs, and a description of graphs that is not ours."""
 
+import inspect
 import io
 import random
+import sys
+import textwrap
 from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field, fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -129,3 +132,11 @@ def every_type():
     machine = Graph([*CONSTANTS, float("nan"), *tables, chain, list(range(5000))])
     machine.roots += [Link(machine), CONSTANTS[-1]]
     return machine
+
+
+def plant(monkeypatch, function, old, new):
+    """Put a bug into a function, by replacing a part of its source."""
+    source, space = textwrap.dedent(inspect.getsource(function)), {}
+    assert source.count(old) == 1
+    exec(source.replace(old, new), vars(sys.modules[function.__module__]).copy(), space)
+    monkeypatch.setattr(function, "__code__", space[function.__name__].__code__)

@@ -1,9 +1,6 @@
 """The rule: a restored machine behaves exactly like the saved one, or the user is told."""
 
-import inspect
 import random
-import sys
-import textwrap
 from collections import defaultdict
 from copy import deepcopy
 from unittest.mock import Mock
@@ -13,7 +10,7 @@ import pytest
 from raft.state import reader, values, writer
 from raft.testing.determinism import snapshot_bytes
 from tests.amounts import amount
-from tests.unit.state.graphs import CONSTANTS, Graph, Link, entry, insert, restored, survey
+from tests.unit.state.graphs import CONSTANTS, Graph, Link, entry, insert, plant, restored, survey
 from tests.unit.state.versions import load
 
 SEEDS = range(amount(25, full=500))
@@ -79,11 +76,7 @@ BUGS = {
 
 @pytest.mark.parametrize("bug", BUGS)
 def test_that_property_catches_a_planted_bug(bug, monkeypatch):
-    function, old, new = BUGS[bug]
-    source, space = textwrap.dedent(inspect.getsource(function)), {}
-    assert source.count(old) == 1
-    exec(source.replace(old, new), vars(sys.modules[function.__module__]).copy(), space)
-    monkeypatch.setattr(function, "__code__", space[function.__name__].__code__)
+    plant(monkeypatch, *BUGS[bug])
 
     with pytest.raises(AssertionError):
         [check_history(seed, monkeypatch) for seed in SEEDS]
