@@ -6,6 +6,7 @@ A write leaves the ledger only after the page has warned of its loss.
 
 import re
 import shutil
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -33,10 +34,11 @@ def Shop(folder):
 
 # With the kind "dataclass", commit "a" is hand-written, "b" adopts its snapshot, "c" adds the field
 # `rule`, and "e" renames a class and a field. The ledger's clients still send the commands of "a".
+# "f2" and "f3" each add a migration, which appends its name to every row.
 DATACLASS = """
 import json, os
 from dataclasses import dataclass, field
-from raft.state import StateMachine, command
+from raft.state import StateMachine, command, migration
 
 @dataclass
 class Row:
@@ -63,6 +65,15 @@ class Shop(StateMachine):
     def restore_legacy(self, reader):
         self.rows = [Row(each) for each in json.load(reader)]
 """
+MIGRATION = """
+    @migration
+    def {0}(self):
+        for each in self.rows:
+            each.rule += " {0}"
+            if self._raft_status.is_serving and os.path.exists(os.environ["FOLDER"] + ".crash"):
+                os.remove(os.environ["FOLDER"] + ".crash")
+                os.kill(os.getpid(), 9)
+"""
 
 
 def dataclass_code(commit, rule):
@@ -70,6 +81,7 @@ def dataclass_code(commit, rule):
     if commit.startswith("b"):
         return re.sub(".*# new.*" if commit == "b" else ".*# new logic", "", code)
     if commit >= "e":
+        code += "".join(MIGRATION.format(name) for name in ("f2", "f3") if name <= commit)
         renamed = {"Row": "Line", "Line.text": "title"}
         return code.replace("Row", "Line").replace("text", "title") + f"    {renamed = }\n"
     return code
@@ -300,6 +312,49 @@ def kill_all_hosts_during_a_deployment(site):
     site.switch("f", *site.hosts)
 
 
+def migrate_with_a_host_down_and_a_kill(site):
+    n1, n2, n3 = site.hosts
+    site.push("f2")
+    n3.kill()
+    deploy(n1)
+    site.write(n1, n2)
+    Path(n1.environment["FOLDER"] + ".crash").touch()  # in the middle of the switch's migration
+    with ThreadPoolExecutor() as pool:
+        deployment = pool.submit(deploy, n2)
+        assert n1.wait() == -signal.SIGKILL
+        n1.boot()
+        deployment.result()
+    site.switch("f2", n1, n2)
+    site.ledger.rows = [f"{row} f2" for row in site.ledger.rows]
+    with site.ledger.writing(n1, n2):
+        n3.boot()
+        deploy(n3)
+
+
+def recover_across_a_migration(site):
+    """The survivor still runs the old release, and its log has commands of the new one."""
+    survivor, *others = site.hosts
+    site.push("f3")
+    deploy(*others)
+    site.switch("f3", *others)
+    site.ledger.rows = [f"{row} f3" for row in site.ledger.rows]
+    others[1].kill()  # so the next write needs the survivor's log
+    site.write(others[0])
+    survivor.kill()
+    site.lose(*others)
+
+    steps = Section("backup.md", "Recovering across a deployment")
+    advice = survivor.run(steps.code("raft recover --yes"), check=False)
+    named = re.search(r"belongs to release (\w+)", advice)[1]
+    survivor.shell("git -C /srv/shop pull")
+    survivor.run(steps.code("export RAFT_RELEASE").replace("0a1b2c3d4e5f", named))
+    survivor.boot()
+    new = site.install(*(each.name for each in others))
+    site.ledger.check(survivor)
+    for host in new:
+        survivor.run(f"raft add {host.name} {site.addresses[host.name]}")
+
+
 def lose_two_and_recover(site):
     survivor, *others = site.hosts
     survivor.kill()
@@ -364,7 +419,8 @@ def test_following_the_manual_loses_no_write_without_a_warning(site):
         repair_a_divergence,
         replace_a_server,
         kill_all_hosts_during_a_deployment,
-        lose_two_and_recover,
+        *([migrate_with_a_host_down_and_a_kill] if site.is_dataclass else []),
+        recover_across_a_migration if site.is_dataclass else lose_two_and_recover,
         lose_all_and_restore_a_backup,
     ):
         print(f"---- {time.strftime('%X')} {step.__name__}, after {len(site.ledger.rows)} writes")
