@@ -202,7 +202,7 @@ def measure(
         for host in hosts:
             opened.enter_context(host.client)
             wait_for(host.is_active, f"the node of {host.name}")
-        is_dataclass = options.state == "dataclass"
+        is_dataclass = options.state in ("dataclass", "migrations")
         grow = DataclassSeats.add_megabyte.encode() if is_dataclass else ADD_MEGABYTE
         for _ in range(options.megabytes):
             hosts[0].client.call(grow, TIMEOUT)
@@ -251,7 +251,7 @@ def main() -> int:
     )
     parser.add_argument(
         "--state",
-        choices=("json", "records", "dataclass"),
+        choices=("json", "records", "dataclass", "migrations"),
         default="json",
         help="default: %(default)s",
     )

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 from raft import Log, SnapshotReader
 from raft.shared import SharedMachine
-from raft.state import StateMachine, command, query
+from raft.state import StateMachine, command, migration, query
 
 ADD_MEGABYTE = b"add a megabyte"
 
@@ -77,11 +77,24 @@ class DataclassSeats(StateMachine):
         return self.holds[seat].user if seat in self.holds else ""
 
 
+def with_migrations(count: int) -> type[DataclassSeats]:
+    """Return that class with some migrations, each of which changes every record."""
+
+    def extend_holds(self: DataclassSeats) -> None:
+        for hold in self.holds.values():
+            hold.until += timedelta(days=1)
+
+    methods = {f"extend_holds_{number}": migration(extend_holds) for number in range(count)}
+    return type("MigratedSeats", (DataclassSeats,), methods)
+
+
 def is_dataclass_state() -> bool:
     """Return True if this process of the benchmark is to use `DataclassSeats`."""
-    return os.environ.get("STATE") == "dataclass"
+    return os.environ.get("STATE") in ("dataclass", "migrations")
 
 
 def machine() -> SharedMachine:
     """Return the seats together with the shared locks."""
+    if os.environ.get("STATE") == "migrations":  # release r2 has two
+        return SharedMachine(with_migrations(int(os.environ["RAFT_RELEASE"][1:]))())
     return SharedMachine(DataclassSeats() if is_dataclass_state() else Seats())

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass, field
 
 from raft import Log, RaftClient, SnapshotReader
-from raft.state import StateMachine, command, query
+from raft.state import StateMachine, command, migration, query
 
 
 @dataclass
@@ -23,6 +23,11 @@ class Store(StateMachine):
 
     items: dict[str, Item] = field(default_factory=dict)
     writes: int = 0
+
+    @migration
+    def count_earlier_writes(self) -> None:
+        """A class with a migration checks the arguments of each call, so this one has one."""
+        self.writes = max(self.writes, len(self.items))
 
     @command
     def put(self, key: str, value: str) -> int:
