@@ -7,7 +7,7 @@ calls and attribute assignments. Code that only produces diagnostics is not muta
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 _MOVED = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">", ast.Eq: "!=", ast.NotEq: "=="}
@@ -34,8 +34,8 @@ class Mutant:
         return text[: self.start] + self.new + text[self.end :]
 
 
-def mutants_of(file: str, text: str) -> list[Mutant]:
-    """Return all mutants of a file, in its order."""
+def span_finder(text: str) -> Callable[[ast.expr | ast.stmt], tuple[int, int]]:
+    """Return a function that gives the start and the end of a node, as offsets into `text`."""
     begins = [0]
     for line in text.splitlines(keepends=True):
         begins.append(begins[-1] + len(line))
@@ -44,10 +44,17 @@ def mutants_of(file: str, text: str) -> list[Mutant]:
     def place(line: int, column: int) -> int:
         return begins[line - 1] + len(lines[line - 1].encode()[:column].decode())
 
-    found = []
+    return lambda node: (
+        place(node.lineno, node.col_offset),
+        place(node.end_lineno or 0, node.end_col_offset or 0),
+    )
+
+
+def mutants_of(file: str, text: str) -> list[Mutant]:
+    """Return all mutants of a file, in its order."""
+    found, span_of = [], span_finder(text)
     for function, node, new in _changes(ast.parse(text), ""):
-        start = place(node.lineno, node.col_offset)
-        end = place(node.end_lineno or 0, node.end_col_offset or 0)
+        start, end = span_of(node)
         if text[start:end] != new:
             found.append(Mutant(file, function, start, end, text[start:end], new))
     return found

@@ -1,10 +1,13 @@
-"""Test how mutants are generated and sampled."""
+"""Test how mutants are generated, sampled and judged."""
 
 import ast
+from itertools import product
+from unittest.mock import Mock
 
+from tests.faults.mutants import switches
 from tests.faults.mutants.mutants import mutants_of
-from tests.faults.mutants.run import drawn
-from tests.patching import ROOT
+from tests.faults.mutants.run import drawn, find_survivors
+from tests.patching import ROOT, Workshop
 
 SOURCE = '''"""Größe."""
 class Log:
@@ -49,3 +52,45 @@ def test_a_seed_draws_mutants_that_are_python():
 
 def test_a_name_chooses_files_and_functions():
     assert {m.function for m in drawn(0, 1000, "is_up_to_date")} == {"is_up_to_date"}
+
+
+def behavior_of(text):
+    exec(text, names := {})
+    outcomes = []
+    for index, fit in product(range(3), (False, True)):
+        log = Mock(last=1, fit=fit)
+        outcomes.append((names["Log"].is_newer(log, index), log.last, log.save.called))
+    return outcomes
+
+
+def test_a_switch_has_the_same_effect_as_its_mutant(monkeypatch):
+    mutants = dict(enumerate(mutants_of("log.py", SOURCE)))
+    switched = switches.Switches("log.py", mutants).apply_to(SOURCE)
+
+    assert behavior_of(switched) == behavior_of(SOURCE)
+    for number, mutant in mutants.items():
+        monkeypatch.setattr(switches, "active", number)
+        assert behavior_of(switched) == behavior_of(mutant.apply_to(SOURCE))
+
+
+JUDGED = """
+def checked(items): items.clear()
+def unchecked(items): items.clear()
+def unreached(items): items.clear()
+def imported(items): items.clear()
+def hanging(items):
+    while items: items.pop()
+imported(AT_IMPORT := [1])
+def test_all():
+    checked(items := [1]), unchecked([1]), hanging([1])
+    assert items == AT_IMPORT == []
+"""
+
+
+def test_only_the_mutants_that_no_test_notices_survive(tmp_path):
+    shop, file = Workshop(tmp_path), "test_judged.py"
+    (tmp_path / file).write_text(JUDGED)
+
+    survivors = find_survivors(shop, mutants_of(file, JUDGED), [file])
+
+    assert [each.function for each in survivors] == ["unchecked", "unreached"]
