@@ -1,0 +1,172 @@
+"""Stand-ins for `Core` and `Peers`, for testing one policy at a time.
+
+A test sets the facts that the policy reads, and looks at what it has appended or asked for. Nothing
+runs in the background. Use `ScriptedNode` to test how components work together.
+"""
+
+import logging
+from dataclasses import replace
+from types import SimpleNamespace as Fake
+
+from raft.config import Config
+from raft.encoding import sql_control
+from raft.engine.fsm.releases import ReleaseTracker, Report
+from raft.engine.fsm.versions import Versions
+from raft.messages import RPCHeader
+from raft.testing.manual import ManualRuntime
+from raft.testing.script import entries, header, servers
+from raft.types import NO_ENTRY, EntryID, Log, Peer
+
+THREE = servers("n1", "n2", "n3")
+FIVE = servers("n1", "n2", "n3", "n4", "n5")
+
+
+class FakeLog:
+    def __init__(self, length):
+        self.logs = entries(1, terms=[1] * length)
+
+    def last_index(self):
+        return len(self.logs)
+
+    def entries(self, first, count, _max_bytes):
+        return self.logs[first - 1 :][:count]
+
+
+class FakeSnapshotter:
+    def __init__(self):
+        self.busy, self.failure, self.written_bytes, self.requests = False, "", 0, []
+
+    def is_busy(self):
+        return self.busy
+
+    def was_taking(self, _since):
+        return self.busy
+
+    def request(self, future=None):
+        self.requests.append(future)
+
+    take_now = request
+
+
+class FakePeers:
+    """All peers respond, except those in `silent`. Those in `down` also refuse connections."""
+
+    def __init__(self, core):
+        self._core = core
+        self.said = {i.id: header(i.id) for i in core.membership.latest.servers if i.id != "n1"}
+        self.fields = {i: {"match_index": core.raft_log.last_index(), "lag": 0} for i in self.said}
+        self.silent, self.down, self.unhealthy = set(), set(), set()
+        self.voters = Fake(excluded=set())
+        self.answered_at = float("inf")
+        self.kicks = self.heartbeats = 0
+        self.got_snapshot = set()
+
+    def say(self, peer, **fields):
+        self.said[peer] = replace(header(peer), incarnation=f"disk-{peer}", **fields)
+
+    def reachable_headers(self):
+        return {i: each for i, each in self.said.items() if i not in self.silent | self.down}
+
+    def counting_servers(self):
+        return {"n1", *self.reachable_headers()} - self.voters.excluded
+
+    def responsive_voters(self):
+        return self.counting_servers() - {"n1"}
+
+    def healthy_voters(self):
+        return self.responsive_voters() - self.unhealthy
+
+    def is_down(self, peer):
+        return peer in self.down
+
+    def have_answered_since(self, moment):
+        return self.answered_at > moment
+
+    def kick(self):
+        self.kicks += 1
+
+    def heartbeat_now(self):
+        self.heartbeats += 1
+
+    def send_snapshot(self, peer, needs):
+        if 0 < needs <= self._core.snapshot.index:
+            self.got_snapshot.add(peer)
+        return needs <= self._core.snapshot.index
+
+    def states(self):
+        failing = self.silent | self.down
+        return [
+            Peer(i.id, i.address, i.suffrage, failures=int(i.id in failing), **self.fields[i.id])
+            for i in self._core.membership.latest.servers
+            if i.id in self.said
+        ]
+
+
+class FakeTransfers:
+    def __init__(self):
+        self.asked, self.current = [], ""
+
+    def target(self):
+        return self.current
+
+    def transfer_to(self, peer, _reason):
+        self.asked.append(peer.id)
+
+    def hand_over(self, reason):
+        self.asked.append(reason)
+
+
+class FakeCore:
+    """Server n1, which has applied its whole log. Its election and shutdown timeouts are 1 s."""
+
+    local_id, metrics, logger = "n1", None, logging.getLogger(__name__)
+
+    def __init__(self, configuration=THREE, length=9, release=""):
+        self.runtime = ManualRuntime()
+        self.config = Config(local_id="n1", election_timeout=1.0, shutdown_timeout=1.0)
+        self.header = header("n1")
+        self.membership = Fake(latest=configuration, latest_index=1)
+        self.raft_log, self.snapshot = FakeLog(length), NO_ENTRY
+        self.raft_log.snapshot_boundary = lambda: self.snapshot
+        self.state = Fake(applied_index=length, published=self._published)
+        self.features = Fake(release=ReleaseTracker(release), supported=Versions())
+        self.fsm = Fake(restores=Fake(failure=None), standby=lambda: None, persistent=None)
+        self.leader_client = Fake(leader_header=RPCHeader())
+        self.snapshotter, self.others = FakeSnapshotter(), FakePeers(self)
+        self.peers = self.others.states
+        self.report, self.sql = Report(), sql_control.Report()
+        self.appended, self.events = [], []
+        self.emit = self.events.append
+
+    def _published(self):
+        last = EntryID(1, self.raft_log.last_index())
+        return Fake(
+            last_snapshot=self.snapshot, last_log=last, configuration=self.membership.latest
+        )
+
+    def is_alone(self):
+        return not self.membership.latest.has_other_voter("n1")
+
+    def peer_headers(self):
+        return list(self.others.said.values())
+
+    def release_report(self):
+        return self.report
+
+    def sql_report(self):
+        return self.sql
+
+    def dispatch(self, apply):
+        log = Log(self.raft_log.last_index() + 1, 1, apply.type, apply.data, apply.extensions)
+        self.raft_log.logs.append(log)
+        self.appended.append(log)
+        return log.index
+
+    def append_no_op(self):
+        self.raft_log.logs.append(Log(self.raft_log.last_index() + 1, 1))
+
+    def apply_all(self):
+        self.state.applied_index = self.raft_log.last_index()
+
+    def take_snapshot(self):
+        self.snapshot = EntryID(1, self.state.applied_index)
