@@ -1,0 +1,508 @@
+"""Test when a leader seals and opens a release, and when it lets a server stop."""
+
+import math
+
+import pytest
+
+from raft.engine.fsm.releases import ENTRY_PREFIX, FENCE, SEALED, Report
+from raft.engine.roles.leadership.deployments import Deployments
+from raft.messages import RPCHeader
+from raft.testing.script import servers
+from raft.types import EntryID
+from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore, FakeTransfers
+
+STALL = 30  # seconds without progress, after which a switch is given up
+SEAL, SEAL_INDEX = "- old", 11
+OLD, NEW = Report("old", "active"), Report("new", "standby")
+PENDING = Report("old", "pending")
+UNHEARD, SILENT = "unheard", "silent"
+
+
+def ready(name, **fields):
+    return Report(name, "sealed", progress=SEAL_INDEX)._replace(**fields)
+
+
+def stopping(report):
+    return report._replace(is_stopping=True)
+
+
+class Cluster(FakeCore):
+    """A new leader, which has applied its no-op. The reports are those of n1, n2 and so on."""
+
+    def __init__(self, *reports, label="old", configuration=THREE, length=9):
+        super().__init__(configuration, length, reports[0].name)
+        self.release, self.transfers = self.features.release, FakeTransfers()
+        self.release.label, self.release.is_used = label, True
+        self.relay_server = Fake(expire=lambda: None)
+        self.is_busy, self.failures = False, []
+        self.policy = Deployments(
+            self,
+            self.others,
+            self.transfers,
+            self.dispatch,
+            lambda: self.is_busy,
+            self.failures.append,
+        )
+        self.append_no_op()
+        self.apply_all()
+        self.hear(**{f"n{number}": each for number, each in enumerate(reports, 1)})
+
+    def hear(self, **reports):
+        self.report = reports.pop("n1", self.report)
+        self.release.is_stopping = self.report.is_stopping
+        self.release.is_neutral = self.report.is_neutral
+        for peer, report in reports.items():
+            if report == SILENT:
+                self.others.silent.add(peer)
+            elif report == UNHEARD:
+                self.others.said[peer] = RPCHeader()
+            else:
+                self.others.say(peer, release=report.encode())
+
+    def tick(self, after=0, **reports):
+        """Return the entries that the next tick appends."""
+        self.hear(**reports)
+        self.runtime.advance(after)
+        self.appended.clear()
+        self.policy.on_tick()
+        return [log.extensions.removeprefix(ENTRY_PREFIX).decode() for log in self.appended]
+
+
+def sealed_by(*reports):
+    cluster = Cluster(*reports)
+    assert cluster.tick() == [SEAL]
+    cluster.apply_all()
+    cluster.release.applied(SEALED, "old", SEAL_INDEX)
+    cluster.hear(n1=ready("old", is_stopping=reports[0].is_stopping))
+    return cluster
+
+
+@pytest.fixture
+def switching():
+    return sealed_by(OLD, NEW, NEW)
+
+
+# ---- the first release ----
+
+
+def test_the_first_release_opens_once_behind_a_fence_for_older_versions():
+    cluster = Cluster(PENDING, PENDING, PENDING, label="")
+    assert cluster.tick() == [FENCE.decode(), "old"]
+    cluster.apply_all()
+    assert cluster.tick() == []
+
+
+@pytest.mark.parametrize("third", [SILENT, UNHEARD, Report(), Report("new", "pending")])
+def test_the_first_release_waits_for_every_voter_and_holds_no_command(third):
+    cluster = Cluster(PENDING, PENDING, third, label="")
+    assert cluster.tick() == []
+    assert "Start n3 with RAFT_RELEASE=old" in cluster.release_finding
+    assert not cluster.policy.delays_commands()
+
+
+@pytest.mark.parametrize(("second", "opens"), [(PENDING, True), (SILENT, False)])
+def test_a_new_cluster_needs_only_a_majority_for_its_first_release(second, opens):
+    assert ("old" in Cluster(PENDING, second, SILENT, label="", length=1).tick()) == opens
+
+
+def test_a_leader_without_a_name_opens_nothing():
+    cluster = Cluster(Report(), PENDING, PENDING, label="")
+    assert (cluster.tick(), cluster.release_finding) == ([], "")
+
+
+@pytest.mark.parametrize(("neutral", "entries"), [("110", [""]), ("100", []), ("011", [])])
+def test_only_a_neutral_leader_of_a_neutral_majority_ends_releases_without_a_seal(neutral, entries):
+    assert Cluster(*(OLD._replace(is_neutral=each == "1") for each in neutral)).tick() == entries
+
+
+# ---- sealing ----
+
+
+@pytest.mark.parametrize(
+    "third",
+    [OLD, SILENT, UNHEARD, Report("new", "failed"), stopping(NEW), Report("next", "standby")],
+)
+def test_a_release_stays_open_until_a_majority_can_serve_with_another(third):
+    cluster = Cluster(OLD, NEW, third)
+    assert cluster.tick() == []
+    assert "n2 stands by with release new" in cluster.release_finding
+    assert "n3 stands by with release new" not in cluster.release_finding
+
+
+def test_a_server_that_catches_up_with_the_open_release_is_no_deployment():
+    cluster = Cluster(OLD, OLD, Report("old", "standby"))
+    assert (cluster.tick(), cluster.release_finding, cluster.others.kicks) == ([], "", 0)
+
+
+def test_a_wiped_voter_is_no_part_of_a_majority():
+    cluster = Cluster(OLD, NEW, NEW)
+    cluster.others.voters.excluded.add("n3")
+    assert cluster.tick() == []
+
+
+def test_a_non_voter_is_no_part_of_a_majority():
+    assert Cluster(OLD, NEW, NEW, configuration=servers("n1", "n2", nonvoters=["n3"])).tick() == []
+
+
+@pytest.mark.parametrize("cause", ["busy", "replaying", "caretaker"])
+def test_a_leader_decides_only_with_current_state_and_an_open_gate(cause):
+    cluster = Cluster(OLD, NEW, NEW)
+    cluster.is_busy = cause == "busy"
+    cluster.state.applied_index -= cause == "replaying"
+    cluster.fsm.restores.failure = OSError() if cause == "caretaker" else None
+    assert cluster.tick() == []
+
+
+@pytest.mark.parametrize(
+    ("reports", "seals"),
+    [
+        ((OLD, OLD, stopping(OLD)), False),
+        ((OLD, SILENT, SILENT), False),
+        ((OLD, SILENT, stopping(OLD)), True),
+        ((OLD, UNHEARD, stopping(OLD)), False),
+        ((stopping(OLD), OLD, NEW), False),
+        ((stopping(OLD), Report("old", "standby"), NEW), True),
+        ((stopping(OLD), Report("older", "active"), NEW), True),
+    ],
+)
+def test_a_stop_seals_if_it_removes_the_quorum_or_the_last_server_that_applies(reports, seals):
+    assert Cluster(*reports).tick() == [SEAL] * seals
+
+
+# ---- commands ----
+
+
+def test_commands_and_restores_wait_until_a_new_leader_knows_how_its_log_ends():
+    cluster = Cluster(OLD, OLD, OLD)
+    cluster.state.applied_index -= 1
+    assert cluster.policy.label_for_restore() is None
+    assert cluster.policy.delays_commands()
+
+    cluster.apply_all()
+    assert cluster.policy.label_for_restore() == "old"
+    assert not cluster.policy.delays_commands()
+    assert cluster.policy.deadline() == math.inf
+
+
+def test_commands_wait_as_soon_as_the_seal_is_appended():
+    cluster = Cluster(OLD, NEW, NEW)
+    cluster.tick()
+    assert cluster.policy.delays_commands()
+    assert "switching" in cluster.policy.rejection(RPCHeader("n2"))
+    assert cluster.tick(n2=OLD) == []  # the seal has not been applied yet
+
+
+def test_the_leader_polls_the_peers_while_commands_wait(switching):
+    kicks = switching.others.kicks
+    switching.tick(5)
+    assert 0 < switching.policy.deadline() - switching.runtime.now < 0.1
+    assert switching.others.kicks > kicks
+
+
+def test_a_caretaker_keeps_no_command_waiting(switching):
+    switching.fsm.restores.failure = OSError()
+    assert not switching.policy.delays_commands()
+
+
+@pytest.mark.parametrize("label", ["", "old"])
+def test_commands_wait_through_a_transfer_only_under_a_release(label):
+    cluster = Cluster(OLD, OLD, SILENT, label=label)
+    cluster.tick()
+    cluster.transfers.current = "n2"
+    assert cluster.policy.delays_commands() == bool(label)
+
+
+@pytest.mark.parametrize(
+    ("label", "sender", "is_refused"),
+    [
+        ("old", OLD, False),
+        ("old", NEW, False),
+        ("old", Report("new", "pending"), True),
+        ("", PENDING, False),
+    ],
+)
+def test_a_member_is_refused_if_it_would_wait_in_vain_for_its_own_result(label, sender, is_refused):
+    cluster = Cluster(OLD, OLD, SILENT, label=label)
+    cluster.tick()
+    assert bool(cluster.policy.rejection(RPCHeader("n2", release=sender.encode()))) == is_refused
+
+
+# ---- handing over ----
+
+
+@pytest.mark.parametrize(
+    "third", [NEW._replace(progress=99), ready("new", progress=SEAL_INDEX - 1), SILENT]
+)
+def test_leadership_stays_until_a_majority_has_restored_this_seal(switching, third):
+    assert switching.tick(n2=ready("new"), n3=third) == []
+    assert switching.transfers.asked == []
+    assert "for n3 to restore" in switching.release_finding
+
+
+def test_a_server_that_was_ready_and_fell_silent_is_not_counted_as_ready(switching):
+    switching.tick(n3=ready("new"))
+    switching.tick(n2=ready("new"), n3=SILENT)
+    assert switching.transfers.asked == []
+
+
+def test_ready_servers_are_asked_to_lead_by_priority_and_once_per_election_timeout(switching):
+    switching.others.fields["n3"]["priority"] = 1
+    for _ in range(3):
+        assert switching.tick(0.1, n2=ready("new"), n3=ready("new")) == []
+    assert switching.transfers.asked == ["n3", "n2"]
+    assert "for a new leader" in switching.release_finding
+    switching.tick(1)
+    assert switching.transfers.asked == ["n3", "n2", "n3"]
+
+
+def test_a_leader_of_sealed_state_opens_its_release_with_a_majority():
+    cluster = Cluster(ready("new"), NEW, UNHEARD, label=SEALED)
+    assert cluster.tick() == ["new"]
+    assert not cluster.policy.is_holding()
+
+
+def test_the_release_of_a_minority_never_opens_and_commands_fail_in_the_end():
+    cluster = Cluster(
+        ready("older", sealed="old"), Report("new", "failed"), stopping(NEW), label=SEALED
+    )
+    assert cluster.tick() == cluster.tick(STALL - 1) == cluster.failures == []
+    assert cluster.tick(2) == []
+    assert (
+        "n1 runs release older; n2 cannot restore the state with release new; n3 is unavailable."
+        " Deploy one release on 2 voters, or release old on one."
+    ) in str(cluster.failures[0])
+
+
+def test_a_report_of_an_earlier_seal_reopens_nothing():
+    stale = ready("new", sealed="older", progress=3)
+    cluster = Cluster(ready("older"), stale, SILENT, label=SEALED)
+    assert cluster.tick() == []
+    assert cluster.release_finding.endswith("on 2 voters.")
+
+
+def test_code_without_a_name_is_not_taken_for_an_unknown_sealed_release():
+    assert Cluster(ready(""), NEW, SILENT, label=SEALED).tick() == []
+
+
+@pytest.mark.parametrize(("third", "entries"), [(SILENT, ["old"]), (UNHEARD, [])])
+def test_the_sealed_release_reopens_once_no_other_can_have_a_majority(third, entries):
+    assert Cluster(ready("old", sealed="old"), NEW, third, label=SEALED).tick() == entries
+
+
+@pytest.mark.parametrize(("known", "entries"), [("old", []), ("", ["old"])])
+def test_one_server_of_the_sealed_release_is_enough_to_take_over(known, entries):
+    cluster = Cluster(ready("new", sealed="old"), ready("old", sealed=known), SILENT, label=SEALED)
+    assert (cluster.tick(), cluster.transfers.asked) == (entries, ["n2"])
+
+
+@pytest.mark.parametrize("stoppers", [["n1"], ["n2", "n3"]])
+def test_nothing_opens_while_the_leader_or_the_quorum_is_stopping(stoppers):
+    cluster = Cluster(*[ready("old", sealed="old")] * 3, label=SEALED)
+    assert cluster.tick(**dict.fromkeys(stoppers, stopping(ready("old")))) == []
+
+
+# ---- a switch that fails ----
+
+
+def test_the_old_release_reopens_if_the_new_one_cannot_restore(switching):
+    assert switching.tick(n3=Report("new", "failed")) == ["old"]
+
+
+def test_a_stalled_switch_is_undone_and_later_retried_with_twice_the_time(switching):
+    assert switching.tick() == switching.tick(STALL + 1) == []
+    assert switching.tick() == ["old"]
+    switching.apply_all()
+    assert switching.tick(4 * STALL - 1) == []
+    assert "made no progress" in switching.release_finding
+
+    assert switching.tick(2) == [SEAL]
+    switching.apply_all()
+    assert switching.tick() == switching.tick(2 * STALL - 1) == switching.tick() == []
+
+
+@pytest.mark.parametrize("step", ["written", "sent", "read"])
+def test_a_slow_switch_goes_on_while_it_makes_progress(switching, step):
+    for count in range(4):
+        switching.snapshotter.written_bytes = count * (step == "written")
+        switching.others.fields["n2"]["activity"] = f"snapshot {count * (step == 'sent')} %"
+        assert switching.tick(STALL + 1, n2=NEW._replace(progress=count * (step == "read"))) == []
+
+
+def test_a_restore_that_starts_over_is_no_progress(switching):
+    for progress in (1, 2, 1, 2):
+        switching.tick(STALL - 1, n2=NEW._replace(progress=progress))
+    assert switching.tick() == ["old"]
+
+
+@pytest.mark.parametrize("since", ["nothing", "retrying", "saved", "restored"])
+def test_a_failed_snapshot_undoes_a_switch_that_still_needs_it(switching, since):
+    switching.snapshotter.failure, switching.snapshotter.busy = "broken", since == "retrying"
+    if since == "saved":
+        switching.take_snapshot()
+    if since == "restored":
+        switching.hear(n2=ready("new"), n3=ready("new"))
+    assert switching.tick() + switching.tick() == ["old"] * (since == "nothing")
+    assert ("for n1 to save" in switching.release_finding) == (since == "retrying")
+
+
+def test_a_failed_switch_does_not_delay_the_release_that_fixes_it(switching):
+    switching.snapshotter.failure = "broken"
+    assert switching.tick() + switching.tick() == ["old"]
+    switching.apply_all()
+    switching.tick(n2=OLD, n3=OLD)
+    assert switching.release_finding == ""
+    assert switching.tick(n2=Report("fix", "standby"), n3=Report("fix", "standby")) == [SEAL]
+
+
+@pytest.mark.parametrize("sealed", ["old", "new"])
+def test_a_switch_is_not_given_up_without_a_release_to_go_back_to(sealed):
+    cluster = Cluster(ready("other", sealed=sealed), NEW, NEW, label=SEALED)
+    cluster.snapshotter.failure, cluster.release.since = "broken", 9
+    cluster.tick()
+    cluster.tick(STALL + 1)
+    cluster.tick(n2=ready("new"), n3=ready("new"))
+    assert cluster.transfers.asked == ["n2"]
+
+
+# ---- snapshots ----
+
+
+def test_only_a_snapshot_of_the_sealed_state_is_sent_during_a_switch(switching):
+    switching.snapshot = EntryID(1, SEAL_INDEX - 1)
+    switching.tick(n2=NEW._replace(needs=5))
+    switching.tick(1)
+    assert (switching.others.got_snapshot, len(switching.snapshotter.requests)) == (set(), 1)
+
+    switching.take_snapshot()
+    switching.tick()
+    assert switching.others.got_snapshot == {"n2"}
+
+
+def test_no_snapshot_is_sent_or_taken_before_the_seal_is_applied():
+    cluster = Cluster(OLD, NEW, NEW)
+    cluster.take_snapshot()
+    cluster.tick()
+    cluster.tick(n2=NEW._replace(needs=5))
+    assert (cluster.others.got_snapshot, cluster.snapshotter.requests) == (set(), [])
+
+
+@pytest.mark.parametrize(
+    ("name", "is_busy", "count"), [("old", False, 1), ("old", True, 0), ("new", False, 0)]
+)
+def test_a_snapshot_is_taken_only_for_a_server_that_could_go_on_from_it(name, is_busy, count):
+    cluster = Cluster(OLD, OLD, Report(name, "standby", needs=5))
+    cluster.snapshotter.busy = is_busy
+    cluster.tick()
+    cluster.tick()
+    assert len(cluster.snapshotter.requests) == count
+
+
+# ---- stopping, leaving and readiness ----
+
+
+@pytest.mark.parametrize("doubt", ["", "busy", "replaying", "unheard", "not reported"])
+def test_a_spare_server_may_stop_unless_the_leader_could_not_have_sealed(doubt):
+    cluster = Cluster(
+        OLD,
+        UNHEARD if doubt == "unheard" else OLD,
+        OLD if doubt == "not reported" else stopping(OLD),
+    )
+    cluster.is_busy = doubt == "busy"
+    cluster.state.applied_index -= doubt == "replaying"
+    assert cluster.policy.may_stop("n3", stopping(OLD)) == (not doubt)
+
+
+def test_each_stop_needs_responses_from_after_its_request():
+    cluster = Cluster(OLD, OLD, SILENT)
+    cluster.others.answered_at = cluster.runtime.now
+    for _ in range(2):
+        assert not cluster.policy.may_stop("n3", stopping(OLD))
+        assert cluster.others.heartbeats
+        cluster.runtime.advance(0.1)
+        cluster.others.answered_at = cluster.runtime.now
+        assert cluster.policy.may_stop("n3", stopping(OLD))
+
+
+def test_a_stop_that_removes_the_quorum_waits_for_the_seal():
+    assert not Cluster(OLD, SILENT, stopping(OLD)).policy.may_stop("n3", stopping(OLD))
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_any_server_may_stop_or_leave_before_the_first_release(is_used):
+    cluster = Cluster(PENDING, UNHEARD, PENDING, label="")
+    cluster.release.is_used = is_used
+    assert cluster.policy.may_stop("n3", stopping(PENDING))
+    assert not cluster.policy.reason_to_keep_vote()
+
+
+@pytest.mark.parametrize(
+    ("third", "may_stop"), [(NEW, False), (ready("new"), True), (Report("new", "failed"), True)]
+)
+def test_the_last_old_server_stays_until_all_have_the_state_that_can(third, may_stop):
+    cluster = sealed_by(stopping(OLD), NEW, NEW)
+    cluster.hear(n2=ready("new"), n3=third)
+    assert cluster.policy.may_stop("n1", cluster.report) == may_stop
+
+
+@pytest.mark.parametrize("is_saving", [False, True])
+def test_a_stall_lets_the_last_old_server_stop_unless_it_is_still_saving(is_saving):
+    cluster = sealed_by(stopping(OLD), NEW, NEW)
+    cluster.snapshotter.busy = is_saving
+    assert not cluster.policy.may_stop("n1", cluster.report)
+    cluster.runtime.advance(STALL + 1)
+    assert cluster.policy.may_stop("n1", cluster.report) != is_saving
+
+
+def test_a_stop_does_not_wait_for_a_snapshot_that_has_failed():
+    cluster = sealed_by(stopping(OLD), NEW, NEW)
+    cluster.snapshotter.failure = "broken"
+    assert cluster.policy.may_stop("n1", cluster.report)
+
+
+@pytest.mark.parametrize(("asker", "may_stop"), [(OLD, False), (NEW, True)])
+def test_a_caretaker_keeps_a_server_that_could_seal(asker, may_stop):
+    cluster = Cluster(NEW, NEW, stopping(asker))
+    cluster.fsm.restores.failure = OSError()
+    assert cluster.policy.may_stop("n3", stopping(asker)) == may_stop
+
+
+@pytest.mark.parametrize(
+    ("second", "must_stay"),
+    [
+        (OLD, False),
+        (ready("new"), False),
+        (Report("old", "standby"), True),
+        (Report("older", "active"), True),
+    ],
+)
+def test_the_only_voter_with_the_state_keeps_its_vote(second, must_stay):
+    cluster = Cluster(OLD, second, SILENT)
+    cluster.tick()
+    assert bool(cluster.policy.reason_to_keep_vote()) == must_stay
+
+
+@pytest.mark.parametrize(
+    ("second", "name", "reason"),
+    [
+        (OLD, "new", ""),
+        (Report(), "", ""),
+        (UNHEARD, "new", None),
+        (NEW, "new", "the switch to release new is not complete"),
+        (SILENT, "old", "the switch to release old is not complete"),
+    ],
+)
+def test_a_standby_server_is_ready_only_while_its_release_is_not_due(second, name, reason):
+    cluster = Cluster(
+        OLD,
+        second,
+        SILENT,
+        Report(name, "standby") if name != "old" else SILENT,
+        SILENT,
+        configuration=FIVE,
+    )
+    cluster.tick()
+    assert cluster.policy.reason_not_ready("n3", Report(name, "standby")) == reason
+
+
+def test_no_standby_server_is_told_that_it_is_ready_during_a_switch(switching):
+    assert switching.policy.reason_not_ready("n3", Report("other", "standby")) is None
