@@ -1,0 +1,186 @@
+"""Test what a server checks when it starts or is recovered with another release."""
+
+import pytest
+
+from raft.engine.fsm.releases import RELEASE_KEY, OtherReleaseError, UnreadableStateError
+from raft.engine.snapshotting.kept_states import KeptStates
+from raft.errors import StoreError
+from raft.testing.fsm import RecordingFSM
+from raft.testing.script import configuration_entry, servers
+from tests.unit.sole_server import Machine, OnDisk, SoleServer, raiser
+
+
+class Unsavable(Machine):
+    snapshot = raiser(ValueError("broken"))
+
+
+class Appending(Machine):
+    def restore(self, reader):
+        before = self._logs
+        super().restore(reader)
+        self._logs += before
+
+
+class Converting(Machine):
+    def restore(self, reader):
+        super().restore(reader)
+        self._logs = [log._replace(data=log.data.swapcase()) for log in self._logs]
+
+
+@pytest.fixture
+def server():
+    """A server whose release "old" has applied one command, and has stopped cleanly."""
+    server = SoleServer()
+    server.run(b"a", release="old")
+    return server
+
+
+@pytest.mark.parametrize("release", ["old", "new", ""])
+def test_after_a_clean_stop_any_release_goes_on_without_a_replay(server, release):
+    applied = []
+    assert server.run(b"b", fsm=Machine(applied.append), release=release) == ""
+    assert (server.fsm.commands(), [log.data for log in applied]) == ([b"a", b"b"], [b"b"])
+
+
+def test_another_release_applies_no_command_of_one_that_is_still_open():
+    server, applied = SoleServer(), []
+    server.run(b"a", release="old", seals=False)
+    with pytest.raises(OtherReleaseError, match="Run old once more"):
+        server.start(Machine(applied.append), release="new")
+    assert applied == []
+
+
+@pytest.mark.parametrize(
+    ("machine", "reason"), [(Unsavable, "snapshot.. raised"), (Appending, "larger")]
+)
+def test_a_release_that_fails_its_rehearsal_never_starts_and_the_old_one_can(
+    server, machine, reason
+):
+    for _ in range(2):
+        with pytest.raises(UnreadableStateError, match=reason):
+            server.start(machine(), release="new")
+    server.run(release="old")
+    assert server.fsm.commands() == [b"a"]
+
+
+def test_a_rehearsal_leaves_no_trace_in_the_state(server):
+    server.run(fsm=Converting(), release="new")
+    assert server.fsm.commands() == [b"A"]
+
+
+@pytest.mark.parametrize(
+    ("record", "release", "is_rehearsed"),
+    [
+        (b"old 0", "old", False),
+        (b"new 0", "new", False),
+        (b"new 0", "old", False),
+        (b"1", "old", False),
+        (b"1", "new", True),
+    ],
+)
+def test_a_release_is_not_rehearsed_twice_or_on_its_own_snapshot(
+    server, record, release, is_rehearsed
+):
+    server.store.set(RELEASE_KEY, record)
+    server.run(release=release)
+    assert (server.fsm.restores > 1) == is_rehearsed
+
+
+def test_the_first_release_is_not_rehearsed():
+    server = SoleServer()
+    server.start().snapshot().result(1)
+    server.stop()
+    server.run(release="first")
+    assert server.fsm.restores == 1
+
+
+def test_sealed_state_on_disk_is_restored_once_and_not_rehearsed():
+    server, disk = SoleServer(), OnDisk()
+    server.run(b"a", fsm=disk, release="old")
+    server.run(fsm=disk, release="new")
+    assert (disk.restores, disk.commands()) == (1, [b"a"])
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "machine", "warns"),
+    [
+        ("old", "old", RecordingFSM, True),
+        ("old", "old", Machine, False),
+        ("old", "new", RecordingFSM, False),
+        ("", "", RecordingFSM, False),
+    ],
+)
+def test_changed_code_under_the_same_name_gets_one_warning(
+    server, before, after, machine, warns, caplog
+):
+    server.run(release=before)
+    server.run(fsm=machine(), release=after)
+    server.run(fsm=machine(), release=after)
+    assert caplog.text.count("its release name has not") == warns
+
+
+def test_a_full_disk_prevents_only_the_first_start_with_a_release(server):
+    def refuse_record(write):
+        if RELEASE_KEY.decode() in write:
+            raise StoreError("no space")
+
+    first = SoleServer()
+    first.store.before_write = server.store.before_write = refuse_record
+    server.run(release="new")
+    with pytest.raises(StoreError):
+        first.start(release="new")
+
+
+@pytest.mark.parametrize(
+    ("voters", "disputed", "expected"),
+    [
+        (["n1"], 0, []),
+        (["n1", "n2"], 0, ["own.raft"]),
+        (["n1"], 3, ["disputed-3.raft"]),
+        (["n1"], 99, []),
+    ],
+)
+def test_a_server_keeps_its_state_if_a_switch_may_replace_it(
+    tmp_path, monkeypatch, voters, disputed, expected
+):
+    server, kept = SoleServer(tmp_path), []
+    server.start(release="old")
+    server.core.fsm.checks.record.findings.disputed = disputed
+    server.core.fsm.checks.record.save()
+    server.stop()
+    last = server.core.raft_log.last()
+    server.store.store_logs([configuration_entry(last.index + 1, last.term, servers(*voters))])
+    monkeypatch.setattr(KeptStates, "_keep", lambda _, name, __: kept.append(name))
+    server.run(release="new", seals=False)
+    assert kept == expected
+
+
+def test_only_the_open_release_recovers_its_commands_and_then_any_may_start():
+    server = SoleServer()
+    server.run(b"a", release="old", seals=False)
+    with pytest.raises(OtherReleaseError, match=r"^the state .* Recover with that code"):
+        server.recover(release="new")
+    server.recover(release="old")
+    server.run(release="new")
+    assert server.fsm.commands() == [b"a"]
+
+
+def test_a_recovery_does_not_let_its_code_convert_sealed_state(server):
+    server.recover(Converting(), release="new")
+    server.run(release="old")
+    assert server.fsm.commands() == [b"a"]
+
+
+def test_a_log_of_two_releases_is_recovered_by_each_in_turn(server):
+    server.run(b"b", release="new", seals=False)
+    for meta in server.snapshots.list():
+        server.snapshots.remove(meta.id)
+    old, new = [], []
+
+    with pytest.raises(OtherReleaseError, match="part of the log is recovered"):
+        server.recover(Machine(old.append), release="old")
+    server.recover(Machine(new.append), release="new")
+
+    assert [[log.data for log in each] for each in (old, new)] == [[b"a"], [b"b"]]
+    server.run(release="new")
+    assert server.fsm.commands() == [b"a", b"b"]

@@ -1,0 +1,82 @@
+"""Test that a state on disk stays in step with the log, through restarts and recoveries."""
+
+import pytest
+
+from raft.engine.state import mark_restore_started
+from raft.errors import StateMismatchError
+from raft.persistent import Position
+from tests.unit.sole_server import OnDisk, SoleServer, raiser
+
+COMMANDS = [b"in the snapshot", b"in the log"]
+
+
+@pytest.fixture
+def server():
+    server = SoleServer()
+    node = server.start(OnDisk())
+    node.apply(COMMANDS[0]).result(1)
+    node.snapshot().result(1)
+    node.apply(COMMANDS[1]).result(1)
+    server.stop()
+    return server
+
+
+def restart(server):
+    """Return how often the state has been restored, after two starts."""
+    for _ in range(2):
+        assert server.run(fsm=server.fsm) == ""
+        assert server.fsm.commands() == COMMANDS
+    return server.fsm.restores
+
+
+def test_a_current_state_is_neither_restored_nor_replayed(server):
+    assert restart(server) == 0
+
+
+def test_a_lost_state_is_rebuilt_once(server):
+    server.fsm = OnDisk()
+    assert restart(server) == 1
+
+
+def test_the_position_of_a_half_restored_state_is_not_trusted(server):
+    mark_restore_started(server.store, server.snapshots.list()[0].last)
+    assert restart(server) == 1
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"cluster_id": "c2"}, {"index": 5}, {"term": 9}, {"checksum": 1}, {"term": 9, "index": 2}],
+)
+def test_a_state_from_another_log_is_refused_and_left_alone(server, change):
+    disk = server.fsm
+    disk.position = position = Position.decode(disk.position)._replace(**change).encode()
+    with pytest.raises(StateMismatchError):
+        server.start(disk)
+    assert (disk.position, disk.restores) == (position, 0)
+
+
+def test_a_recovery_refuses_the_state_of_another_cluster(server):
+    server.fsm.position = Position(4, 2, cluster_id="c2").encode()
+    with pytest.raises(StateMismatchError):
+        server.recover(server.fsm)
+
+
+def test_a_recovery_without_a_snapshot_refuses_a_state_that_is_ahead_of_the_log(server):
+    with pytest.raises(StateMismatchError):
+        SoleServer().recover(server.fsm)
+
+
+def test_a_recovery_closes_the_state_at_a_position_that_the_node_resumes_from(server):
+    server.recover(server.fsm)
+    assert server.fsm.closings == 2
+    assert Position.decode(server.fsm.position).cluster_id != "c1"
+    restores = server.fsm.restores
+    assert restart(server) == restores
+
+
+def test_after_an_interrupted_recovery_the_node_goes_back_to_its_snapshot(server):
+    server.fsm.snapshot = raiser(KeyboardInterrupt())
+    with pytest.raises(KeyboardInterrupt):
+        server.recover(server.fsm)
+    restores = server.fsm.restores
+    assert restart(server) == restores + 1
