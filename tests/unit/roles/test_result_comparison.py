@@ -1,0 +1,169 @@
+"""Test that servers are reported as diverged only if both their results and their states differ."""
+
+from concurrent.futures import Future
+
+import pytest
+
+from raft.engine.fsm.marks import mark_of
+from raft.engine.fsm.result_checks import ACCEPT, CHECK, VERDICT, ResultChecks
+from raft.engine.fsm.result_record import ResultRecord
+from raft.engine.fsm.state_hash import BUSY, UNAVAILABLE
+from raft.engine.inbox_messages import Apply
+from raft.engine.roles.leadership.result_comparison import ResultComparison
+from raft.observer import ReplicaDivergedObservation
+from raft.types import LogType, SnapshotMeta
+from tests.unit.fake_node import THREE, Fake, FakeCore
+
+SAME, OTHER = 1 << 56, (1 << 56) + 1  # hashes of states
+
+
+class Replica:
+    def __init__(self, name):
+        self.results, self.applied, self.is_stuck = {}, 0, False
+        self.set_state(SAME)
+        record, hasher = ResultRecord(None, "", FakeCore.logger), Fake(hash=lambda: self.state)
+        self.checks = ResultChecks(
+            name, record, hasher, Fake(reset=lambda: None), lambda: None, None
+        )
+
+    def set_state(self, state):
+        self.state = Future()
+        self.state.set_result(state)
+
+    def catch_up(self, logs):
+        for log in () if self.is_stuck else logs[self.applied :]:
+            self.checks.on_applied([log], [mark_of(self.results.get(log.index))], ())
+            self.applied = log.index
+
+
+class Cluster(FakeCore):
+    """Three servers, of which n3 has the given state, and by default another result of entry 5."""
+
+    def __init__(self, state=OTHER, result="odd", release=""):
+        super().__init__(release=release)
+        self.replicas = {name: Replica(name) for name in ("n1", "n2", "n3")}
+        self.fsm.checks, self.third = self.replicas["n1"].checks, self.replicas["n3"]
+        self.third.set_state(state)
+        self.third.results[5] = result
+        self.elect()
+
+    def elect(self):
+        self.comparison = ResultComparison(self, self.dispatch)
+
+    def run(self, seconds=1, *, is_refused=False):
+        """Return the barriers that the leader appends."""
+        self.appended.clear()
+        for _ in range(int(4 * seconds)):
+            for name, replica in self.replicas.items():
+                replica.catch_up(self.raft_log.logs)
+                if name != "n1":
+                    self.others.say(name, results=replica.checks.encoded_report())
+            self.comparison.on_tick(self.runtime.now, is_refused=is_refused)
+            self.runtime.advance(0.25)
+        return [log.extensions for log in self.appended]
+
+
+def test_equal_results_cost_no_entry():
+    cluster = Cluster(result=None)
+    assert (cluster.run(3), cluster.result_finding, cluster.events) == ([], "", [])
+    assert cluster.comparison.deadline == float("inf")
+
+
+@pytest.mark.parametrize("state", [OTHER, UNAVAILABLE])
+def test_a_server_with_another_result_and_no_equal_state_is_reported_once(state):
+    cluster = Cluster(state)
+    assert cluster.run() == [CHECK, VERDICT]
+    assert "Entry 5 had one result on n1 and n2, another on n3, so" in cluster.result_finding
+    assert "before-switch" not in cluster.result_finding
+    assert (cluster.disputing_servers, cluster.events) == (
+        ("n3",),
+        [ReplicaDivergedObservation("n3", 5)],
+    )
+
+
+def test_another_result_from_an_equal_state_is_judged_harmless_once():
+    cluster = Cluster(SAME)
+    assert (cluster.run(10), cluster.result_finding) == ([CHECK, VERDICT], "")
+    assert cluster.third.checks.record.findings.results_vary
+
+
+def test_a_harmless_difference_does_not_hide_a_later_one():
+    cluster = Cluster(SAME)
+    cluster.run()
+    index = cluster.dispatch(Apply(LogType.COMMAND, b"x"))
+    cluster.third.results[index] = "odd"
+    cluster.third.set_state(OTHER)
+    cluster.run(3)
+    assert f"Entry {index} " in cluster.result_finding
+
+
+def test_a_server_that_was_too_busy_to_hash_is_asked_again():
+    cluster = Cluster(BUSY)
+    cluster.run()
+    assert not cluster.result_finding
+    cluster.third.set_state(OTHER)
+    cluster.run(5)
+    assert "Entry 5" in cluster.result_finding
+
+
+def test_nothing_is_appended_while_the_gate_is_closed():
+    assert Cluster().run(is_refused=True) == []
+
+
+def test_a_server_that_is_down_causes_no_check():
+    cluster = Cluster()
+    cluster.others.down.add("n3")
+    assert cluster.run() == []
+
+
+def test_the_verdict_waits_for_a_slow_hash():
+    cluster = Cluster()
+    cluster.third.state = Future()
+    assert cluster.run(10) == [CHECK]
+    cluster.third.state.set_result(OTHER)
+    assert cluster.run(0.25) == [VERDICT]
+    assert cluster.comparison.deadline < cluster.runtime.now
+
+
+@pytest.mark.parametrize(("stuck", "later"), [("n2", [VERDICT]), ("n1", [])])
+def test_a_check_waits_for_a_lagging_server_for_a_limited_time(stuck, later):
+    cluster = Cluster()
+    cluster.run(0.25)
+    cluster.replicas[stuck].is_stuck = True
+    assert (cluster.run(5), cluster.run(1.5)) == ([], later)
+
+
+def test_a_finding_is_checked_ever_more_rarely():
+    cluster = Cluster()
+    cluster.run(20)
+    assert cluster.run(20) == [CHECK]
+
+
+def test_the_next_leader_has_the_finding_without_a_check():
+    cluster = Cluster()
+    cluster.run()
+    cluster.elect()
+    cluster.run(is_refused=True)
+    assert "Entry 5" in cluster.result_finding
+
+
+@pytest.mark.parametrize("release", ["", "old"])
+@pytest.mark.parametrize("repair", ["equal state", "snapshot"])
+def test_a_repair_ends_a_finding_unless_a_switch_may_have_caused_it(release, repair):
+    cluster = Cluster(release=release)
+    cluster.run()
+    if repair == "snapshot":
+        cluster.third.applied = index = cluster.dispatch(Apply(LogType.COMMAND, b"x"))
+        cluster.third.checks.start_at(SnapshotMeta("", index, 1, THREE, 1), has_label=bool(release))
+    else:
+        cluster.third.set_state(SAME)
+    cluster.run(5)
+    assert cluster.disputing_servers == (("n3",) if release else ())
+    assert ("disputed-5.raft" in cluster.result_finding) == bool(release)
+
+
+def test_an_operator_ends_a_finding_for_good():
+    cluster = Cluster(release="old")
+    cluster.run()
+    cluster.dispatch(Apply(LogType.BARRIER, b"", ACCEPT))
+    assert (cluster.run(5), cluster.result_finding) == ([], "")
