@@ -1,0 +1,108 @@
+"""Test that every query ends: with an answer, at a stop, or at another server."""
+
+import pytest
+
+from raft.encoding.results import decode_answer
+from raft.engine.forwarding.relay import _RETRY
+from raft.engine.fsm.releases import ENTRY_PREFIX, is_standby_error
+from raft.engine.fsm.versions import make_release_entry
+from raft.errors import NotLeaderError, ShutdownNotAppliedError
+from raft.futures import REMOTE, Future
+from raft.messages import RelayRequest
+from raft.testing.fsm import RecordingFSM
+from raft.testing.script import ScriptedNode, entries, header
+from raft.types import Log
+from tests.unit.roles.fixtures import LeaderHarness
+
+
+class Queried(RecordingFSM):
+    def __init__(self):
+        super().__init__()
+        self.answers, self.asked = {b"now": [1], b"later": Future()}, []
+
+    def query(self, question):
+        self.asked.append(question)
+        return self.answers[question]
+
+
+@pytest.fixture
+def node():
+    """A follower whose log opens another release at entry 2, which is not committed yet."""
+    opening = Log(2, 1, *make_release_entry(ENTRY_PREFIX + b"other")).sealed()
+    node = ScriptedNode(
+        fsm=Queried(), log=[opening, *entries(3, terms=[1])], config={"release": "own"}
+    )
+    node.runtime.run()
+    return node
+
+
+def ask(node, question, future=None):
+    node.core.fsm.queries.submit(question, future := future or Future())
+    node.runtime.run()
+    return future
+
+
+def test_a_query_returns_or_raises_and_leaves_the_machine_idle(node):
+    assert isinstance(ask(node, b"unknown").exception(0), KeyError)
+    assert (ask(node, b"now").result(0), node.core.fsm.activity()) == ([1], ("", 0))
+
+
+def test_a_later_command_cannot_change_the_answer_for_another_process(node):
+    future = ask(node, b"now", Future(REMOTE))
+    node.fsm.answers[b"now"].clear()
+    assert decode_answer(future._answer) == [1]
+
+
+def test_a_machine_may_answer_later(node):
+    future = ask(node, b"later")
+    node.fsm.answers[b"later"].respond(7)
+    assert future.result(0) == 7
+
+
+def test_the_machine_does_no_work_for_a_caller_that_has_left(node):
+    (future := ask(node, b"later")).fail(TimeoutError())
+    ask(node, b"now", future)
+    assert (node.fsm.answers[b"later"].done(), node.fsm.asked) == (True, [b"later"])
+
+
+@pytest.mark.parametrize("end", ["stop", "abandon"])
+def test_a_stop_fails_waiting_and_later_queries(node, end):
+    waiting = ask(node, b"later")
+    node.core.fsm.queries.submit(b"now", queued := Future())
+    getattr(node.core.fsm, end)()
+    node.runtime.run()
+    assert queued.done()
+    for future in (waiting, queued, ask(node, b"now")):
+        assert isinstance(future.exception(0), ShutdownNotAppliedError)
+
+
+def test_a_server_that_stands_by_answers_nothing_from_its_stale_state(node):
+    waiting = ask(node, b"later")
+    node.core.fsm.notify_when_applied(3, read := Future())
+    node.core.apply_committed(3)
+    node.runtime.run()
+
+    assert is_standby_error(read.exception(0))
+    for future in (waiting, ask(node, b"now")):  # this error comes from the relay
+        assert "transport cannot forward" in str(future.exception(0))
+    assert (node.fsm.commands(), node.core.fsm.pending()) == ([], 0)
+
+
+def relayed(sender="n2", commands=(), queries=(), sequence=1):
+    return RelayRequest(header(sender), commands, 0, b"channel", sequence, queries)
+
+
+def test_only_a_member_may_relay(node):
+    assert isinstance(node.ask(relayed("n9")).error, NotLeaderError)
+
+
+def test_a_follower_returns_a_relayed_query_without_running_it(node):
+    ((_, answer),) = node.ask(relayed(queries=((b"1", b"now"),))).response.answers
+    assert (answer.startswith(_RETRY), node.fsm.asked) == (True, [])
+
+
+def test_a_leader_computes_the_result_of_a_relayed_command():
+    leader = LeaderHarness(storing=["n2"]).node
+    first = leader.deliver(relayed(commands=((b"call/n2/1", b"x"),))).response
+    ((_, answer),) = first.answers + leader.deliver(relayed(sequence=2)).response.answers
+    assert decode_answer(answer[1:]) == len(leader.fsm.commands()) == 2
