@@ -70,7 +70,7 @@ MIGRATION = """
     def {0}(self):
         for each in self.rows:
             each.rule += " {0}"
-            if self._raft_status.is_serving and os.path.exists(os.environ["FOLDER"] + ".crash"):
+            if os.path.exists(os.environ["FOLDER"] + ".crash"):
                 os.remove(os.environ["FOLDER"] + ".crash")
                 os.kill(os.getpid(), 9)
 """
