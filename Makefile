@@ -81,7 +81,7 @@ crash-images: $(VENV)/.installed-dev  ## lose power at every point of what the s
 fuzz: $(VENV)/.installed-dev  ## hostile input for every listener, INPUTS of it for each protocol
 	$(RUN) -m tests.faults.fuzz.run --inputs $(INPUTS) $(ARGS)
 
-stalls: $(VENV)/.installed-dev  ## stand interpreters still for MINUTES: no election may come of it
+stalls: $(VENV)/.installed-dev  ## inject interpreter stalls for MINUTES, and check that they cause no election
 	$(RUN) -m tests.faults.races.stalls --minutes $(MINUTES)
 
 races: $(VENV)/.installed-dev  ## COUNT times starts, transfers and shutdowns against every call
