@@ -77,7 +77,7 @@ VARIABLES = {
     "RAFT_SOCKET": "the node's socket file; `data/raft.sock` by default. Clients also accept"
     " `tcp://` addresses, separated by commas",
     "RAFT_HEALTH": "the address for the [probes](install.md#probes)",
-    "RAFT_CLIENTS": "the address for [remote clients](install.md#connect-your-application). It"
+    "RAFT_CLIENTS": "the address for [remote clients](install.md#tcp-clients). It"
     " requires `SECRET_FILE` or `RAFT_TLS`",
     "RAFT_AUTHORIZE": "with `RAFT_TLS`, the ids of the clients that a node accepts, or of the nodes"
     " that a client accepts",
