@@ -118,6 +118,7 @@ TOPICS = {
     "containers": "[install] ## Containers and Kubernetes\n",
     "transports": "[security] # Security and certificates\n",
     "old-releases": "[upgrading] ## Upgrading from 0.0.x\n",
+    "rolled-back servers": "[limits] ## Servers started from an old copy\n",
     "change the secret": "[security] ### Change the secret\n",
     "change": "[security] ### Change the secret\n",
     "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
