@@ -166,7 +166,7 @@ bench-stores: $(VENV)/.installed-demo  ## measure single operations of the store
 bench-parts: $(VENV)/.installed-dev  ## measure the steps that every command takes
 	$(RUN) -m pytest benchmarks/test_parts.py $(ARGS)
 
-tables: $(VENV)/.installed-dev  ## regenerate the manual's tables of commands, variables and metrics
+tables: $(VENV)/.installed-dev  ## regenerate the manual's tables of commands, variables, settings and metrics
 	$(RUN) -m tests.manual.tables
 
 docs: $(VENV)/.installed-dev  ## build the manual as a site, in build/site; a warning is an error

@@ -1,20 +1,23 @@
-"""Generate the manual's tables of commands, variables and metrics: `make tables`.
+"""Generate the manual's tables of commands, variables, settings and metrics: `make tables`.
 
 A table stands between the lines `<!-- NAME: make tables -->` and `<!-- end -->` of its page. The
-commands come from the argument parser, and the metrics from `METRICS`. The code has no descriptions
-of its variables, so they are here, and the sources decide which variables need one.
+commands come from the argument parser, the settings from the docstring of `Config`, and the metrics
+from `METRICS`. The code has no descriptions of its variables, so they are here, and the sources
+decide which variables need one.
 """
 
 from __future__ import annotations
 
 import argparse
+import inspect
 import re
 import shlex
 from collections.abc import Iterator
+from dataclasses import fields
 from pathlib import Path
 
 from raft.cli.main import _COMMANDS_BY_TASK, _parser
-from raft.config import _MAX_PRIORITY
+from raft.config import _MAX_PRIORITY, MIB, Config, ReloadableConfig
 from raft.contrib.web import MIN_TOKEN_LENGTH
 from raft.metrics import METRICS, Kind, Unit
 from raft.prometheus import prometheus_name
@@ -66,7 +69,7 @@ VARIABLES = {
     " optionally `revoked.crl`",
     "RAFT_LISTEN": "the address to listen on, if it differs from that in `MEMBERS`",
     "RAFT_RELEASE": "[the name of your code](releases.md), such as its commit; not with `--reload`",
-    "RAFT_CONFIG": "[fields of `Config`](operating.md#changing-settings), separated by spaces",
+    "RAFT_CONFIG": "[fields of `Config`](#settings), separated by spaces",
     "RAFT_METRICS": "the address for [Prometheus](metrics.md#prometheus)",
     "RAFT_PRIORITY": f"from 0 (the default) to {_MAX_PRIORITY}. The healthy voter with the highest"
     " priority leads",
@@ -163,6 +166,27 @@ def variables() -> str:
     return table(("variable", "meaning"), [(f"`{name}`", it) for name, it in VARIABLES.items()])
 
 
+def settings() -> str:
+    """Return a row for each field of `Config`. Fail if its docstring lacks the field's default."""
+    attributes = inspect.getdoc(Config).partition("\nAttributes:\n")[2]
+    described = dict(re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", attributes, re.M))
+    reloadable = {field.name for field in fields(ReloadableConfig)}
+    rows = []
+    for field in fields(Config):
+        meaning, _, stated = " ".join(described[field.name].split()).partition(" Default ")
+        default = str(field.default) or '""'
+        if field.name.endswith("_bytes"):
+            default = f"{field.default / MIB:g} MiB"
+        if field.name == "local_id":
+            default = "required"
+        else:
+            assert stated == f"{default}.", f"the default of {field.name} is {default}: {stated}"
+        meaning = re.sub(r"docs/([\w-]+)\.md", r"[\1](\1.md)", meaning).removesuffix(".")
+        name = f"`{field.name}`" + (" (reloadable)" if field.name in reloadable else "")
+        rows.append((name, default, meaning))
+    return table(("setting", "default", "meaning"), rows)
+
+
 def metrics(names: list[str]) -> str:
     """Return one table for each kind of metric among `names`."""
     kinds: dict[str, list[tuple[str, ...]]] = {}
@@ -184,6 +208,7 @@ FIRST_HEALTH_METRIC = list(METRICS).index("raft.role")
 TABLES = {
     "commands": commands,
     "variables": variables,
+    "settings": settings,
     "health": lambda: metrics(list(METRICS)[FIRST_HEALTH_METRIC:]),
     "timings": lambda: metrics(list(METRICS)[:FIRST_HEALTH_METRIC]),
 }

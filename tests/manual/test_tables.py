@@ -1,4 +1,4 @@
-"""Test that the manual's tables of commands, variables and metrics agree with the code."""
+"""Test that the manual's tables of commands, variables, settings and metrics match the code."""
 
 import re
 
