@@ -1,0 +1,33 @@
+"""Test that the API reference in docs/site documents every name that `raft` exports."""
+
+import re
+from pathlib import Path
+from pkgutil import resolve_name
+
+import raft
+
+SITE = Path(__file__).parents[2] / "docs" / "site"
+REFERENCE = "\n".join(page.read_text() for page in sorted(SITE.glob("*.rst")))
+DIRECTIVE = re.compile(r"^\.\. (?:auto(?:class|function|exception)|py:data):: (raft[\w.]+)", re.M)
+
+
+def is_documented(name, reference):
+    value = getattr(raft, name)
+    if f".. automodule:: {getattr(value, '__module__', '')}\n" in reference:
+        return bool(value.__doc__)
+    paths = [path for path in DIRECTIVE.findall(reference) if path.endswith(f".{name}")]
+    return any(resolve_name(path) is value for path in paths)
+
+
+def test_each_exported_name_is_in_the_api_reference():
+    missing = [name for name in raft.__all__ if not is_documented(name, REFERENCE)]
+
+    assert missing == [], "add them to a page in docs/site"
+
+
+def test_a_missing_name_is_noticed():
+    reference = ".. autoclass:: raft.ApplyFuture\n\nSee raft.Future.\n"
+
+    assert is_documented("ApplyFuture", reference)
+    assert not is_documented("Future", reference)
+    assert not is_documented("RaftError", reference)
