@@ -15,6 +15,7 @@ The library:
 - `raft`: `Raft`, `Config`, `bootstrap_cluster`, `recover_cluster`, the errors, and the interfaces
   of state machines, stores and transports;
 - `raftsqlite`, `raft.stores`, `raft.snapshots`, `raft.transport`: the parts of a node;
+- `raft.state`: a state machine that is written as a dataclass;
 - `raft.open_node`: a node with the default parts, in one call;
 - `raft.embed`: the node of `raft serve`, inside your own process;
 - `raft.open_stores`: that node's stores, for a recovery script;
@@ -27,7 +28,8 @@ Built on top:
 
 - `raft.shared`: locks, dicts, queues and durable functions.
 
-All other modules are internal. docs/architecture.md describes them; begin with `engine/core.py`.
+docs/upgrading.md says which names are public, and what later versions promise.
+docs/architecture.md describes the internal modules; begin with `engine/core.py`.
 """
 
 from raft.util import process_one as _process_one  # noqa: F401 - must run before slow imports
