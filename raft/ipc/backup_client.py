@@ -144,20 +144,33 @@ def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[Any]:
 
 
 def upload_backup(
-    ask: SendRequest, path: PathOrFile, *, verify: bool = True, progress: Progress | None = None
+    ask: SendRequest,
+    path: PathOrFile,
+    *,
+    verify: bool = True,
+    progress: Progress | None = None,
+    is_forced: bool = False,
 ) -> int:
     """Replace the state of all servers by a backup file; return the index of its last entry."""
     with open_backup(path, verify=verify) as (meta, content):
-        return upload_snapshot(ask, meta, content, progress)
+        return upload_snapshot(ask, meta, content, progress, is_forced=is_forced)
 
 
 def upload_snapshot(
-    ask: SendRequest, meta: SnapshotMeta, content: SnapshotReader, progress: Progress | None
+    ask: SendRequest,
+    meta: SnapshotMeta,
+    content: SnapshotReader,
+    progress: Progress | None,
+    *,
+    is_forced: bool = False,
 ) -> int:
     """Like `upload_backup`, for the content of a snapshot."""
     reader = ProgressReader(content, meta.size, progress)
     number, offset = ask("begin_restore", pack_metadata(meta)), 0
     try:
+        if is_forced:  # the caller has saved the state, or has given it up
+            with suppress(NotAppliedError):  # 0.5.0 lacks this request
+                ask("force_restore", number)
         while data := reader.read(_CHUNK_BYTES):
             ask("write_restore", number, offset, data)
             offset += len(data)

@@ -23,7 +23,7 @@ from raft.backup import (
 from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotError
 from raft.interfaces import WithRoom
 from raft.ipc.backup_client import pack_metadata, unpack_metadata
-from raft.ipc.node_internals import internals_of, replaced_snapshot
+from raft.ipc.node_internals import force_restore, internals_of, replaced_snapshot
 from raft.ipc.restore_upload import RestoreUpload
 from raft.messages import SnapshotReader
 from raft.node import Raft
@@ -75,6 +75,7 @@ class BackupTransfers:
             "describe_state": self.describe_state,
             "read_state": self.read_state,
             "begin_restore": self.begin_restore,
+            "force_restore": self.force_restore,
             "write_restore": self.write_restore,
             "restore": self.restore,
             "drop_copy": self.drop_copy,
@@ -221,6 +222,13 @@ class BackupTransfers:
             store.check_room(meta.size)
         upload = RestoreUpload(meta.size, partial(self._node.restore, meta))
         return self._add(lambda: (meta, upload))[0]
+
+    def force_restore(self, number: bytes) -> None:
+        """Let an upload that has no data yet replace even a state that cannot be saved."""
+        if number not in self._transfers:
+            self._require_leader()
+        transfer = self._find(number)
+        transfer.content.restore = partial(force_restore, self._node, transfer.meta)
 
     def write_restore(self, number: bytes, offset: int, data: bytes) -> None:
         """Write one chunk of an uploaded backup at `offset`. Repeating a write is harmless."""

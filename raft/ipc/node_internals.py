@@ -21,7 +21,7 @@ from raft.engine.fsm.versions import VersionTracker
 from raft.engine.membership.feature_records import FeatureRecords
 from raft.errors import LogNotFoundError, NotAppliedError, NotLeaderError, OutcomeUnknownError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
-from raft.messages import RPC, RPCHeader
+from raft.messages import RPC, RPCHeader, SnapshotReader
 from raft.node import Raft
 from raft.runtime import Deadline
 from raft.types import LogType, ServerID, SnapshotMeta
@@ -57,6 +57,11 @@ class NodeInternals(Protocol):
 def internals_of(node: Raft) -> NodeInternals:
     """Return the node's internal components, limited to those that the endpoint may use."""
     return node._core
+
+
+def force_restore(node: Raft, meta: SnapshotMeta, reader: SnapshotReader) -> None:
+    """Like `Raft.restore`, but replace the state even if it cannot be saved."""
+    node._restore(meta, reader, None, is_forced=True)
 
 
 def replaced_snapshot(node: Raft) -> SnapshotMeta | None:

@@ -26,7 +26,7 @@ class RestoreUpload:
 
     def __init__(self, size: int, restore: Callable[[SnapshotReader], None]) -> None:
         self._size = size
-        self._restore = restore
+        self.restore = restore
         self._changed = threading.Condition()  # guards the fields below
         self._buffer = bytearray()
         self._received = 0
@@ -103,7 +103,7 @@ class RestoreUpload:
     def _run(self) -> None:
         failure = None
         try:
-            self._restore(self)
+            self.restore(self)
         except Exception as error:  # noqa: BLE001 - returned to the client
             failure = error
         with self._changed:

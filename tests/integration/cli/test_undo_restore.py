@@ -3,10 +3,12 @@
 import json
 import re
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from raft import RaftClient, SnapshotError
 from raft.backup import open_backup, restore_backup
 from raft.ipc.backup_transfer import BackupTransfers
 from raft.ipc.restore_upload import RestoreUpload
@@ -82,7 +84,11 @@ def test_the_command_says_what_the_file_lacks(hosts, during_upload, monkeypatch,
         monkeypatch.setattr(
             BackupTransfers,
             "methods",
-            lambda self: {name: i for name, i in methods(self).items() if "replaced" not in name},
+            lambda self: {
+                name: i
+                for name, i in methods(self).items()
+                if not re.search("replaced|force", name)
+            },
         )
     else:
         during_upload.append(lambda: monkeypatch.setattr(Ledger, "snapshot", fail))
@@ -104,3 +110,16 @@ def test_a_state_that_cannot_be_saved_is_replaced_only_with_yes(hosts, monkeypat
 
     assert "was not saved" in hosts.succeed("n1", "raft restore wrong.raft --yes")
     assert rows(hosts) == ["row 0"]
+
+
+def test_a_function_refuses_to_replace_a_state_that_cannot_be_saved(hosts, monkeypatch):
+    begin(hosts)
+    monkeypatch.setattr(Ledger, "snapshot", fail)
+
+    with RaftClient(hosts.socket(hosts.followers()[0])) as client:
+        for restore in client.restore_backup, partial(restore_backup, hosts.nodes[hosts.leader()]):
+            with pytest.raises(SnapshotError, match="nothing was replaced"):
+                restore("wrong.raft")
+            hosts.write()
+
+    assert rows(hosts) == hosts.acknowledged

@@ -45,7 +45,7 @@ from raft.errors import (
 )
 from raft.metrics import timed
 from raft.runtime import Event
-from raft.types import SNAPSHOT_VERSION, LogType, SnapshotMeta
+from raft.types import SNAPSHOT_VERSION, EntryID, LogType, SnapshotMeta
 
 E = TypeVar("E", bound=Exception)
 
@@ -205,22 +205,32 @@ class UserRestores:
             self._fail_restore(current, refusal)
             return True
         current.meta, current.is_stored = meta, True
-        last = core.raft_log.last()
-
-        def save() -> None:
-            current.replaced = snapshot_whole_log(core, last, current.stopped)
-            core.inbox.post(LeaderCallback(self._term, partial(self._begin_test_load, current)))
-
         try:
-            core.threads.spawn("restore", save)
+            core.threads.spawn("restore", partial(self._save_state, current, core.raft_log.last()))
         except NoThreadError as no_thread:
             self._fail_restore(current, self._remove_failed_snapshot(meta, no_thread))
         return True
 
-    def _begin_test_load(self, current: _Restore) -> None:
+    def _save_state(self, restore: _Restore, last: EntryID) -> None:
+        """Take the snapshot of the state that is to be replaced. Runs on its own thread."""
+        refusal: RaftError | None = None
+        try:
+            restore.replaced = snapshot_whole_log(
+                self._core, last, restore.stopped, is_forced=restore.message.is_forced
+            )
+        except SnapshotError as error:
+            refusal = self._remove_failed_snapshot(restore.meta, error)
+        self._core.inbox.post(
+            LeaderCallback(self._term, partial(self._begin_test_load, restore, refusal))
+        )
+
+    def _begin_test_load(self, current: _Restore, refusal: RaftError | None) -> None:
         """Load the stored snapshot into the leader's FSM, to check that it is usable."""
         core, meta = self._core, current.meta
         if current is not self._current:
+            return
+        if refusal is not None:
+            self._fail_restore(current, refusal)
             return
         check, current.append_followup_entries = self._upgrades.plan_restore(
             current.message.meta.id
