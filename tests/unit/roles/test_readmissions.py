@@ -1,5 +1,7 @@
 """Test when a leader gives a wiped voter its vote back, and when that voter asks for it."""
 
+from dataclasses import replace
+
 import pytest
 
 from raft.engine.disk_loss import own_vote
@@ -7,6 +9,7 @@ from raft.engine.roles.leadership.readmissions import Readmissions
 from raft.testing.script import servers
 from raft.types import ChangeKind, Configuration, RaftState, Server, ServerSuffrage
 from tests.unit.fake_node import THREE, Fake, FakeCore
+from tests.unit.roles.fixtures import LeaderHarness
 
 DEMOTED = servers("n1", "n2", nonvoters=["n3"])
 STAGED = Configuration([*THREE.servers[:2], Server("n3", "n3:1", ServerSuffrage.STAGING)])
@@ -140,3 +143,46 @@ def test_a_vote_is_reported_as_ignored_until_the_promotion_commits(
     facts, latest, committed, is_ignored
 ):
     assert own_vote.is_vote_ignored(server(facts, latest, committed)) == is_ignored
+
+
+# ---- on a running leader ----
+
+
+class Wiped(LeaderHarness):
+    """A leader that has seen n3 return with an empty disk."""
+
+    asks = False
+
+    def __init__(self):
+        super().__init__(storing=["n2", "n3"])
+        self.empty("n3")
+
+    def _respond(self, call):
+        response = super()._respond(call)
+        return response and replace(response, wants_vote=self.asks and call.server_id == "n3")
+
+    def counts(self):
+        self.runtime.advance(0.1)
+        return self.core.peers()[1].counts
+
+
+def test_a_leader_readmits_a_wiped_voter_only_once_that_asks():
+    led = Wiped()
+    assert not led.counts()
+    led.asks = True
+    assert led.counts()
+
+
+def test_a_voter_that_returns_with_its_old_disk_counts_without_a_readmission():
+    led = Wiped()
+    led.incarnations["n3"] = "old"
+    assert (led.counts(), led.core.membership.latest_index) == (True, 1)
+
+
+def test_a_demotion_is_marked_for_the_next_leader_until_an_operator_overrides_it():
+    led = Wiped()
+    led.asks, led.storing = True, {"n2"}
+    assert (led.counts(), led.core.incarnations.pending_readmission()) == (False, "n3")
+    led.change(ChangeKind.DEMOTE_VOTER, "n3")
+    led.store("n3")
+    assert not led.counts()
