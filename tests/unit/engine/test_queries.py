@@ -106,3 +106,16 @@ def test_a_leader_computes_the_result_of_a_relayed_command():
     first = leader.deliver(relayed(commands=((b"call/n2/1", b"x"),))).response
     ((_, answer),) = first.answers + leader.deliver(relayed(sequence=2)).response.answers
     assert decode_answer(answer[1:]) == len(leader.fsm.commands()) == 2
+
+
+def test_a_leader_records_a_relayed_result_as_one_that_it_has_acknowledged():
+    leader = LeaderHarness(storing=["n2"]).node
+    leader.deliver(relayed(commands=((b"call/n2/1", b"x"),)))
+    assert leader.core.fsm.checks.replay.has_acknowledged
+
+
+def test_a_read_that_begins_on_standby_fails_even_if_its_index_is_applied(node):
+    node.core.apply_committed(3)
+    node.runtime.run()
+    node.core.fsm.notify_when_applied(1, read := Future())
+    assert is_standby_error(read.exception(0))

@@ -184,3 +184,11 @@ def test_a_log_of_two_releases_is_recovered_by_each_in_turn(server):
     assert [[log.data for log in each] for each in (old, new)] == [[b"a"], [b"b"]]
     server.run(release="new")
     assert server.fsm.commands() == [b"a", b"b"]
+
+
+@pytest.mark.parametrize(
+    ("release", "expected"), [("", [None] * 3), ("new", ["new", "active", "n1 new active"])]
+)
+def test_the_statistics_name_a_release_only_while_one_is_used(server, release, expected):
+    stats = server.start(release=release).stats()
+    assert [stats.get(key) for key in ("release", "release_state", "releases")] == expected

@@ -2,9 +2,11 @@
 
 import pytest
 
+from raft.engine.fsm.resuming import PersistentState
 from raft.engine.state import mark_restore_started
-from raft.errors import StateMismatchError
+from raft.errors import FSMFailedError, SnapshotError, StateMismatchError
 from raft.persistent import Position
+from raft.types import Log
 from tests.unit.sole_server import OnDisk, SoleServer, raiser
 
 COMMANDS = [b"in the snapshot", b"in the log"]
@@ -80,3 +82,46 @@ def test_after_an_interrupted_recovery_the_node_goes_back_to_its_snapshot(server
         server.recover(server.fsm)
     restores = server.fsm.restores
     assert restart(server) == restores + 1
+
+
+def test_a_restore_that_fails_halfway_at_startup_is_repeated(server):
+    disk, position = OnDisk(), server.fsm.position
+
+    def write_only_the_position(_):
+        disk.position = position
+        raise OSError("no space")
+
+    disk.restore = write_only_the_position
+    with pytest.raises(SnapshotError):
+        server.start(disk)
+    del disk.restore
+    assert restart(server) == 1
+
+
+def resumed_at(position, disk):
+    disk.position, state = position.encode(), PersistentState(disk, None)
+    state.load(lambda: None, (), is_valid=True)
+    return state
+
+
+@pytest.mark.parametrize("log", [Log(5, 1), Log(5, 3), Log(4, 3)])
+def test_an_entry_that_the_state_cannot_include_is_not_skipped(log):
+    with pytest.raises(FSMFailedError, match="another log"):
+        resumed_at(Position(5, 2), OnDisk()).before_apply([log])
+
+
+def test_a_migration_is_not_repeated_and_one_that_fails_halts_the_node():
+    state = resumed_at(Position(5, 2), disk := OnDisk())
+    disk.migrate = raiser(ValueError())
+    state.migrate(Log(5, 2), 1)
+    with pytest.raises(FSMFailedError, match="version 2"):
+        state.migrate(Log(6, 2), 2)
+
+
+def test_a_machine_whose_migrations_would_never_run_is_refused():
+    class Unversioned(OnDisk):
+        def migrate(self, log, version):
+            pass
+
+    with pytest.raises(TypeError, match="never be called"):
+        SoleServer().start(Unversioned())

@@ -1,6 +1,7 @@
 """Test that a node starts all or none of its threads, and leaves nobody waiting when it stops."""
 
 import os
+from contextvars import ContextVar
 
 import pytest
 
@@ -247,3 +248,26 @@ def test_a_claim_does_not_bind_a_forked_child(server, monkeypatch):
         inherited.release()
         with pytest.raises(StoreLockedError, match="child"):
             StoreClaim("third", server.store)
+
+
+def test_a_second_halt_at_the_same_entry_blames_the_entry(server):
+    server.run(b"x")
+    for is_second in (False, True):
+        node = server.start(Machine(raiser(MemoryError())))
+        assert ("the entry itself" in str(node.failure)) == is_second
+
+
+def test_the_context_of_a_start_reaches_restore_but_no_command(server):
+    node = server.start()
+    node.apply(b"x").result(1)
+    node.snapshot().result(1)
+    server.stop()
+    variable, seen = ContextVar("application", default=None), []
+
+    def look(_):
+        seen.append(variable.get())
+
+    token = variable.set("set")
+    server.run(b"y", fsm=Machine(look, look))
+    variable.reset(token)
+    assert seen == ["set", None]

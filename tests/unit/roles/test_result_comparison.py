@@ -23,7 +23,12 @@ class Replica:
         self.set_state(SAME)
         record, hasher = ResultRecord(None, "", FakeCore.logger), Fake(hash=lambda: self.state)
         self.checks = ResultChecks(
-            name, record, hasher, Fake(reset=lambda: None), lambda: None, None
+            name,
+            record,
+            hasher,
+            Fake(reset=lambda: None, checks_every_result=False),
+            lambda: None,
+            lambda *_: False,
         )
 
     def set_state(self, state):
@@ -167,3 +172,24 @@ def test_an_operator_ends_a_finding_for_good():
     cluster.run()
     cluster.dispatch(Apply(LogType.BARRIER, b"", ACCEPT))
     assert (cluster.run(5), cluster.result_finding) == ([], "")
+
+
+def test_the_last_entry_that_was_judged_harmless_is_not_disputed_later():
+    cluster = Cluster(SAME, result=None)
+    cluster.third.results[9] = "odd"
+    cluster.run()
+    cluster.replicas["n2"].checks.record.findings.checked = 0  # so the next check starts earlier
+    index = cluster.dispatch(Apply(LogType.COMMAND, b"x"))
+    cluster.third.results[index] = "odd"
+    cluster.third.set_state(OTHER)
+    cluster.run(3)
+    assert f"Entry {index} " in cluster.result_finding
+
+
+def test_a_server_that_has_missed_the_check_still_stores_the_verdict():
+    cluster = Cluster()
+    cluster.run()
+    late = Replica("n4")
+    late.checks.startup_index = cluster.raft_log.last_index()
+    late.catch_up(cluster.raft_log.logs)
+    assert (late.checks.report().answered, late.checks.report().disputed) == (0, 5)
