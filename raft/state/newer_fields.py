@@ -10,11 +10,7 @@ import weakref
 from collections import deque
 from typing import Any
 
-from raft.logs import get_logger
-
 _MAX_PINNED = 10_000  # of the latest records with slots, whose end cannot be observed
-
-_log = get_logger("raft.state")
 
 
 class NewerFields:
@@ -23,12 +19,10 @@ class NewerFields:
     def __init__(self) -> None:
         self._by_id: dict[int, dict[str, Any]] = {}
         self._pinned: deque[object] = deque()
-        self._has_warned: dict[type, bool] = {}  # for each class that has had such fields
 
     def keep(self, record: object, fields: dict[str, Any]) -> None:
         """Remember the fields for as long as the record lives."""
         self._by_id[id(record)] = fields
-        self._has_warned.setdefault(type(record), False)
         if hasattr(record, "__weakref__"):
             weakref.finalize(record, self._by_id.pop, id(record)).atexit = False
             return
@@ -38,14 +32,5 @@ class NewerFields:
             del self._by_id[id(oldest)]
 
     def of(self, record: object) -> dict[str, Any]:
-        """Return the fields to send with a record. A copy cannot be told from a new record."""
-        fields, kind = self._by_id.get(id(record), {}), type(record)
-        if not (fields or self._has_warned.get(kind, True)):
-            self._has_warned[kind] = True
-            _log.warning(
-                "the node has fields of %s that this process lacks, so a new or copied record gets"
-                " their defaults. If it replaces a stored one, their data is lost. Deploy the new"
-                " code here",
-                kind.__name__,
-            )
-        return fields
+        """Return the fields to send with a record. A copy has none, like a new record."""
+        return self._by_id.get(id(record), {})

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import MISSING
 from typing import Any
 
+from raft.logs import get_logger
 from raft.state.schema import Schema, Unknown, default_of
 from raft.state.search import check_storable
 from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
@@ -21,6 +22,8 @@ from raft.state.writer import KEEP_SURROGATES, to_json
 Defaults = dict[str, dict[str, str]]  # JSON texts, by class and field. The machine's class is ""
 MALFORMED = (TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
 """The errors that malformed input may cause, apart from `ValueError`."""
+
+_log = get_logger("raft.state")
 
 
 def from_line(data: bytes) -> Any:
@@ -172,6 +175,20 @@ class Reader:
 
 class ArgumentReader(Reader):
     """Accepts only what this library writes, so that all versions of Python decide alike."""
+
+    def _adapt(
+        self, record: object, class_name: str, stored: dict[str, Any], trees: dict[str, Any]
+    ) -> dict[str, Any]:
+        values, kind = super()._adapt(record, class_name, stored, trees), type(record)
+        for name in values.keys() - {self._current_name(kind, each) for each in stored}:
+            if (field := f"{kind.__name__}.{name}") not in self._schema.omitted_fields:
+                self._schema.omitted_fields.add(field)
+                _log.warning(
+                    "an older caller has sent a record without %s, which gets its default. If that"
+                    " record replaces a stored one, the field's data is lost",
+                    field,
+                )
+        return values
 
     def _scalar(self, tag: str, items: list[Any]) -> Any:
         value = super()._scalar(tag, items)

@@ -64,6 +64,7 @@ class Schema:
         self.fields: dict[type, dict[str, Field[Any]]] = {}
         self.shapes: dict[type, dict[str, Shape]] = {}  # of the fields' annotations
         self.newer_fields = NewerFields()
+        self.omitted_fields: set[str] = set()  # by older callers. Each is logged once
         self.default_ids: set[int] = set()  # of the frozen dataclasses that are defaults
         self._plain_fields: dict[type, tuple[str, ...]] = {}  # of classes without slots or setters
         self._tags: dict[type, str] = {}

@@ -223,7 +223,7 @@ BUGS = {
     ),
     "a field is discarded too early": (reader.DraftReader._discard, "] = value", "] = None"),
     "an old shape is stored": (methods.Operation._check_shapes, "in objects", "in ()"),
-    "an old caller erases a field": (newer_fields.NewerFields.of, "return fields", "return {}"),
+    "an old caller erases a field": (newer_fields.NewerFields.of, "id(record)", "0"),
 }
 
 

@@ -63,7 +63,7 @@ def test_a_copy_is_sent_with_one_warning(caplog):
     for _ in range(2):
         shop.save(replace(shop.get(), item="rye"))
 
-    assert caplog.text.count("fields of Order that this process lacks") == 1
+    assert caplog.text.count("record without Order.owners") == 1
 
 
 def test_a_field_that_a_migration_may_have_moved_is_refused_instead_of_dropped():
