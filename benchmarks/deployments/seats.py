@@ -80,11 +80,12 @@ class DataclassSeats(StateMachine):
 def with_migrations(count: int) -> type[DataclassSeats]:
     """Return that class with some migrations, each of which changes every record."""
 
+    @migration
     def extend_holds(self: DataclassSeats) -> None:
         for hold in self.holds.values():
             hold.until += timedelta(days=1)
 
-    methods = {f"extend_holds_{number}": migration(extend_holds) for number in range(count)}
+    methods = {f"extend_holds_{number}": extend_holds for number in range(count)}
     return type("MigratedSeats", (DataclassSeats,), methods)
 
 

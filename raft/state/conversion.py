@@ -6,9 +6,11 @@ fields. Whether a migration runs depends only on that list, so all servers decid
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from decimal import Context, localcontext
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NoReturn
 
 from raft.errors import error_location
 from raft.logs import get_logger
@@ -33,6 +35,40 @@ _log = get_logger("raft.state")
 def describe_types(schema: Schema) -> dict[str, dict[str, Shape]]:
     """Return the shapes of all fields, by class. The machine's class is ""."""
     return {"" if i is schema.root else i.__name__: each for i, each in schema.shapes.items()}
+
+
+_discarded: ContextVar[Collection[_Field]] = ContextVar("raft.state.discarded", default=())
+
+
+class _DiscardedField:
+    """A class attribute that is consulted only for a record that lacks a discarded field.
+
+    `dataclasses.replace` drops such a field. A later migration that reads it with `getattr` would
+    take the copy for a record from before that field, and silently use the default.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, record: object, kind: type) -> NoReturn:
+        if (type(record), self._name) in _discarded.get():
+            raise LookupError(
+                f"a migration has made a {kind.__name__} without the discarded field {self._name},"
+                " as dataclasses.replace does. Change the record itself, with object.__setattr__"
+            )
+        raise AttributeError(f"{kind.__name__!r} object has no attribute {self._name!r}")
+
+
+@contextmanager
+def _guarding(discarded: Collection[_Field]) -> Iterator[None]:
+    for kind, name in discarded:
+        if not hasattr(kind, name):
+            setattr(kind, name, _DiscardedField(name))
+    token = _discarded.set(discarded)
+    try:
+        yield
+    finally:
+        _discarded.reset(token)
 
 
 class Conversion:
@@ -120,12 +156,14 @@ class Conversion:
         for name in self._pending:
             began = system.monotonic()
             try:
-                with localcontext(Context()):  # at startup, this thread has its caller's
+                # At startup, this thread has its caller's decimal context.
+                with localcontext(Context()), _guarding(reader.discarded):
                     self._migrations[name](draft)
             except Exception as error:
+                advice = reader.advice if isinstance(error, AttributeError) else ""
                 raise ValueError(
                     f"the migration {name} raised {sanitize_for_log(repr(error))} at"
-                    f" {error_location(error)}{reader.advice}"
+                    f" {error_location(error)}{advice}"
                 ) from error
             self.durations[name] = system.monotonic() - began
         reader.remove_discarded_fields()
@@ -171,7 +209,7 @@ class Conversion:
             reason = (
                 f"{field} is declared as {describe_shape(self._changed[kind, name])}, but"
                 f" {field}{path} has a value of the type {actual}. If the type has changed, convert"
-                " the data in a @migration"
+                " the data in a @migration, in every place that holds such an object"
             )
             if TYPES in self._header:
                 self._refuse(reason)

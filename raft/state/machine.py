@@ -6,6 +6,7 @@ import gc
 import hashlib
 import inspect
 import io
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -201,6 +202,9 @@ def migration(function: _F) -> _F:
     is_plain = inspect.isfunction(function) and not any(check(function) for check in IS_DEFERRED)
     if not is_plain or len(inspect.signature(function).parameters) != 1:
         raise DefinitionError("a @migration must be a plain `def` that takes only `self`")
+    if hasattr(sys._getframe(1).f_locals.get(function.__name__), _MIGRATION_MARK):
+        # Only the class body still has the earlier one, whose name would keep this from running.
+        raise DefinitionError(f"two migrations are named {function.__name__}. Rename the new one")
     setattr(function, _MIGRATION_MARK, True)
     return function
 

@@ -193,7 +193,7 @@ class Operation:
             raise TypeError(
                 f"{self._title} expects {name} as {describe_shape(shape)}, but {name}{path} has a"
                 f" value of the type {actual}. If the caller has older code, deploy the new code"
-                " there"
+                " there. Otherwise correct the value or the annotation"
             )
 
     def write_result(self, result: object) -> Any:

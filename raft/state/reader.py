@@ -276,7 +276,10 @@ class DraftReader(StateReader):
 
     def __init__(self, schema: Schema, defaults: Defaults) -> None:
         super().__init__(schema, defaults)
-        self.advice = ""  # to append to the error of a migration
+        self.discarded: set[tuple[type, str]] = set()  # the fields that the snapshot has
+        self.advice = (  # for a migration that misses a field
+            ". If the state is older than that field, read it with getattr(record, name, default)"
+        )
 
     def draft(self, lines: Iterable[bytes]) -> object:
         """Return a new machine with the state."""
@@ -289,7 +292,9 @@ class DraftReader(StateReader):
 
     def _discard(self, record: object, name: str, value: object) -> None:
         if hasattr(record, "__dict__"):
-            vars(record)[self._schema.last_name(type(record), name)] = value
+            name = self._schema.last_name(type(record), name)
+            vars(record)[name] = value
+            self.discarded.add((type(record), name))
         else:
             self.advice = f". To read `{name}`, remove slots=True from {type(record).__name__}"
 

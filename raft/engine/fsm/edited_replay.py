@@ -80,11 +80,13 @@ class EditedReplay:
         if edit is None and not changed:
             return
         text = "earlier commands were replayed" + " with the edited code" * (edit is not None)
+        advice = "To start over, stop the node and delete its folder"
         if edit is not None and edit.migrations:
             text += f", so the migration {edit.migrations[0]} could not convert their data"
+            advice = "To convert it, undo the edit, run `raft snapshot`, and make the edit again"
         if changed:
             text += f". The replay has changed {len(changed)} results, from entry {changed[0]} on"
-        self._logger.warning("%s. To start over, stop the node and delete its folder", text)
+        self._logger.warning("%s. %s", text, advice)
 
     def _report(self) -> None:
         found = self._record.findings

@@ -228,3 +228,15 @@ def test_an_export_needs_no_code_and_overwrites_nothing(hosts, source):
     assert state == {"paid": [5], "note": "\xe9\ud800"}
     assert "exists" in hosts.run("n1", f"raft export state.json {source}")[1]
     assert "SharedMachine" in hosts.run("n1", "raft shared")[1]
+
+
+def test_the_development_node_migrates_a_snapshot_as_it_advises(tmp_path):
+    def start(source):
+        return open_dev_node(tmp_path / "dev", load(source, tmp_path / "shop.py").Shop())
+
+    with start(DEARER) as node:
+        node.call(b"@buy {}", PATIENCE)
+        node.snapshot().result(PATIENCE)
+
+    with start(IN_CENTS) as node:
+        assert node.query(b"@prices {}", PATIENCE) == ["list", 700]

@@ -220,3 +220,38 @@ def test_a_development_node_starts_without_a_failed_migration_and_tries_it_again
 
     assert "unconverted data, because the migration convert raised" in caplog.text
     assert values_of(restored(code("str", convert="'b'").Shop(), machine)) == ["b"]
+
+
+def test_two_migrations_with_one_name_are_refused():
+    with pytest.raises(TypeError, match="two migrations are named forwards"):
+        code("str", MIGRATION.format("forwards", "'b'"), forwards="'a'")
+
+
+COPIED = """
+@dataclass(frozen=True)
+class Flag:
+    text: str = ""
+
+@dataclass
+class Shop(StateMachine):
+    flags: list[Flag] = field(default_factory=list)
+    renamed = {"Flag.value": None}
+
+    @migration
+    def copy_flags(self):
+        self.flags = [replace(flag) for flag in self.flags]
+
+    @migration
+    def move_value(self):
+        self.flags = [Flag(getattr(flag, "value", "")) for flag in self.flags]
+"""
+
+
+def test_a_migration_cannot_silently_miss_a_discarded_field_that_a_copy_has_dropped():
+    old = shop(code("str"), "a")
+    with pytest.raises(ValueError, match="Change the record itself"):
+        restored(load(COPIED).Shop(), old)
+
+    (flag,) = restored(load(COPIED.replace("replace(flag)", "flag")).Shop(), old).flags
+
+    assert (flag.text, hasattr(flag, "value")) == ("a", False)
