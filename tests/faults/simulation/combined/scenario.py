@@ -140,6 +140,9 @@ class CombinedNemesis(Nemesis):
             self._scheduler.sleep(_MAX_FAULT_INTERVAL * rng.random())
             if topic == "releases":
                 self.end()  # an operator begins a deployment in a healthy cluster
+            elif topic == "forgetting" and self._upgrades is not None:
+                # These trials demand service, which a sole voter with too old a program refuses.
+                self._repair_all()
             self._inject_from(self._decks[topic])
             self._scheduler.sleep(_MAX_FAULT_INTERVAL * rng.random())
             if self._scheduler.pick(2):
