@@ -124,3 +124,15 @@ def test_an_operator_accepts_the_present_results_but_no_later_change(server):
     server.stop()
     assert server.run(fsm=Forgetful()) == ""
     assert "entry 3" in server.run()
+
+
+def test_the_state_of_the_last_stop_does_not_excuse_the_loss_of_a_later_write(server):
+    class Outdated(RaisingLate):
+        def apply(self, log):
+            return None if log.data == b"c" else super().apply(log)
+
+    server.start().apply(b"c").result(1)
+    server.core.fsm.checks.replay.on_stop = lambda _: None  # as in a crash
+    server.stop()
+    with pytest.raises(CantRecoverError, match="entry 3"):
+        server.recover(Outdated())

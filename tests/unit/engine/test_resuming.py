@@ -125,3 +125,13 @@ def test_a_machine_whose_migrations_would_never_run_is_refused():
 
     with pytest.raises(TypeError, match="never be called"):
         SoleServer().start(Unversioned())
+
+
+def test_a_restarted_node_reports_the_snapshot_that_it_has(server):
+    assert server.start(server.fsm).stats()["last_snapshot_index"] == "3"
+
+
+def test_the_commands_that_a_restart_skips_are_not_reported_as_changed(tmp_path):
+    server = SoleServer(tmp_path)
+    server.run(b"x", fsm=OnDisk())
+    assert server.run(fsm=server.fsm) == ""

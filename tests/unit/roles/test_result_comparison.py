@@ -193,3 +193,13 @@ def test_a_server_that_has_missed_the_check_still_stores_the_verdict():
     late.checks.startup_index = cluster.raft_log.last_index()
     late.catch_up(cluster.raft_log.logs)
     assert (late.checks.report().answered, late.checks.report().disputed) == (0, 5)
+
+
+def test_a_server_that_returns_is_checked_without_the_long_pause():
+    cluster = Cluster()
+    cluster.run()
+    cluster.others.down.add("n3")
+    cluster.run(20)
+    cluster.third.set_state(SAME)
+    cluster.others.down.clear()
+    assert (cluster.run(3), cluster.result_finding) == ([CHECK, VERDICT], "")
