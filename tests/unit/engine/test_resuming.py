@@ -53,14 +53,10 @@ def test_a_state_from_another_log_is_refused_and_left_alone(server, change):
     disk = server.fsm
     disk.position = position = Position.decode(disk.position)._replace(**change).encode()
     with pytest.raises(StateMismatchError):
+        server.recover(disk)
+    with pytest.raises(StateMismatchError):
         server.start(disk)
     assert (disk.position, disk.restores) == (position, 0)
-
-
-def test_a_recovery_refuses_the_state_of_another_cluster(server):
-    server.fsm.position = Position(4, 2, cluster_id="c2").encode()
-    with pytest.raises(StateMismatchError):
-        server.recover(server.fsm)
 
 
 def test_a_recovery_without_a_snapshot_refuses_a_state_that_is_ahead_of_the_log(server):
