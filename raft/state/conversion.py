@@ -6,7 +6,7 @@ fields. Whether a migration runs depends only on that list, so all servers decid
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from decimal import Context, localcontext
@@ -25,6 +25,10 @@ from raft.util.machine_status import MachineStatus
 
 # Keys of the second line. No class can have these names, so 0.5.0 ignores them.
 TYPES, MIGRATIONS = ":types", ":migrations"
+_MISSING_FIELD_ADVICE = (
+    ". If that is a discarded field, and the state is older than it, read it with getattr and a"
+    " default"
+)
 
 Migrations = Mapping[str, Callable[[Any], object]]
 _Field = tuple[type, str]
@@ -37,38 +41,35 @@ def describe_types(schema: Schema) -> dict[str, dict[str, Shape]]:
     return {"" if i is schema.root else i.__name__: each for i, each in schema.shapes.items()}
 
 
-_discarded: ContextVar[Collection[_Field]] = ContextVar("raft.state.discarded", default=())
+_reasons: ContextVar[Mapping[_Field, str]] = ContextVar("raft.state.reasons")
 
 
 class _DiscardedField:
     """A class attribute that is consulted only for a record that lacks a discarded field.
 
-    `dataclasses.replace` drops such a field. A later migration that reads it with `getattr` would
-    take the copy for a record from before that field, and silently use the default.
+    If the snapshot has that field, the error must not be `AttributeError`. A migration that uses
+    `getattr` would take the record for one from before the field, and silently use the default.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
 
     def __get__(self, record: object, kind: type) -> NoReturn:
-        if (type(record), self._name) in _discarded.get():
-            raise LookupError(
-                f"a migration has made a {kind.__name__} without the discarded field {self._name},"
-                " as dataclasses.replace does. Change the record itself, with object.__setattr__"
-            )
+        if reason := _reasons.get({}).get((type(record), self._name)):
+            raise LookupError(f"{kind.__name__}.{self._name} cannot be read: {reason}")
         raise AttributeError(f"{kind.__name__!r} object has no attribute {self._name!r}")
 
 
 @contextmanager
-def _guarding(discarded: Collection[_Field]) -> Iterator[None]:
-    for kind, name in discarded:
+def _guarding(reasons: Mapping[_Field, str]) -> Iterator[None]:
+    for kind, name in reasons:
         if not hasattr(kind, name):
             setattr(kind, name, _DiscardedField(name))
-    token = _discarded.set(discarded)
+    token = _reasons.set(reasons)
     try:
         yield
     finally:
-        _discarded.reset(token)
+        _reasons.reset(token)
 
 
 class Conversion:
@@ -157,10 +158,10 @@ class Conversion:
             began = system.monotonic()
             try:
                 # At startup, this thread has its caller's decimal context.
-                with localcontext(Context()), _guarding(reader.discarded):
+                with localcontext(Context()), _guarding(reader.reasons):
                     self._migrations[name](draft)
             except Exception as error:
-                advice = reader.advice if isinstance(error, AttributeError) else ""
+                advice = _MISSING_FIELD_ADVICE if isinstance(error, AttributeError) else ""
                 raise ValueError(
                     f"the migration {name} raised {sanitize_for_log(repr(error))} at"
                     f" {error_location(error)}{advice}"

@@ -22,6 +22,10 @@ from raft.state.writer import KEEP_SURROGATES, to_json
 Defaults = dict[str, dict[str, str]]  # JSON texts, by class and field. The machine's class is ""
 MALFORMED = (TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
 """The errors that malformed input may cause, apart from `ValueError`."""
+_COPIED = (
+    "a migration has made a record without it, as dataclasses.replace does. Change the record"
+    " itself, with object.__setattr__"
+)
 
 _log = get_logger("raft.state")
 
@@ -272,31 +276,50 @@ class StateReader(Reader):
 
 
 class DraftReader(StateReader):
-    """Reads a state for migrations, which may need fields and classes that the code has lost."""
+    """Reads a state for migrations, which may need the fields that the code discards.
+
+    A migration gets a field's real value, or an error when it reads the field. It never gets an
+    `Unknown`, with which each comparison would silently be false.
+    """
 
     def __init__(self, schema: Schema, defaults: Defaults) -> None:
         super().__init__(schema, defaults)
-        self.discarded: set[tuple[type, str]] = set()  # the fields that the snapshot has
-        self.advice = (  # for a migration that misses a field
-            ". If the state is older than that field, read it with getattr(record, name, default)"
-        )
+        self._discarded: dict[tuple[type, str], list[tuple[object, object]]] = {}
+        # For each stored field that the code lacks: why a record may be without it.
+        self.reasons: dict[tuple[type, str], str] = {}
 
     def draft(self, lines: Iterable[bytes]) -> object:
         """Return a new machine with the state."""
         draft: object = object.__new__(self._schema.root)
         self.objects.append(draft)
         self._read_lines(lines, draft)
-        self._has_unknown = False  # saving the draft finds those that the migrations leave
-        self.finish(draft, "")
+        self.finish(draft, self._schema.root.__name__)
+        for field, found in self._discarded.items():
+            self.reasons[field] = self._find_obstacle(*field, found) or _COPIED
+        for (kind, name), found in self._discarded.items():
+            for record, value in found if self.reasons[kind, name] is _COPIED else ():
+                vars(record)[name] = value
         return draft
 
+    def _find_obstacle(self, kind: type, name: str, found: list[tuple[object, object]]) -> str:
+        if not hasattr(found[0][0], "__dict__"):
+            return f"remove slots=True from {kind.__name__}"
+        try:
+            if self._has_unknown:
+                check_storable(self._schema, [value for _, value in found], name)
+        except TypeError as error:
+            return str(error)
+        return ""
+
     def _discard(self, record: object, name: str, value: object) -> None:
-        if hasattr(record, "__dict__"):
-            name = self._schema.last_name(type(record), name)
-            vars(record)[name] = value
-            self.discarded.add((type(record), name))
-        else:
-            self.advice = f". To read `{name}`, remove slots=True from {type(record).__name__}"
+        field = type(record), self._schema.last_name(type(record), name)
+        self._discarded.setdefault(field, []).append((record, value))
+
+    def _check_unknown_field(
+        self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
+    ) -> None:
+        super()._check_unknown_field(kind, class_name, name, tree, new)
+        self.reasons[kind, name] = "list it in `renamed`, with None as its new name"
 
     def remove_discarded_fields(self) -> None:
         """Call this after the migrations, one of which may have filled such a field itself."""

@@ -103,7 +103,8 @@ def _names_of(kind: type) -> frozenset[str]:
     kinds = [*kind.__mro__, *(each for each in _ABSTRACT_TYPES if issubclass(kind, each))]
     if issubclass(kind, int):
         kinds.append(float)
-    return frozenset(each.__name__ for each in kinds)
+    names = frozenset(each.__name__ for each in kinds)
+    return names - {"date"} if "datetime" in names else names  # the two cannot be compared
 
 
 def _is_special_match(value: Any, name: str, items: list[Any]) -> bool:

@@ -221,7 +221,7 @@ BUGS = {
         "self._refuse(reason)",
         "pass",
     ),
-    "a field is discarded too early": (reader.DraftReader._discard, "] = value", "] = None"),
+    "a field is discarded too early": (reader.DraftReader.draft, "] = value", "] = None"),
     "an old shape is stored": (methods.Operation._check_shapes, "in objects", "in ()"),
     "an old caller erases a field": (newer_fields.NewerFields.of, "id(record)", "0"),
 }

@@ -2,6 +2,7 @@
 
 import re
 from contextlib import nullcontext
+from datetime import datetime
 
 import pytest
 
@@ -90,6 +91,7 @@ CHANGES = [
     ("str", "list[str]", "de,en"),
     ("int", "Decimal", 5),
     ("float", "int", 1.5),
+    ("datetime", "date", datetime(2030, 1, 1)),
     ("list[str]", "list[int]", [None, "1"]),
     ("dict[str, int]", "dict[int, int]", {"1": 1}),
     ("dict[str, list[int | None]]", "Mapping[str, Sequence[int]]", {"a": [None]}),
@@ -172,8 +174,13 @@ def test_a_conversion_in_restore_is_checked_after_it_has_run(converts):
 
 MOVED = """
 @dataclass
+class Flag:
+    value: str
+
+@dataclass
 class Shop(StateMachine):
     names: list[str] = field(default_factory=list)
+    unused: Flag | None = None
     renamed = {"Shop.flags": None}
 
     @migration
@@ -186,10 +193,27 @@ class Shop(StateMachine):
 """
 
 
-def test_migrations_see_a_discarded_field_and_its_removed_class():
+def test_migrations_see_a_discarded_field():
     machine = restored(load(MOVED).Shop(), shop(code("str"), "a", ""))
 
-    assert vars(machine) == {"names": ["a"]}
+    assert vars(machine) == {"names": ["a"], "unused": None}
+
+
+def test_a_migration_gets_no_placeholder_for_a_class_that_no_annotation_names():
+    source, old = MOVED.replace("Flag | None", "None"), shop(code("str"), "a")
+
+    with pytest.raises(ValueError, match=r"Shop\.flags cannot be read.*no Flag"):
+        restored(load(source.replace("in self.flags", "in getattr(self, 'flags', [])")).Shop(), old)
+    assert restored(load(source.replace("in self.flags", "in []")).Shop(), old).names == []
+
+
+def test_a_migration_cannot_miss_an_undeclared_field_that_has_its_default():
+    source = MOVED.replace('"Shop.flags": None', "").replace(
+        "in self.flags", "in getattr(self, 'flags', [])"
+    )
+
+    with pytest.raises(ValueError, match="list it in `renamed`"):
+        restored(load(source).Shop(), shop(code("str")))
 
 
 def test_a_class_with_slots_is_told_why_a_discarded_field_is_missing():
