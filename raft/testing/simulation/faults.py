@@ -286,12 +286,15 @@ class DiskFaults(FaultGroup):
         """
         servers = self._cluster.servers.values()
         for server in servers:
-            if server.disk.undo_corruption() and not server.disk.content.was_replaced:
-                if server.lost and sum(each.address == server.address for each in servers) > 1:
-                    continue  # a replacement server now uses this address
-                server.crash()
-                server.lost = ""
-                server.start()
+            if not server.disk.undo_corruption():
+                continue
+            if server.lost and server.disk.content.was_replaced:
+                continue
+            if server.lost and sum(each.address == server.address for each in servers) > 1:
+                continue  # a replacement server now uses this address
+            server.crash()  # a running node would not notice that its entries are back
+            server.lost = ""
+            server.start()
 
     def spoil(self) -> bool:
         """Corrupt a random entry on one disk, often followed by a restart or a failed write."""
