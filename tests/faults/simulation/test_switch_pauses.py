@@ -105,3 +105,22 @@ def test_writes_resume_within_two_election_timeouts_of_a_kill(stage, victim, mon
 
     print(f"{stage}, {victim} killed: {longest:.2f} election timeouts")
     assert longest < 2
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("errors", "attempts", "state"), [(2, 2, "active"), (100, 5, "failed")])
+def test_a_restore_that_meets_an_io_error_is_tried_a_few_times(seed, errors, attempts, state):
+    switch, found = Switch(seed), []
+
+    def story():
+        switch.begin()
+        for host in switch.hosts[:2]:
+            host.fsm.restores_to_fail = errors
+        switch.scheduler.sleep(40)
+        for host in switch.hosts[:2]:
+            switch.write(host)
+            found.append((host.fsm.failed_restores, host.node._core.release_report().state))
+
+    switch.scheduler.run(story)
+
+    assert found == [(attempts, state)] * 2
