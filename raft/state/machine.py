@@ -371,16 +371,20 @@ def _run(machine: StateMachine, role: str, request: bytes, time: int | None = No
     arguments = operation.read_arguments(body)
     token = _running.set((role, time))
     try:
-        if role == _COMMAND:
-            result = _run_command(definition, machine, operation, arguments)
+        if role == _COMMAND and (
+            definition.mistakes.counters or machine._raft_status.is_development
+        ):
+            result = _run_watched_command(definition, machine, operation, arguments)
         else:
             result = operation.function(machine, **arguments)
     finally:
         _running.reset(token)
+        if role == _COMMAND:
+            _check_after_command(definition.schema, machine, operation.name, arguments)
     return operation.write_result(result)
 
 
-def _run_command(
+def _run_watched_command(
     definition: _Definition, machine: StateMachine, operation: Operation, arguments: dict[str, Any]
 ) -> Any:
     mistakes, status = definition.mistakes, machine._raft_status
@@ -396,7 +400,6 @@ def _run_command(
     finally:
         if counters:
             mistakes.check_counters(counters)
-        _check_after_command(definition.schema, machine, operation.name, arguments)
 
 
 def _check_after_command(

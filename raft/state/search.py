@@ -46,11 +46,14 @@ def _parts(
     schema: Schema, value: Any, last: int | None, keys: Iterable[object]
 ) -> Iterable[tuple[Any, Any]]:
     """Check one value, and return the values in it, each after its key."""
-    tag = schema.tag(value)
+    tag = "dict" if type(value) is dict else schema.tag(value)
     if tag is RECORD:
         return schema.field_values(value).items()
     if isinstance(value, dict):
-        parts = [(key, value[key]) for key in keys if type(key) in _KEY_TYPES and key in value]
+        parts = []
+        for key in keys:  # runs for every command, and a comprehension costs a call in Python 3.11
+            if type(key) in _KEY_TYPES and key in value:
+                parts.append((key, value[key]))  # noqa: PERF401
         for key, item in islice(reversed(value.items()), last):
             parts += (key, key), (key, item)
         return parts
