@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import io
-import json
 import os
 import shutil
 import tempfile
@@ -30,7 +29,7 @@ from raft.sessions import SESSION_TABLE_MAGIC, SHARED_STATE_MAGIC, PrefixedStrea
 from raft.snapshots.archive import SQLITE_MAGIC, ProgressReader, open_backup, sync_backup_directory
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import with_checksum
-from raft.state.export import export_state
+from raft.state.export import export_state, write_export
 from raft.state.machine import FIRST_LINE
 from raft.state.reader import MALFORMED
 from raft.types import Configuration, SnapshotMeta, one_line
@@ -215,8 +214,7 @@ def _write_json(lines: io.BufferedReader, path: Path) -> None:
     descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     # For a lone surrogate, that handler writes JSON's own escape.
     with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
-        json.dump(fields, file, ensure_ascii=False, check_circular=False, indent=1)
-        print(file=file, flush=True)
+        write_export(fields, file)
         sync(file.fileno())
 
 

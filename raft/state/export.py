@@ -6,10 +6,11 @@ An object that is shared stands once, as near to the top as it occurs. Its other
 
 from __future__ import annotations
 
+import json
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TextIO
 
 from raft.state.reader import from_line
 from raft.state.values import SCALARS
@@ -35,6 +36,12 @@ def export_state(lines: Iterable[bytes]) -> dict[str, Any]:
         number, *content = from_line(line)
         _fill(objects[number], content, objects)
     return _arrange(objects[0])
+
+
+def write_export(fields: dict[str, Any], file: TextIO) -> None:
+    """Write the result of `export_state` as strict JSON, without building the text in memory."""
+    json.dump(fields, file, ensure_ascii=False, check_circular=False, allow_nan=False, indent=1)
+    print(file=file, flush=True)
 
 
 def _fill(target: _Object, trees: list[Any], objects: list[_Object]) -> None:
