@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import signal
@@ -100,3 +101,10 @@ def wait_until_ready(process: Process, is_ready: Callable[[], bool], name: str) 
     wait_for(lambda: process.poll() is not None or is_ready(), name)
     if process.returncode is not None:
         raise BenchmarkError(f"{name} exited with status {process.returncode}")
+
+
+def checkout_folder(text: str) -> str:
+    """Parse an argument that names a checkout of this library, and return its absolute path."""
+    if not Path(text, "raft", "__init__.py").is_file():
+        raise argparse.ArgumentTypeError(f"{text} is not a checkout of this library")
+    return str(Path(text).resolve())
