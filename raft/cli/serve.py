@@ -20,6 +20,7 @@ from raft.cli.reload import is_abandoned, is_supervised, supervise
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError
+from raft.hosting.application import ReloadError
 from raft.hosting.serving import start_service
 from raft.ipc.credentials import read_credentials
 from raft.node import Raft
@@ -100,6 +101,13 @@ def serve(options: argparse.Namespace) -> CommandResult:
     certificates, except in a terminal, where it means a hangup and also stops the node. RAFT_HEALTH
     sets the address for health checks, and RAFT_CLIENTS the address for remote clients.
     """
+    try:
+        return _serve(options)
+    except ReloadError as error:
+        raise UsageError(str(error)) from None
+
+
+def _serve(options: argparse.Namespace) -> CommandResult:
     configure_logging(as_json=options.json)
     if options.reload and not is_supervised():
         supervise()

@@ -9,15 +9,17 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from typing import Any
 
 from raft.client import _CREDENTIALS_ADVICE, RaftClient
 from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
 from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
-from raft.types import Configuration, Peer
+from raft.types import Configuration, Peer, one_line
 from raft.util.variables import read_variable
 
 _POLL_INTERVAL = 0.2  # seconds
+_MAX_SUMMARY_NAMESPACES = 8  # maximum number of namespaces named in the one-line size summary
 
 
 def advise_on_socket(error: Exception) -> str:
@@ -128,3 +130,12 @@ def parse_releases(text: str) -> dict[str, dict[str, str]]:
     """Return the release and its state for each server in the statistic `releases`."""
     found = re.findall(r"(.+?) (\S+) ([a-z]+)(?:; |$)", text)
     return {server_id: {"release": name, "state": state} for server_id, name, state in found}
+
+
+def describe_sizes(sizes: Mapping[str, Any]) -> str:
+    """Return a one-line summary of the shared state: its size, and the largest namespaces."""
+    size, keys = sizes["bytes"], sizes["keys"]
+    largest = sorted(keys, key=lambda part: -keys[part])[:_MAX_SUMMARY_NAMESPACES]
+    named = "".join(f", {one_line(str(part))}: {keys[part]}" for part in largest)
+    more = f", and {len(keys) - len(largest)} more" if len(keys) > len(largest) else ""
+    return f"shared parts: {size / 1e6:.1f} MB{named}{more}"

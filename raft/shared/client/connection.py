@@ -60,7 +60,7 @@ from raft.shared.fsm.commands import (
     encode,
 )
 from raft.shared.fsm.queries import KEY_QUERIES
-from raft.types import ServerID, one_line
+from raft.types import ServerID
 
 _log = get_logger(__name__)
 
@@ -84,7 +84,6 @@ _LEGACY_CHECK_TTL = 60.0
 # key prefix, so that more threads can share them.
 _MAX_PREFIX_WATCHES = 8
 _MAX_VERSION_READS = 10_000  # size limit of `SharedConnection.version_reads`
-_MAX_SUMMARY_NAMESPACES = 8  # maximum number of namespaces named in the one-line size summary
 # Seconds to wait for the leader to activate version 4. The leader holds a command back for as long
 # as a voter objects, so this limits the delay if the node's records of the voters are out of date.
 _ACTIVATION_TIMEOUT = 2.0
@@ -606,12 +605,3 @@ def _new_owner_id() -> bytes:
     """Return a unique lease owner id: random bits, then host, pid and thread name for display."""
     where = f"{socket.gethostname()} process {os.getpid()} {threading.current_thread().name}"
     return os.urandom(12).hex().encode() + b" " + where.encode(errors="replace")[:200]
-
-
-def describe_sizes(sizes: Mapping[str, Any]) -> str:
-    """Return a one-line summary of the shared state: its size, and the largest namespaces."""
-    size, keys = sizes["bytes"], sizes["keys"]
-    largest = sorted(keys, key=lambda part: -keys[part])[:_MAX_SUMMARY_NAMESPACES]
-    named = "".join(f", {one_line(str(part))}: {keys[part]}" for part in largest)
-    more = f", and {len(keys) - len(largest)} more" if len(keys) > len(largest) else ""
-    return f"shared parts: {size / 1e6:.1f} MB{named}{more}"

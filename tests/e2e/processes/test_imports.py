@@ -59,7 +59,7 @@ import sys
 from raft import RaftClient
 import raft
 
-assert "raft.engine.core" not in sys.modules
+assert "raft.engine" not in sys.modules
 assert {"Raft", "recover_cluster"} <= set(dir(raft))
 assert raft.node.Raft is raft.Raft and raft.bootstrap.recover_cluster is raft.recover_cluster
 assert raft.shared.Shared and not hasattr(raft, "missing") and not hasattr(raft, "__main__")
