@@ -5,12 +5,12 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
+from tests.go_names import ROOT, exported_names, snake_case
+
 TEXT = "".join((ROOT / "docs" / page).read_text() for page in ("porting.md", "go-names.md"))
 ENUMS = ("raft.LogType", "raft.ChangeKind", "raft.RaftState", "raft.ServerSuffrage")
 MODULES = (
@@ -21,17 +21,6 @@ MODULES = (
     "raft.messages",
     "raft.interfaces",
 )
-
-
-def exported_names() -> list[str]:
-    """Return what version 1.8.0 exports: a line has plain names, or one type and its members."""
-    names = []
-    for line in (ROOT / "tests/vectors/hashicorp-api.txt").read_text().splitlines():
-        owner, colon, members = line.partition(":")
-        names += (
-            [owner, *(f"{owner}.{name}" for name in members.split())] if colon else line.split()
-        )
-    return names
 
 
 def exceptions() -> set[str]:
@@ -45,11 +34,6 @@ EXCEPTIONS = exceptions()
 OURS = sorted(set(re.findall(r"`(raft(?:sqlite)?(?:\.\w+)+)`", TEXT)))
 FILES = sorted(set(re.findall(r"`(examples/[\w/.]+)`", TEXT)))
 MAP = re.findall(r"\| `([\w/]+\.py)`: (.*) \|$", TEXT, re.MULTILINE)
-
-
-def snake_case(name: str) -> str:
-    split = re.sub(r"([A-Z]+)([A-Z][a-z])", r"\1_\2", name)
-    return re.sub(r"([a-z\d])([A-Z])", r"\1_\2", split).lower()
 
 
 def find(name: str) -> Any:

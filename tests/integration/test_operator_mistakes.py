@@ -27,8 +27,8 @@ from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import ANSWER
-from tests.integration.cluster.test_failing_disk import WilfulStore
-from tests.integration.cluster.test_page import TOKEN, log_in, press
+from tests.integration.cluster.page_login import TOKEN, log_in, press
+from tests.integration.cluster.stores import WilfulStore
 from tests.integration.stopped_hosts import ALL, bootstrap, hosts_after, recover
 
 pytestmark = pytest.mark.slow

@@ -24,7 +24,7 @@ from raft import RaftClient
 from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import PATIENCE, ROOT
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, Section
-from tests.e2e.processes.test_ports import probe
+from tests.e2e.processes.probes import probe
 
 FOLDER = ROOT / "examples/containers"
 IMAGE = (FOLDER / "Containerfile").read_text()

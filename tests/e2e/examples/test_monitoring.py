@@ -3,29 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from raft.metrics import METRICS, Kind
 from raft.prometheus import PrometheusSink
-
-FOLDER = Path(__file__).parents[3] / "examples/monitoring"
-PROMTOOL = shutil.which("promtool")
-
-needs_promtool = pytest.mark.skipif(
-    PROMTOOL is None and "CI" not in os.environ, reason="needs promtool, of Prometheus"
-)
-
-
-def promtool(*arguments: str | Path) -> None:
-    assert PROMTOOL is not None, "promtool is not installed: see .ci/run"
-    run = subprocess.run([PROMTOOL, *arguments], capture_output=True, text=True, check=False)
-    assert run.returncode == 0, run.stdout + run.stderr
+from tests.e2e.examples.prometheus import FOLDER, needs_promtool, promtool
 
 
 def queries() -> list[str]:

@@ -18,7 +18,7 @@ from examples.kv.tour import free_address
 from raft import RaftClient, RaftError
 from raft.cli.main import main
 from raft.contrib.web import make_page
-from tests.e2e.examples.test_monitoring import FOLDER, needs_promtool, promtool
+from tests.e2e.examples.prometheus import FOLDER, needs_promtool, promtool
 from tests.e2e.processes.hosts import PATIENCE, Host
 
 SHOP = """

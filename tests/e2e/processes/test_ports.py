@@ -6,7 +6,6 @@ import shutil
 import signal
 import socket
 from contextlib import ExitStack, closing, suppress
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -21,18 +20,10 @@ from raft.shared import Shared
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
 from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.probes import probe
 from tests.names import needs_ipv6
 
 pytestmark = pytest.mark.timeout(120)
-
-
-def probe(address: str, path: str, method: str = "GET") -> int:
-    """Return the status of a probe, 0 if nobody listens."""
-    with suppress(ConnectionError), closing(HTTPConnection(address, timeout=PATIENCE)) as asked:
-        asked.request(method, path)
-        with asked.getresponse() as answer:
-            return answer.status
-    return 0
 
 
 @pytest.fixture

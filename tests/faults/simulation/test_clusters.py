@@ -1,13 +1,9 @@
 """Test that seeded cluster simulations keep all invariants and are exactly reproducible."""
 
 import gc
-import os
 import re
-import subprocess
-import sys
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import pytest
 
@@ -17,25 +13,7 @@ from raft.testing.simulation.cluster import NodeFailedError
 from raft.testing.simulation.runtime import DeadlockFoundError, Scheduler, SimulationError
 from raft.testing.simulation.scenario import Scenario, SeedFailedError, run_seed
 from tests.amounts import amount
-
-ROOT = Path(__file__).resolve().parents[3]
-
-
-def simulate(*arguments, hash_seed="0"):
-    """Start the command line program in a process of its own."""
-    return subprocess.Popen(
-        [sys.executable, "-m", "raft.testing.simulation", *map(str, arguments)],
-        cwd=ROOT,
-        env=os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-
-
-def output(process):
-    text, _ = process.communicate()
-    return process.returncode, text
+from tests.faults.simulation.command_line import output, simulate
 
 
 def averages(text):

@@ -13,8 +13,8 @@ from raft.testing.simulation.scenario import replay_command, run_seed
 from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIN_FREE_BYTES, Volume
 from raft.types import EMPTY_CONFIGURATION, SNAPSHOT_VERSION, Log
 from tests.amounts import amount
-from tests.faults.simulation.test_clusters import output, simulate
-from tests.faults.simulation.test_liveness import in_quick_cluster
+from tests.faults.simulation.command_line import output, simulate
+from tests.faults.simulation.worlds import in_quick_cluster
 
 
 @pytest.mark.timeout(180)

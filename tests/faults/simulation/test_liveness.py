@@ -9,19 +9,10 @@ from raft.testing.simulation.fault_limits import can_elect_leader
 from raft.testing.simulation.liveness import LivenessTrials
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.scenario import TIMEOUT, Scenario
-from tests.faults.simulation.worlds import in_led_cluster
+from raft.testing.simulation.scenario import Scenario
+from tests.faults.simulation.worlds import in_led_cluster, in_quick_cluster, quick
 
 pytestmark = pytest.mark.quick
-
-
-def quick(config):
-    config.heartbeat_timeout = config.election_timeout = TIMEOUT
-    config.leader_lease_timeout = TIMEOUT * 0.75
-
-
-def in_quick_cluster(story, count=3, seed=1):
-    return in_led_cluster(story, count, seed=seed, commands=5, configure=quick)
 
 
 def trials(cluster):

@@ -23,8 +23,7 @@ from raft.testing.simulation.nemesis import Nemesis
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.scenario import SeedFailedError, run_seed
 from raftsqlite import SQLiteFSM
-from tests.faults.simulation.test_liveness import in_quick_cluster
-from tests.faults.simulation.worlds import occurs, simulate_eventfully
+from tests.faults.simulation.worlds import in_quick_cluster, occurs, simulate_eventfully
 
 pytestmark = pytest.mark.timeout(120)
 

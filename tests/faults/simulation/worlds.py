@@ -8,7 +8,7 @@ from unittest.mock import patch
 from raft.testing.simulation import simulate, user_machine
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.runtime import Scheduler
-from raft.testing.simulation.scenario import run_seed
+from raft.testing.simulation.scenario import TIMEOUT, run_seed
 
 
 def first_task(make):
@@ -75,3 +75,12 @@ def simulate_eventfully(*arguments, at_least=1, **options):
     with patch.object(user_machine, "run_seed", run_and_record):
         simulate(*arguments, seeds=seeds, **options)
     assert not missing
+
+
+def quick(config):
+    config.heartbeat_timeout = config.election_timeout = TIMEOUT
+    config.leader_lease_timeout = TIMEOUT * 0.75
+
+
+def in_quick_cluster(story, count=3, seed=1):
+    return in_led_cluster(story, count, seed=seed, commands=5, configure=quick)

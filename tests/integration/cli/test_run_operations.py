@@ -19,11 +19,11 @@ from raft.shared import RunFailedError, RunNotFoundError, Shared, receive, step,
 from raft.shared.fsm.queries import RUN_QUERIES
 from raft.shared.inspection import diagnose_functions, list_schedules
 from raft.testing.cluster import wait_for as until
-from tests.integration.cli import test_runs
-from tests.integration.cli.test_runs import ANSWER
-from tests.integration.cluster.test_page_parts import buttons, operator, press, read
+from tests.integration.cli import single_node
+from tests.integration.cli.single_node import ANSWER
+from tests.integration.cluster.page_forms import buttons, operator, press, read
 
-node, address, raft = test_runs.node, test_runs.address, test_runs.raft
+node, address, raft = single_node.node, single_node.address, single_node.raft
 
 NEXT_YEAR = datetime.now(ZoneInfo("Asia/Tokyo")).year + 1
 

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from raft.cli.main import main
-from raft.endpoint import Endpoint
 from raft.engine.diagnostics.gauges import Gauges
-from raft.shared import RunFailedError, Shared, SharedMachine, step, wait_for
-from raft.testing.cluster import Cluster
+from raft.shared import RunFailedError, Shared, step, wait_for
 from raft.testing.cluster import wait_for as until
+from tests.integration.cli import single_node
+from tests.integration.cli.single_node import ANSWER
+
+node, address, raft = single_node.node, single_node.address, single_node.raft
 
 pytestmark = pytest.mark.slow
 
-ANSWER = 20.0  # seconds
 APP = """
 import time
 from pathlib import Path
@@ -38,31 +38,10 @@ def sell():
 
 
 @pytest.fixture
-def node():
-    with Cluster(1, make_fsm=SharedMachine) as cluster:
-        yield cluster.leader().node
-
-
-@pytest.fixture
-def address(node, tmp_path):
-    with Endpoint(node, f"unix://{tmp_path}/s"):
-        yield f"unix://{tmp_path}/s"
-
-
-@pytest.fixture
 def shared(address):
     shared = Shared(address, timeout=ANSWER)
     yield shared
     shared.close()
-
-
-@pytest.fixture
-def raft(address, capfd):
-    def raft(*arguments):
-        status = main(["--socket", address, *map(str, arguments)])
-        return status, *capfd.readouterr()
-
-    return raft
 
 
 def test_an_operator_sees_why_a_run_is_not_further_and_cancels_it(shared, raft):

@@ -13,7 +13,7 @@ import pytest
 
 from raft.testing import cluster
 from raft.testing.simulation.runtime import Scheduler, SimRuntime
-from tests.integration.cluster import helpers
+from tests.integration.cluster import helpers, stores
 
 _SECONDS = 60
 _HERE = Path(__file__).parent
@@ -52,7 +52,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(cluster, "_runtime", runtime)
         patch.setattr(threading.Thread, "start", _refuse_thread)
-        for module in (helpers, pyfuncitem.module):
+        for module in (helpers, stores, pyfuncitem.module):
             patch.setattr(module, "time", clock, raising=False)
             patch.setattr(module, "threading", events, raising=False)
             patch.setattr(module, "queue", SimpleNamespace(Queue=runtime.queue), raising=False)

@@ -15,8 +15,8 @@ import pytest
 from raft import NotLeaderError, SnapshotCorruptError, SnapshotError
 from raft.backup import open_backup, restore_backup, save_backup, write_backup
 from raft.testing.cluster import Cluster
+from tests.integration.cluster.backups import take_snapshot
 from tests.integration.cluster.helpers import ANSWER, apply_count
-from tests.integration.cluster.test_user_restore import take_snapshot
 
 
 def test_a_backup_can_be_restored_in_another_cluster(tmp_path: Path) -> None:

@@ -17,12 +17,12 @@ from raft import (
 )
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, apply_count
-from tests.integration.cluster.test_user_restore import (
+from tests.integration.cluster.backups import (
     snapshot_of_five,
     take_snapshot,
     wait_for_settled,
 )
+from tests.integration.cluster.helpers import ANSWER, apply_count
 
 UNREADABLE = b"\xff"
 

@@ -2,47 +2,18 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from raft import Log, StorageFailedError
+from raft import StorageFailedError
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, SegmentLog
 from raft.testing.cluster import SCALE, Cluster, Member
 from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import ANSWER, PROPAGATION, apply_count, setting, stays_so
-
-
-class WilfulStore(InmemStore):
-    """Holds writes of entries up while `free` is not set, then fails them if told to."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.free = threading.Event()
-        self.free.set()
-        self.fails = False
-        self.probes_fail = False
-
-    def _obey(self) -> None:
-        self.free.wait(ANSWER)
-        if self.fails:
-            raise OSError("disk on fire")
-
-    def store_logs(self, logs: Sequence[Log]) -> None:
-        self._obey()
-        super().store_logs(logs)
-
-    def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
-        self._obey()
-        super().replace_suffix(first, logs)
-
-    def set(self, key: bytes, value: bytes) -> None:
-        if self.probes_fail:
-            raise OSError("disk still on fire")
-        super().set(key, value)
+from tests.integration.cluster.stores import WilfulStore
 
 
 def wilful_leader(cluster: Cluster, **options: object) -> tuple[Member, WilfulStore]:

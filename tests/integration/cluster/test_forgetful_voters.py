@@ -13,17 +13,9 @@ from raft.engine.disk_loss.commit_history import CommitHistory
 from raft.engine.receivers import append_entries
 from raft.errors import RemoteError
 from raft.logs import flush
-from raft.snapshots import InmemSnapshotStore
-from raft.testing.cluster import SCALE, Cluster, Member, WatchedStore
+from raft.testing.cluster import SCALE, Cluster
 from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, apply_count, setting, stays_so
-
-
-def wipe(cluster: Cluster, member: Member) -> None:
-    """Have a stopped server come back with nothing on its disk."""
-    store = WatchedStore(member.id, cluster.invariants)
-    member.logs = member.stable = store
-    member.snapshots = InmemSnapshotStore()
-    cluster.invariants.rebuilt(member.id)
+from tests.integration.cluster.wiping import has_vote, wipe
 
 
 @pytest.mark.slow
@@ -173,10 +165,6 @@ def settled(cluster):
         )
     )
     return cluster.leader(), *cluster.followers()
-
-
-def has_vote(at, member):
-    return at.node.get_configuration().result(ANSWER).has_vote(member.id)
 
 
 @pytest.mark.parametrize("size", [3, 5])

@@ -33,12 +33,8 @@ from raft.transport.listening import split_address
 from raft.util.system import raise_open_file_limit
 from tests.integration.cluster.browser import PROGRAM, Browser
 from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in, press
 from tests.integration.cluster.shop import sell, shop
-
-TOKEN = "a token of operators"
-HOST = "http://localhost"
-ADD = "taken = (window.taken || 0) + 1"
-NASTY = f'"><script>{ADD}</script><img src="x:" onerror="{ADD}">'
 
 
 def wait_longer(config: Config) -> None:
@@ -68,17 +64,6 @@ def client(cluster: Cluster, tmp_path: Path) -> Iterator[RaftClient]:
 @pytest.fixture
 def visitor(client: RaftClient) -> FlaskClient:
     return make_page(client, token=TOKEN).test_client()
-
-
-def log_in(visitor: FlaskClient, token: str = TOKEN) -> str:
-    visitor.post("/login", data={"token": token}, headers={"Origin": HOST})
-    return visitor.get("/").text
-
-
-def press(visitor: FlaskClient, action: str, **data: str) -> str:
-    """Press a button of the page; return the page after it."""
-    headers = {"Origin": HOST}
-    return visitor.post(f"/do/{action}", data=data, headers=headers, follow_redirects=True).text
 
 
 @pytest.mark.slow

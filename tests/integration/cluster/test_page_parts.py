@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import re
 import threading
 import time
@@ -23,9 +22,10 @@ from raft.shared import Run, Shared, SharedMachine, step
 from raft.shared.fsm.queries import KEY_QUERIES
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.page_forms import buttons, operator, press, read, words
+from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in
+from tests.integration.cluster.programs import cluster_of, with_first_parts, with_parts
 from tests.integration.cluster.shop import shop
-from tests.integration.cluster.test_page import HOST, NASTY, TOKEN, log_in
-from tests.integration.cluster.test_programs import cluster_of, with_first_parts, with_parts
 
 Runs = dict[str, Run[Any]]
 
@@ -62,42 +62,9 @@ def visitor(client: RaftClient, monkeypatch: pytest.MonkeyPatch) -> FlaskClient:
     return operator(client)
 
 
-def operator(client: RaftClient) -> FlaskClient:
-    return make_page(client, is_operator=lambda _: True).test_client()
-
-
 def hold(shared: Shared, part: str) -> None:
     """Take a lock as a process does that hangs: it is neither renewed nor given back."""
     shared._parts.acquire_lease(part, 600.0, 1)
-
-
-def words(page: str) -> str:
-    """Return what a person reads."""
-    main = page.partition("<main>")[2].partition("</main>")[0]
-    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", main)).split())
-
-
-def read(visitor: FlaskClient, path: str | Run[Any], **query: Any) -> str:
-    address = path if isinstance(path, str) else f"/runs/{path.number}"
-    return words(visitor.get(address, query_string=query, follow_redirects=True).text)
-
-
-def buttons(page: str) -> list[str]:
-    """Return the buttons that change something; those that look dangerous with a `!`."""
-    found = re.findall(r'<button( class="destroys")? aria-label="(.*?):', page)
-    return [f"{label}!" if destroys else label for destroys, label in found]
-
-
-def form(page: str, label: str) -> tuple[str, dict[str, str]]:
-    """Return where the first form with a button goes, and its fields."""
-    text = next(each for each in page.split("<form")[1:] if f'aria-label="{label}:' in each)
-    fields = re.findall(r'name="(\w+)" value="(.*?)"', text.partition("</form>")[0])
-    return re.findall('action="(.*?)"', text)[0], {n: html.unescape(v) for n, v in fields}
-
-
-def press(visitor: FlaskClient, page: str, label: str, **more: str) -> str:
-    action, fields = form(page, label)
-    return words(visitor.post(action, data=fields | more, follow_redirects=True).text)
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import threading
 
 import pytest
@@ -37,28 +36,16 @@ from tests.integration.cluster.helpers import (
     stays_so,
     stranger,
 )
+from tests.integration.cluster.programs import (
+    Plain,
+    cluster_of,
+    deploy,
+    with_first_parts,
+    with_parts,
+)
 
 ABOVE = b"\0raft.shared 2\n" + dump_value(["above", 0])
 SHORT = 0.25 * SCALE  # seconds for a call that is to be refused
-
-
-class Plain:
-    """Keeps all that it gets, and by which rules."""
-
-    rules = 0
-
-    def __init__(self):
-        self.given = []
-
-    def apply(self, log):
-        self.given.append([log.data.decode("latin-1"), self.rules])
-        return self.rules
-
-    def snapshot(self):
-        return json.dumps(self.given).encode()
-
-    def restore(self, reader):
-        self.given = json.loads(reader.read())
 
 
 class Shop(Plain, VersionedFSM):
@@ -76,41 +63,8 @@ def new():
     return ExactlyOnce(Shop())
 
 
-def with_parts():
-    return SharedMachine(Plain())
-
-
-def with_first_parts():
-    """Return the state machine of a release that knows version 1 of the parts alone."""
-    machine = with_parts()
-    machine.fsm.newest = 1
-    return machine
-
-
 def double(number):
     return 2 * number
-
-
-def patient(config):
-    """Keep a leader on a busy machine: tests here speak of the one that they have found."""
-    config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = 0.5 * SCALE
-
-
-def cluster_of(make_fsm, count=3):
-    return Cluster(count, make_fsm=make_fsm, configure=patient)
-
-
-def deploy(cluster, member, make_fsm):
-    member.make_fsm = make_fsm
-    cluster.restart(member)
-    cluster.followers()
-
-    def is_heard():
-        core, own = cluster.leader().node._core, member.node._core.header
-        heard = [(i.id, i.versions, i.lacks_sessions) for i in (core.header, *core.peer_headers())]
-        return (own.id, own.versions, own.lacks_sessions) in heard
-
-    wait_for(is_heard, what=f"the leader to know the program of {member.id}")
 
 
 def call(member, command=b"x"):

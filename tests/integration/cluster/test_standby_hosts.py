@@ -11,8 +11,8 @@ from raft.persistent import PersistentFSM
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from tests.integration.cluster.helpers import ANSWER
-from tests.integration.cluster.test_forgetful_voters import has_vote, wipe
-from tests.integration.cluster.test_releases import Journal, running, state_of, unwrapped
+from tests.integration.cluster.releases import Journal, running, state_of, unwrapped
+from tests.integration.cluster.wiping import has_vote, wipe
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import io
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
@@ -24,6 +24,7 @@ from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
+from tests.integration.cluster.backups import snapshot_of_five, take_snapshot, wait_for_settled
 from tests.integration.cluster.helpers import ANSWER, apply_count, compact, setting
 
 ROOM = 1 << 24  # for commands that come while a snapshot is copied
@@ -42,33 +43,6 @@ def make_cluster(*, monotonic: bool) -> Cluster:
         cluster.add(logs=MonotonicStore() if monotonic else None)
     cluster.bootstrap()
     return cluster
-
-
-def take_snapshot(leader: Member) -> tuple[SnapshotMeta, bytes]:
-    future = leader.node.snapshot()
-    future.result(ANSWER)
-    meta, reader = future.open()
-    with reader:
-        return meta, reader.read()
-
-
-@contextmanager
-def snapshot_of_five(
-    members: int = 3,
-) -> Iterator[tuple[Cluster, Member, SnapshotMeta, bytes]]:
-    """Give a cluster, and the snapshot of five commands that its leader has taken."""
-    with Cluster(members) as cluster:
-        leader = cluster.leader()
-        apply_count(leader, 5)
-        yield cluster, leader, *take_snapshot(leader)
-
-
-def wait_for_settled(cluster: Cluster) -> None:
-    """Wait until no snapshot bears the mark: the disk thread sees to that between its writes."""
-    cluster.wait_for(
-        lambda: not [s for m in cluster.running() for s in m.snapshots.list() if s.unsettled],
-        what="all marks to be gone",
-    )
 
 
 def commands(first: int, last: int) -> list[bytes]:

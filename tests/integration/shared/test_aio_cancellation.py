@@ -19,6 +19,7 @@ from raft.shared import LockLostError, Shared, SharedMachine, WatchExpiredError
 from raft.shared.client import async_bridge, cancellation, connection
 from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
+from tests.integration.shared.waiters import long_polls, threads, waiting_polls
 
 ANSWER = 20.0  # seconds
 FOREVER = 3600.0  # seconds; a timeout that expires only when a test advances the loop's clock
@@ -310,10 +311,6 @@ def test_a_block_that_wait_for_enters_is_left(shared, interrupt_everywhere, kind
     interrupt_everywhere(scenario, check)
 
 
-def threads(name):
-    return [each for each in threading.enumerate() if each.name == f"raft-shared-{name}"]
-
-
 def test_other_calls_leave_no_thread(shared, interrupt_everywhere):
     async def scenario():
         await shared.aio.dict("prices").change("tea", lambda old: 1)
@@ -349,19 +346,6 @@ def test_a_cancelled_watch_goes_on_without_losing_a_change(shared, monkeypatch, 
         if not is_interrupted:
             break
     assert delay > 4
-
-
-def long_polls(machine):
-    """Return the number of long polls that are waiting in the node."""
-    return len(waiting_polls(machine))
-
-
-def waiting_polls(machine):
-    table = machine._table
-    groups = list(table.run_queries._result_waiters.values())
-    for prefixes in list(table.keyspace.history._watchers.values()):
-        groups += list(prefixes.values())
-    return [future for group in groups for future in list(group) if not future.done()]
 
 
 def welcome():

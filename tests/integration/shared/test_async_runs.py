@@ -28,8 +28,8 @@ from raft.shared.fsm.queries import RUN_QUERIES
 from raft.testing import check_replay
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
-from tests.integration.shared.test_aio_cancellation import long_polls, threads
-from tests.integration.shared.test_v4_clients import TIMEOUT
+from tests.integration.shared.versions import TIMEOUT
+from tests.integration.shared.waiters import long_polls, threads
 
 
 @pytest.fixture

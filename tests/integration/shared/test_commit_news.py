@@ -6,7 +6,7 @@ import pytest
 
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import wait_for as until
-from tests.integration.cluster.test_programs import cluster_of
+from tests.integration.cluster.programs import cluster_of
 
 TIMEOUT = 20.0  # seconds
 

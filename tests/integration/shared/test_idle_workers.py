@@ -7,7 +7,7 @@ import pytest
 from raft.shared.fsm.commands import StartRun, encode, head_of
 from raft.shared.fsm.queries import Reminder
 from raft.shared.fsm.work_exchange import ExchangeWork
-from tests.integration.shared.test_run_commands import MOSTS, TTL, Machine
+from tests.integration.shared.tables import MOSTS, TTL, Machine
 
 TIMEOUT = 20.0  # seconds
 WORKERS = -1, -2, -3

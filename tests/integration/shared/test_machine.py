@@ -23,8 +23,7 @@ from raft.testing.script import ScriptedNode, configuration_entry, servers
 from raft.types import Log, LogType
 from tests.amounts import amount
 from tests.faults.simulation.worlds import simulate_eventfully
-
-SECOND = 10**9
+from tests.integration.shared.tables import SECOND, packed
 
 
 class Machine:
@@ -45,12 +44,6 @@ class Machine:
 
     def keys(self, part: str = "p") -> set[str]:
         return set(self.ask("list", part, "", "", 100))
-
-
-def packed(table: Any) -> bytes:
-    sink = io.BytesIO()
-    take_fsm_snapshot(table).persist(sink)  # type: ignore[arg-type]
-    return sink.getvalue()
 
 
 def test_time_is_never_ahead_whatever_clocks_show() -> None:

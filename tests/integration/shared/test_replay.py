@@ -13,6 +13,7 @@ from raft.shared.durable.replay.findings import failing_step
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
+from tests.integration.shared.set_order import Name
 
 
 @pytest.fixture
@@ -184,16 +185,6 @@ def test_finished_calls_in_another_order_get_their_own_records(driver, act):
 
     assert driver.execute(function).result == {"a": "a", "b": "b", "c": "c"}
     assert driver.acts == ["a", "b", "c"]
-
-
-class Name(str):
-    """A string whose place in a set a test can change."""
-
-    __slots__ = ()
-    order = "abcd"
-
-    def __hash__(self):
-        return Name.order.index(self)
 
 
 def in_loop(act, names):

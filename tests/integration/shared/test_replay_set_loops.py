@@ -10,7 +10,7 @@ import pytest
 from raft.shared import sleep, step
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
-from tests.integration.shared.test_replay import Name
+from tests.integration.shared.set_order import Name
 
 NAMES = [Name(each) for each in "abcd"]
 mailed = []

@@ -16,71 +16,19 @@ import pytest
 
 from raft.encoding.values import dump_value
 from raft.shared import SharedFullError
-from raft.shared.fsm.commands import COMMANDS, RUNS_PREFIX, V1_PREFIX
+from raft.shared.fsm.commands import COMMANDS, RUNS_PREFIX
 from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.run_commands import MIN_OWNERSHIP_NS, UNREACHABLE_MARKER, RunCommandHandler
-from raft.shared.fsm.run_store import IndexedHeap, RunRecord, RunStore
+from raft.shared.fsm.run_store import IndexedHeap, RunStore
 from raft.types import Log, LogType
 from tests.faults.simulation.worlds import simulate_eventfully
-from tests.integration.shared.test_machine import SECOND, packed
-
-TTL = 15 * SECOND
-MOSTS = {"f": 1, "g": 0}
-
-
-def make_table():
-    table = SharedFSM()
-    table.use(3)
-    return table
+from tests.integration.shared.tables import MOSTS, SECOND, TTL, Machine, make_table, packed
 
 
 def restored(table):
     other = make_table()
     other.restore(io.BufferedReader(io.BytesIO(packed(table))))
     return other
-
-
-class Machine:
-    """A table of version 3, and the log that it applies."""
-
-    def __init__(self):
-        self.table, self.index, self.now = make_table(), 0, 1_700_000_000 * SECOND
-        self.tick()
-
-    def apply(self, data, after=0.0, session="n1/1-aa"):
-        self.index, self.now = self.index + 1, self.now + round(after * SECOND)
-        self.log = Log(
-            self.index, 1, LogType.COMMAND, data, f"once/{session}/1/1".encode(), self.now
-        )
-        return self.table.apply(self.log)
-
-    def do(self, *command, **how):
-        return self.apply(RUNS_PREFIX + dump_value(command), **how)
-
-    def tick(self, after=0.0):
-        self.apply(V1_PREFIX + dump_value(["delete", "", [], None]), after)
-
-    def leave(self, *who, after=0.0):
-        self.apply(V1_PREFIX + dump_value(["leave", *who]), after)
-
-    def ask(self, *question):
-        return self.table.query(V1_PREFIX + dump_value(question))
-
-    def start(self, function="g", key="", digest=b"", remember=0, parent=0):
-        return self.do("start", function, key, digest, b"", 0, 0, remember, parent)
-
-    def take(self, worker=-1, home=0, **how):
-        self.do("work", worker, "me", MOSTS, TTL, home, list(self.table.runs.store.runs), **how)
-        found = self.do("next", worker, None)
-        return RunRecord(*found) if isinstance(found, list) else None
-
-    def report(self, run, state, delay=SECOND, awaits="", alarm="", result=b""):
-        return self.do(
-            "report", run.number, run.version, state, delay, 1, awaits, alarm, result, ""
-        )
-
-    def run(self, number):
-        return self.table.runs.store.runs.get(number)
 
 
 # ---- the model: lists, and a look through all of them ----

@@ -19,15 +19,16 @@ from raft.shared.fsm.run_store import PUBLIC_FIELD_COUNT, RunStore
 from raft.testing import check_replay
 from raft.testing.cluster import Cluster
 from tests.integration.shared.replay_driver import Driver
-from tests.integration.shared.test_machine import SECOND, packed
-from tests.integration.shared.test_v4_clients import TIMEOUT, version_3_machine
-from tests.integration.shared.test_v4_commands import (
+from tests.integration.shared.tables import (
     DAY,
+    SECOND,
     MachineV4,
     check_invariants,
     draw_command,
+    packed,
     restored,
 )
+from tests.integration.shared.versions import TIMEOUT, version_3_machine
 
 
 class KeyMachine(MachineV4):

@@ -17,8 +17,7 @@ from raft.shared.fsm.commands import (
     encode,
 )
 from raft.shared.fsm.machine import SharedFSM
-from tests.integration.shared.test_machine import SECOND, packed
-from tests.integration.shared.test_run_commands import Machine
+from tests.integration.shared.tables import SECOND, Machine, packed
 
 HOUR = 3600 * SECOND
 LONG = 10**9 * SECOND

@@ -19,8 +19,8 @@ from raft.shared.fsm.run_store import RunRecord
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.shared.replay_driver import Driver
-from tests.integration.shared.test_v4_clients import TIMEOUT, active_version, version_3_machine
-from tests.integration.shared.test_v4_commands import MachineV4
+from tests.integration.shared.tables import MachineV4
+from tests.integration.shared.versions import TIMEOUT, active_version, version_3_machine
 
 ROW = "", b"", b"", ""
 

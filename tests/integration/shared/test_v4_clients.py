@@ -24,9 +24,8 @@ from raft.shared import (
 from raft.shared.fsm.queries import RUN_QUERIES
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
-from tests.integration.cluster.test_programs import cluster_of, deploy
-
-TIMEOUT = 20.0  # seconds
+from tests.integration.cluster.programs import cluster_of, deploy
+from tests.integration.shared.versions import TIMEOUT, active_version, version_3_machine
 
 NEW_CALLS = [
     lambda run: run.send("user", "hello"),
@@ -45,16 +44,6 @@ def shared():
 
 def idle():
     pass
-
-
-def version_3_machine():
-    machine = SharedMachine()
-    machine.fsm.newest = 3
-    return machine
-
-
-def active_version(node):
-    return node.stats()["fsm_versions"].removeprefix("raft.shared: version ")
 
 
 def await_versions(node, *expected):

@@ -3,7 +3,6 @@
 RAFT_TEST_SEEDS sets the number of random histories.
 """
 
-import io
 import os
 import random
 from collections import Counter
@@ -11,41 +10,20 @@ from collections import Counter
 import pytest
 
 from raft.encoding.results import decode_result
-from raft.encoding.values import dump_value, load_value
+from raft.encoding.values import load_value
 from raft.shared import SharedFullError
 from raft.shared.fsm import commands as c
-from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.run_commands import CANCEL_STEP, MAX_STEPS, message_signal
-from raft.shared.fsm.run_store import RunRecord
-from tests.integration.shared.test_machine import SECOND, packed
-from tests.integration.shared.test_run_commands import MOSTS, TTL, Machine
-
-DAY = 86400 * SECOND
-
-
-class MachineV4(Machine):
-    def __init__(self):
-        super().__init__()
-        self.table.use(4)
-
-    def send(self, command, **how):
-        return self.apply(c.encode(command), **how)
-
-    def stop(self, number):
-        return self.send(c.StopRun(number, b"cancelled", "cancelled", DAY))
-
-    def interrupt(self, number):
-        return self.send(c.InterruptRun(number, b"cancelled", "cancelled", DAY))
-
-    def record(self, run, name="charge", position=0):
-        return self.send(c.RecordStep(run.number, run.version, position, name, b"v"))
-
-    def begin(self, function="g", **how):
-        self.start(function, **how)
-        return self.take()
-
-    def steps(self, run):
-        return [name for name, _, _ in self.run(run.number).steps]
+from tests.integration.shared.tables import (
+    DAY,
+    MOSTS,
+    TTL,
+    MachineV4,
+    check_invariants,
+    draw_command,
+    packed,
+    restored,
+)
 
 
 @pytest.fixture
@@ -303,63 +281,6 @@ def test_failed_runs_are_not_limited_once_version_4_is_enabled(
 
 
 # ---- random histories ----
-
-
-def restored(table):
-    other = SharedFSM()
-    other.use(4)
-    other.restore(io.BufferedReader(io.BytesIO(packed(table))))
-    return other
-
-
-def draw_command(chance, runs, now):
-    """Return a command of either version that probably applies to one of `runs`."""
-    pick, nobody = chance.choice, [RunRecord(1, "", "", b"", 0, 0)]
-    number = pick(runs or nobody).number
-    owned = pick([each for each in runs if each.worker] or nobody)
-    signal = pick(["answer a", message_signal("m", 1), message_signal("m", 2), f"run {number}"])
-    worker, delay = pick([-1, -2]), pick([0, SECOND, 20 * SECOND])
-    state = pick(["ready", "waiting", "waiting", "done", "failed"])
-    wait = pick([("", ""), ("", "sleep"), (signal, "timeout")])
-    start = c.StartRun(pick("fg"), pick(["", "x"]), b"", b"", pick([0, SECOND]), 0, SECOND, number)
-    at = now - now % (5 * SECOND)
-    due = pick("fg"), pick(["every 5", "other"]), str(at), dump_value([[], {}, at]), at
-    frequent = [
-        start,
-        c.RenewWorker(worker, "me", MOSTS, TTL, 0, pick([[], [owned.number]])),
-        c.ClaimRun(worker, None),
-        c.ClaimRun(worker, None),
-        c.RecordStep(owned.number, owned.taken, len(owned.steps), pick(["", "s"]), b"v"),
-        c.ReportRun(owned.number, owned.taken, state, delay, 1, *wait, b"r", ""),
-    ]
-    rare = [
-        c.ExchangeWork(worker, [frequent[-2]], pick([[], [frequent[-1]]]), pick([0, 3])),
-        c.EnableV4(),
-        c.SignalRun(number, signal, b"v"),
-        c.SignalWaitingRun(number, signal, b"v"),
-        *[c.SendMessage(number, "m", b"v", pick([b"", b"k", b"l"]))] * 2,
-        c.CancelRun(number, b"c", "c", delay),
-        *[c.StopRun(pick([number, owned.number]), b"c", "c", delay)] * 2,
-        *[c.InterruptRun(pick([number, owned.number]), b"c", "c", delay)] * 2,
-        c.RetryRun(number, pick([None, 0])),
-        c.RewindRun(number, pick([0, 1]), b"n"),
-        c.DeleteRun(number, pick([False, True])),
-        c.RemoveWorker(worker),
-        c.StartScheduledRun(*due),
-        c.ReportDueTime(*due, at + 5 * SECOND, "UTC", 0, pick([False, True]), worker),
-        c.RemoveSchedule(pick("fg")),
-    ]
-    return pick(frequent * 3 + rare)
-
-
-def check_invariants(store):
-    runs = store.runs.values()
-    assert sum(bool(run.worker) for run in runs if run.function == "f") <= MOSTS["f"]
-    assert store.bytes == sum(run.estimated_size() for run in runs)
-    for run in runs:
-        assert not run.worker or run.worker in store.workers
-        assert not run.cancel_pending or run.state == "running"
-        assert [name for name, _, _ in run.steps].count(CANCEL_STEP) <= 1
 
 
 @pytest.mark.slow

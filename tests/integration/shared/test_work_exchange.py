@@ -12,10 +12,8 @@ from raft.shared.fsm.run_store import RunRecord
 from raft.shared.fsm.work_exchange import ExchangeWork
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
-from tests.integration.shared.test_machine import SECOND
-from tests.integration.shared.test_run_commands import MOSTS, TTL
-from tests.integration.shared.test_v4_clients import version_3_machine
-from tests.integration.shared.test_v4_commands import MachineV4
+from tests.integration.shared.tables import MOSTS, SECOND, TTL, MachineV4
+from tests.integration.shared.versions import version_3_machine
 
 TIMEOUT = 20.0  # seconds
 THREADS = 4

@@ -18,7 +18,7 @@ from raft.messages import ForwardResponse
 from raft.sessions import Refused
 from raft.testing.script import header
 from raft.types import Log, LogType
-from tests.unit.engine.test_forwarding import TERM, Way
+from tests.unit.engine.forwarding import TERM, Way
 
 LOST = ConnectionLostError("reset")
 FORGOTTEN = Refused("the session is not known", is_session_unknown=True)

@@ -6,7 +6,7 @@ from raft.errors import (
     EnqueueTimeoutError,
     ResultTimeoutError,
 )
-from tests.unit.engine.test_forwarding import TERM, ForwardedCallsHarness
+from tests.unit.engine.forwarding import TERM, ForwardedCallsHarness
 
 
 class Unanswered(ForwardedCallsHarness):

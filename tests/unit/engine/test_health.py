@@ -10,7 +10,7 @@ from raft.engine.diagnostics.health import assess_health
 from raft.engine.fsm.timings import Timings
 from raft.messages import RPCHeader
 from raft.service.findings import merge_findings
-from tests.unit.engine.test_explain import leader_with
+from tests.unit.engine.cores import leader_with
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from raft.sessions import ExactlyOnce
 from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, header
-from tests.unit.engine.test_explain import leader_with
-from tests.unit.engine.test_threads import Capable
-from tests.unit.roles.test_consent import program
+from tests.unit.engine.cores import leader_with
+from tests.unit.engine.transports import Capable
+from tests.unit.roles.mixed_versions import program
 
 SHARED = b"\0raft.shared 1\n"
 

@@ -19,30 +19,15 @@ from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.snapshots import FileSnapshotStore
 from raft.snapshots.inmem import InmemSnapshotStore
-from raft.testing.fsm import RecordedSnapshot
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import Asked, ScriptedNode, ScriptedStore, entries, header, servers
 from raft.types import NO_ENTRY, EntryID, RaftState
+from tests.unit.engine.restores import BY_HAND, COMMITTED, content, marks
 from tests.votes import vote
 
 MEMBERS = servers("n1", "n2", "n3")
 TERM, INDEX = 2, 50  # of the restore
 RESTORED = EntryID(TERM, INDEX)
-
-
-def content(*indexes):
-    pieces = []
-
-    class Sink:
-        write = pieces.append
-
-    RecordedSnapshot([log for log in entries(2, terms=(1,) * 20) if log.index in indexes]).persist(
-        Sink()
-    )
-    return b"".join(pieces)
-
-
-BY_HAND, COMMITTED = content(2), content(2, 3, 4)
 
 
 def put(snapshots, index, term, data, unsettled=False):
@@ -76,10 +61,6 @@ def holding(restored=BY_HAND):
     append(node, TERM, 4, 1, commit=4)
     assert send(node, TERM, INDEX, TERM, restored, unsettled=True).response.success
     return node
-
-
-def marks(node):
-    return [meta.unsettled for meta in node.snapshots.list()]
 
 
 def test_it_shows_but_counts_for_nothing_committed():

@@ -11,7 +11,7 @@ from raft.engine.fsm.releases import OtherReleaseError, Report
 from raft.engine.fsm.versions import Versions
 from raft.errors import TooOldError
 from raft.testing.script import ScriptedNode, header
-from tests.unit.engine.test_explain import leader_with
+from tests.unit.engine.cores import leader_with
 from tests.unit.fake_node import Fake
 
 STANDBY = {"fsm.restores.failure": OtherReleaseError("other code"), "standby_check.objection": ""}

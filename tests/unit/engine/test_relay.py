@@ -22,7 +22,7 @@ from raft.messages import ForwardResponse, ReadIndexResponse, RPCHeader
 from raft.sessions import Refused
 from raft.testing.script import Asked, header
 from raft.types import Server
-from tests.unit.engine.test_forwarding import ForwardedCallsHarness
+from tests.unit.engine.forwarding import ForwardedCallsHarness
 from tests.unit.fake_node import FakeCore
 
 IDLE, INDEX = 10, 7

@@ -26,26 +26,8 @@ from raft.sessions import ExactlyOnce
 from raft.testing.fsm import RecordedSnapshot, RecordingFSM
 from raft.testing.script import Asked, header
 from raft.types import RaftState
+from tests.unit.engine.transports import Capable
 from tests.unit.sole_server import Machine, OnDisk, SoleServer, Transport, raiser
-
-
-class Capable(Transport):
-    """Has the optional interfaces of a transport."""
-
-    deliver = metrics = None
-    forward = read_index = Transport.append_entries
-
-    def deliver_to(self, deliver):
-        self.deliver = deliver
-
-    def bound_queues(self, seconds):
-        self.queue_delay = seconds
-
-    def track_peers(self, addresses):
-        self.addresses = addresses
-
-    def measure_with(self, metrics):
-        self.metrics = metrics
 
 
 class Filtering(Capable):

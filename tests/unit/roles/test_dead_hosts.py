@@ -1,23 +1,16 @@
 """Test that commands wait for a busy host, and never for one that accepts no connection."""
 
-from dataclasses import replace
-
 import pytest
 
-from raft.engine.fsm.releases import Report
 from raft.engine.inbox_messages import TransferLeadership
 from raft.errors import PeerUnreachableError, RPCTimeoutError
 from raft.futures import Future
 from raft.messages import AppendEntriesRequest
 from raft.runtime import Deadline
 from raft.testing.script import ScriptedNode
-from tests.unit.roles.test_consent import Led, program
+from tests.unit.roles.mixed_versions import Led, program, running
 
 REFUSED, BUSY = PeerUnreachableError("refused"), RPCTimeoutError("busy")
-
-
-def running(name, release, state, disk=""):
-    return replace(program(name, disk=disk), release=Report(release, state).encode())
 
 
 def fail_calls_to_n3(led, error):

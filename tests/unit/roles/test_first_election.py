@@ -14,8 +14,8 @@ from raft.messages import (
 )
 from raft.testing.script import DEADLINE, ScriptedNode, entries, header, servers
 from raft.types import RaftState
-from tests.unit.engine.test_recovery import Site
-from tests.unit.roles.test_candidate import answers, requests
+from tests.unit.engine.stopped_server import Site
+from tests.unit.roles.elections import answers, requests
 
 # Released servers send exactly these texts.
 WIPED = "candidate has another data directory, or another history, than before"

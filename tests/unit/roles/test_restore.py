@@ -8,7 +8,7 @@ from raft.futures import IndexFuture
 from raft.messages import InstallSnapshotRequest
 from raft.testing.fsm import RecordedSnapshot
 from raft.types import SnapshotMeta
-from tests.unit.engine.test_pending_restore import BY_HAND, marks
+from tests.unit.engine.restores import BY_HAND, marks
 from tests.unit.roles.fixtures import NOOP, THREE, LeaderHarness
 
 POLL = 0.02  # seconds in which the leader notices that the replaced state is saved

@@ -17,8 +17,8 @@ from raft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.script import ScriptedNode, servers
 from raft.types import EntryID, Log
-from tests.unit.roles.test_consent import THREE, Led, program
-from tests.unit.test_sessions import Adder, BatchingAdder
+from tests.unit.adders import Adder, BatchingAdder
+from tests.unit.roles.mixed_versions import THREE, Led, program
 
 OPEN = encode_open_session("n2", b"abcd", 3600.0)
 WRAPPERS = [ExactlyOnce, SharedMachine]

@@ -6,8 +6,7 @@ from raft.engine.roles.candidate import Candidate
 from raft.engine.state import HardState
 from raft.messages import RequestPreVoteResponse
 from raft.testing.script import ScriptedNode, entries, header
-from tests.unit.roles.test_candidate import FIVE, TERM, answers, pre
-from tests.unit.roles.test_lost_leader import REFUSED, rival
+from tests.unit.roles.elections import FIVE, REFUSED, TERM, answers, pre, rival
 
 SOON, ALMOST_A_TIMEOUT = 0.05, 0.9
 GRANTED = {"n2": True, "n3": True, "n4": True, "n5": REFUSED}

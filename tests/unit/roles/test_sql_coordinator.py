@@ -7,59 +7,19 @@ import pytest
 
 from raft import LogType
 from raft.codec import decode_message, encode_message
-from raft.encoding.sql_control import FAILED, Action, Report, parse_control_entry
+from raft.encoding.sql_control import FAILED, Action, Report
 from raft.engine.fsm.versions import Versions, make_version_entry, parse_version_entry
 from raft.engine.inbox_messages import Apply, NewerTermSeen, TransferLeadership
 from raft.engine.roles.follower import Follower
 from raft.errors import LeadershipTransferInProgressError, NotLeaderError
 from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesResponse
-from raft.persistent import PersistentFSM
 from raft.runtime import Deadline
 from raft.sessions import ExactlyOnce
 from raft.testing.script import ScriptedNode, entries
 from raft.types import Log
-from tests.unit.roles.test_consent import THREE, Led, Versioned, probe, program
-
-PASSED = 6
-
-
-class Machine(Versioned, PersistentFSM):
-    """Has the interface of a `SQLiteFSM`, and passes every rehearsal."""
-
-    is_plain, failure, abort_request, has_tables = False, "", 0, True
-    forced_abort, is_over_budget = 0, True
-
-    def __init__(self, version, **fields):
-        super().__init__()
-        self.version, self._sql_control, self.own = (
-            version,
-            self,
-            Report(rules=1)._replace(**fields),
-        )
-
-    def report(self):
-        return self.own
-
-    def rehearse(self, log, version, is_obsolete):
-        self.own = self.own._replace(rehearsed=log.index, verdict=PASSED)
-
-    def budget_in_use(self):
-        return self.own.max_steps
-
-    def conclude(self, *_):
-        return True
-
-    def load_position(self, *_, **__):
-        return None
-
-    changed_rows = property(lambda _: {})
-    store_position = start_rules = set_budget = load_position
-
-
-def upgraded(name, own=0, **fields):
-    report = Report(rules=1, applied=10**6)._replace(**fields)
-    return replace(program(name, 0, own), sql=report.encode())
+from tests.unit.roles.fake_sql import PASSED, Machine, appended, upgraded
+from tests.unit.roles.mixed_versions import THREE, Led, probe, program
 
 
 def lead(*headers, own=0, is_new=False, **fields):
@@ -70,13 +30,6 @@ def lead(*headers, own=0, is_new=False, **fields):
     led = Led(*headers, node=node)
     led.runtime.advance(0.15)
     return led
-
-
-def appended(led):
-    """Return the version entries, control entries and commands of this leader."""
-    logs = led.core.raft_log.entries(led.leader.start_index, 1000, 1 << 20)
-    own = [log for log in logs if log.type is not LogType.NOOP]
-    return [parse_version_entry(log) or parse_control_entry(log) or log.data for log in own]
 
 
 def depose(led):

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raft.cli import admin
+from raft.encoding.sql_control import Action
 from raft.engine.diagnostics.explain import BARE_QUORUM, explain
 from raft.engine.diagnostics.stats import _describe_versions
 from raft.engine.fsm.versions import Versions
@@ -14,9 +15,16 @@ from raft.service.dead_servers import _longest_unreachable
 from raft.sessions import ExactlyOnce
 from raft.testing.script import ScriptedNode, entries
 from raft.types import Configuration, Peer, Server, ServerSuffrage
-from tests.unit.roles.test_consent import FUNCTIONS, SESSIONS, Led, Versioned, follower, program
-from tests.unit.roles.test_dead_hosts import running
-from tests.unit.roles.test_sql_coordinator import Action, Machine, appended, upgraded
+from tests.unit.roles.fake_sql import Machine, appended, upgraded
+from tests.unit.roles.mixed_versions import (
+    FUNCTIONS,
+    SESSIONS,
+    Led,
+    Versioned,
+    follower,
+    program,
+    running,
+)
 
 
 def members(kinds):

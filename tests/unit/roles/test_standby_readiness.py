@@ -2,8 +2,7 @@
 
 from raft.compat.texts import SNAPSHOT_FAILED
 from raft.messages import RPC, ReadIndexRequest
-from tests.unit.roles.test_consent import Led, program
-from tests.unit.roles.test_dead_hosts import running
+from tests.unit.roles.mixed_versions import Led, program, running
 
 
 def test_the_response_shows_the_outcome_of_the_latest_snapshot():

@@ -6,7 +6,7 @@ from raft.engine.fsm.versions import Versions, parse_version_entry
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.sessions import OPERATION_PREFIX
 from tests.unit.fake_node import Fake, FakeCore
-from tests.unit.roles.test_consent import program
+from tests.unit.roles.mixed_versions import program
 
 NOW = 5000  # microseconds, the unit of tokens
 

@@ -17,7 +17,7 @@ from raft.errors import (
 from raft.futures import IndexFuture
 from raft.testing.script import servers
 from raft.types import NO_ENTRY, ChangeKind, SnapshotMeta
-from tests.unit.engine.test_pending_restore import BY_HAND, marks
+from tests.unit.engine.restores import BY_HAND, marks
 from tests.unit.roles.fixtures import THREE, LeaderHarness, failing
 
 ALONE = servers("n1")

@@ -9,35 +9,13 @@ from functools import partial
 
 import pytest
 
-from raft import Raised
-from raft.encoding.results import decode_result, dump_result
 from raft.encoding.values import dump_value
 from raft.errors import EnqueueTimeoutError, InvalidConfigError
-from raftsqlite import SQLResult, apply_sql, execute_sql
+from raftsqlite import SQLResult, execute_sql
+from tests.unit.raftsqlite.fsm.remote import RemoteCluster
 
 INSERT = "insert into t (v) values (?)"
 ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n) select {} from n"
-
-
-class RemoteCluster:
-    """Applies commands to a machine, and encodes their results as for another process."""
-
-    def __init__(self, machine):
-        self.machine, self.commands, self.facts = machine, [], {"sqlite_machine": "plain"}
-
-    def wait_for_leader(self, timeout):
-        pass
-
-    def stats(self):
-        return self.facts
-
-    def call(self, command, timeout=None, *, operation_id=None):
-        self.commands.append(command)
-        (result,) = self.machine.batch(lambda db: apply_sql(db, command))
-        result = decode_result(dump_result(result))
-        if isinstance(result, Raised):
-            raise result.error
-        return result
 
 
 @pytest.fixture

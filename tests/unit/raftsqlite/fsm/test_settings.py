@@ -7,8 +7,8 @@ import pytest
 
 from raft import logs
 from raftsqlite import execute_sql
-from tests.unit.raftsqlite.fsm.test_plain import RemoteCluster
-from tests.unit.raftsqlite.fsm.test_rules import FAMILY, NOTES
+from tests.unit.raftsqlite.fsm.remote import RemoteCluster
+from tests.unit.raftsqlite.fsm.schemas import FAMILY, NOTES
 
 OFF, ON = "pragma foreign_keys = off;", "pragma foreign_keys = on;"
 ORPHAN = "insert into child values (99);"

@@ -1,0 +1,17 @@
+"""Asks a node's health check port, as an orchestrator does."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+
+from tests.e2e.processes.hosts import PATIENCE
+
+
+def probe(address: str, path: str, method: str = "GET") -> int:
+    """Return the status of a probe, 0 if nobody listens."""
+    with suppress(ConnectionError), closing(HTTPConnection(address, timeout=PATIENCE)) as asked:
+        asked.request(method, path)
+        with asked.getresponse() as answer:
+            return answer.status
+    return 0

@@ -1,0 +1,19 @@
+"""Helpers for tests in which a voter loses its disk."""
+
+from __future__ import annotations
+
+from raft.snapshots import InmemSnapshotStore
+from raft.testing.cluster import Cluster, Member, WatchedStore
+from tests.integration.cluster.helpers import ANSWER
+
+
+def wipe(cluster: Cluster, member: Member) -> None:
+    """Have a stopped server come back with nothing on its disk."""
+    store = WatchedStore(member.id, cluster.invariants)
+    member.logs = member.stable = store
+    member.snapshots = InmemSnapshotStore()
+    cluster.invariants.rebuilt(member.id)
+
+
+def has_vote(at, member):
+    return at.node.get_configuration().result(ANSWER).has_vote(member.id)

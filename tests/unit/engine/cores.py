@@ -1,0 +1,29 @@
+"""Builds a `Core` in a given state, for tests of the diagnostics."""
+
+from __future__ import annotations
+
+from raft.engine.core import Core
+from raft.testing.script import ScriptedNode, servers
+from raft.types import Configuration, Peer, RaftState, ServerSuffrage
+from tests.unit.fake_leadership import FakeLeadership
+
+
+def node_with(configuration: Configuration) -> Core:
+    return ScriptedNode(configuration).core
+
+
+def leader_with(**peers: dict[str, object]) -> Core:
+    """Return a leader that knows this of its peers."""
+    core = node_with(servers("n1", *peers))
+    core.state.set_role(RaftState.LEADER)
+    core.state.set_leader("n1", "n1:1")
+    known = tuple(
+        Peer(name, f"{name}:1", ServerSuffrage.VOTER, counts=True, lag=0, match_index=1)
+        for name in peers
+    )
+    changed = tuple(
+        Peer(**{name: getattr(peer, name) for name in Peer.__slots__} | peers[peer.id])
+        for peer in known
+    )
+    core.leadership = FakeLeadership(changed)
+    return core

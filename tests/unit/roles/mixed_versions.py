@@ -1,0 +1,127 @@
+"""A scripted leader whose peers report different features and releases."""
+
+from dataclasses import replace
+
+from raft import VersionedFSM
+from raft.engine.fsm.releases import Report
+from raft.engine.fsm.versions import Versions, parse_version_entry
+from raft.engine.inbox_messages import ChangeConfiguration
+from raft.engine.membership.feature_records import (
+    FeatureRecord,
+    encode_feature_records,
+)
+from raft.engine.roles.leader import Leader
+from raft.engine.state import HardState
+from raft.errors import PeerUnreachableError
+from raft.futures import IndexFuture
+from raft.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    Note,
+    RPCHeader,
+)
+from raft.runtime import Deadline
+from raft.sessions import OPERATION_PREFIX
+from raft.shared import SharedMachine
+from raft.testing.fsm import RecordingFSM
+from raft.testing.script import ScriptedNode, entries, servers
+
+TERM = 5
+SESSIONS, PARTS, FUNCTIONS = 0, 1, 3  # the version of `raft.shared` that a command needs
+THREE, FIVE = servers("n1", "n2", "n3"), servers("n1", "n2", "n3", "n4", "n5")
+
+
+def program(name, shared=FUNCTIONS, own=0, disk=""):
+    """Return the header of a server. `shared=None` means that it also lacks `ExactlyOnce`."""
+    versions = () if shared is None else (shared, own)
+    return RPCHeader(
+        name,
+        f"{name}:1",
+        incarnation=disk or f"disk-{name}",
+        lacks_sessions=shared is None,
+        versions=versions,
+    )
+
+
+def records(term, **shared):
+    """Return the records of the leader of `term`, who heard these versions."""
+    rows = {i: FeatureRecord(term, 1, f"disk-{i}", version) for i, version in shared.items()}
+    return encode_feature_records(term, rows)
+
+
+def probe(term, features):
+    """Return the first request of leader n2, which knows the data directories of all servers."""
+    notes = tuple(Note(f"n{i}", f"disk-n{i}", 1) for i in range(2, 6))
+    return AppendEntriesRequest(program("n2"), term, 1, 1, notes=notes, features=features)
+
+
+def follower(configuration=THREE, heard=None, last_term=3):
+    """Return n1, restarted after the leader of term 3 has sent it the versions in `heard`."""
+    node = ScriptedNode(configuration=configuration, fsm=SharedMachine(RecordingFSM()))
+    node.ask(probe(3, records(3, **heard or {})))
+    logs = tuple(entries(2, terms=(last_term,)))
+    node.ask(AppendEntriesRequest(program("n2"), last_term, 1, 1, logs))
+    return node.restarted(fsm=SharedMachine(RecordingFSM()))
+
+
+class Versioned(RecordingFSM, VersionedFSM):
+    version = 2
+
+    def use_version(self, version):
+        pass
+
+
+class Led:
+    """n1 as leader. The peers in `headers` respond, with their feature records from `reports`."""
+
+    def __init__(self, *headers, node=None, reports=None):
+        self.node = node or follower()
+        self.core, self.runtime = self.node.core, self.node.runtime
+        self.headers, self.reports = {each.id: each for each in headers}, reports or {}
+        self.news = {}  # the feature records in a peer's next heartbeat response
+        self.node.transport.has_pipelines = False
+        self.node.transport.respond = self._respond
+        self.core.save_hard_state(HardState(max(TERM, self.core.state.term), "n1", "n1:1"))
+        self.leader = self.node.start(Leader)
+        self.runtime.advance(0.03)
+
+    def _respond(self, call):
+        request, name = call.request, call.server_id
+        if name not in self.headers:
+            return PeerUnreachableError("down")
+        features = request.features and self.reports.get(name, request.features)
+        if request.is_heartbeat():
+            features = self.news.pop(name, b"")
+        last = request.prev_log_index + len(request.entries)
+        return AppendEntriesResponse(
+            self.headers[name], request.term, last, True, features=features
+        )
+
+    def restart(self, header):
+        self.headers[header.id] = header
+        self.runtime.advance(0.03)
+
+    def silence(self, *names, seconds=0.15):
+        for name in names:
+            del self.headers[name]
+        self.runtime.advance(seconds)
+
+    def admit(self, shared):
+        """Return the reason why the leader rejects a command, or "" if it accepts it."""
+        command = b"\0raft.shared %d\n" % shared if shared else b"x"
+        return self.leader.upgrades.admit_command(self.core.header, OPERATION_PREFIX, command)
+
+    def change(self, kind, name, catch_up=False):
+        future, deadline = IndexFuture(self.node.host), Deadline(self.runtime, None)
+        message = ChangeConfiguration(kind, name, f"{name}:1", 0, future, deadline, catch_up)
+        self.core.inbox.submit(message, deadline)
+        self.runtime.advance(0.03)
+        return future
+
+    def own_version(self):
+        logs = self.core.raft_log.entries(1, self.core.raft_log.last_index(), 1 << 20)
+        return max((parse_version_entry(log) or Versions()).own for log in logs)
+
+
+def running(name, release, state, disk=""):
+    return replace(program(name, disk=disk), release=Report(release, state).encode())
