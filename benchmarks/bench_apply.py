@@ -29,7 +29,7 @@ from benchmarks.systems import (
     select,
     slow_disk,
 )
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
 _STOP_TIMEOUT = 20.0
 

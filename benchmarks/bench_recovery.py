@@ -19,7 +19,7 @@ from pathlib import Path
 
 from benchmarks.bench_apply import Node
 from benchmarks.systems import MissingError, prepare
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.testing.cluster import wait_for
 
 SYSTEMS = ("ours", "hashicorp/raft, boltdb")

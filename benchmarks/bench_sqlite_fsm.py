@@ -48,7 +48,7 @@ from benchmarks.sqlite_member import (
     MIGRATIONS,
 )
 from benchmarks.systems import describe_python
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, ExactlyOnce, open_node
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from benchmarks.bench_apply import Load, Node
 from benchmarks.systems import describe_python, prepare
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
 _SYSTEMS = ("ours", "ours, fast set-up")
 _LOADS = tuple(map(Load.parse, ("1", "8", "64", "256", "o1024")))

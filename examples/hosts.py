@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
 HOSTS = ("host1", "host2", "host3")
 _STOP_TIMEOUT = 10.0

@@ -24,7 +24,7 @@ if "PYTEST_XDIST_WORKER" in os.environ:
 # uses its parent's channels, so the handlers are not needed.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Raft, logs
 from raft.futures import STANDALONE, Future
 from raft.runtime import THREADS

@@ -43,7 +43,7 @@ from benchmarks.harness.processes import (
     wait_for,
     wait_until_ready,
 )
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient, RaftError
 from raft.shared import LockLostError, Shared
 

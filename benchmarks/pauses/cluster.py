@@ -20,7 +20,7 @@ from benchmarks.pauses.clients import SECRET_FILE
 from benchmarks.pauses.events import Event
 from benchmarks.web.servers import etcd_commands
 from benchmarks.web.settings import OURS, SYSTEMS, Settings
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
 # Seconds after a repair until the election timers are like those of a long-running cluster.
 _SETTLE_TIME = 1.0

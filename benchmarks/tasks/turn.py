@@ -20,7 +20,7 @@ from benchmarks.harness.processes import (
 )
 from benchmarks.tasks.settings import EXECUTIONS_FILE, FIGURES_FILE, MAX_TASKS, Settings
 from benchmarks.tasks.systems import SYSTEMS
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
 _TEMPORAL_SETTINGS = (
     "frontend.enableServerVersionCheck=false",  # the check would contact the internet

@@ -17,7 +17,7 @@ from benchmarks.harness.processes import (
 )
 from benchmarks.web.clients import postgres_url
 from benchmarks.web.settings import HOSTS, OURS, Settings
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
 
 def etcd_commands(program: str, addresses: Sequence[str]) -> list[list[str]]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
 _STOP_TIMEOUT = 10.0
 

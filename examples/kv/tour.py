@@ -9,7 +9,6 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,13 +16,14 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+
+from examples.ports import free_address
 
 T = TypeVar("T")
 
@@ -36,44 +36,6 @@ REFUSED, NO_RESPONSE = -1, 0  # pseudo status codes for requests that got no HTT
 def say(text: str) -> None:
     """Print a progress message immediately."""
     print(text, flush=True)
-
-
-_PORTS = range(20_000, 32_000)
-_recent_ports: deque[int] = deque(maxlen=100)  # the most recently allocated ports
-
-
-@cache
-def _own_ports() -> range:
-    """Claim a range of ports that other processes avoid.
-
-    The claim is a UDP socket on the range's first port, which stays open until the process ends.
-    """
-    ranges = [range(first, first + 500) for first in _PORTS[::500]]
-    for ports in random.SystemRandom().sample(ranges, len(ranges)):
-        with socket.socket(type=socket.SOCK_DGRAM) as claim, suppress(OSError):
-            claim.bind(("127.0.0.1", ports.start))
-            claim.detach()
-            return ports
-    return _PORTS  # so many processes must share the ports
-
-
-def free_address() -> str:
-    """Return an unused loopback address.
-
-    The port is below the ephemeral range, so an outgoing connection cannot take it before the
-    caller binds it. Recently returned ports are skipped, and each process prefers its own range.
-    """
-    for port in random.sample(_own_ports(), 200) + random.sample(_PORTS, 200):
-        if port in _recent_ports:
-            continue
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            _recent_ports.append(port)
-            return f"127.0.0.1:{port}"
-    raise SystemExit("no port from 20000 to 32000 is free on 127.0.0.1")
 
 
 def call(method: str, url: str, body: Any = None, timeout: float = 5.0) -> tuple[int, Any]:

@@ -10,7 +10,7 @@ from io import StringIO
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftError
 from raft.cli.main import main
 from raft.hosting.application import start_node

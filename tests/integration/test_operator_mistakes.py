@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Configuration, Raft, RaftClient, RaftError, Server
 from raft.cli.main import main
 from raft.contrib.web import make_page

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import raft
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.client import RaftClient
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce

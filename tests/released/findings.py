@@ -19,7 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 import raft
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.cli.main import main as raft_command
 from raft.endpoint import Endpoint
 from raftsqlite import SQLiteFSM, reading

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import raft
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.endpoint import Endpoint
 from raft.snapshots import FileSnapshotStore
 from raftsqlite import SQLiteStore

@@ -24,7 +24,7 @@ from contextlib import redirect_stdout, suppress
 from io import StringIO
 from pathlib import Path
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.cli import certificates
 from tests.e2e.processes.hosts import Host
 from tests.released.nodes import ROOT, unpack_sources

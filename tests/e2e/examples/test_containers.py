@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient
 from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import PATIENCE, ROOT

@@ -4,9 +4,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 
-PROGRAM = "from examples.kv.tour import free_address; print(*[free_address() for _ in range(300)])"
+PROGRAM = "from examples.ports import free_address; print(*[free_address() for _ in range(300)])"
 
 
 def test_another_process_gets_other_ports():

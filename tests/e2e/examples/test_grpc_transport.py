@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 
 from examples.grpc_app.transport import Credentials, GRPCTransport
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import (
     Configuration,
     InvalidConfigError,

@@ -17,7 +17,7 @@ import pytest
 from flask import Flask
 
 from examples.counter import Counter
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Configuration, ExactlyOnce, FileSnapshotStore, Raft, Server, open_node
 from raft.cli.main import main
 from raft.client import RaftClient

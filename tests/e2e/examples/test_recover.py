@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from examples.counter import Counter
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config
 from raft.folder import open_node
 

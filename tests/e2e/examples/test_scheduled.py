@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.testing.cluster import SCALE, wait_for
 from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
 

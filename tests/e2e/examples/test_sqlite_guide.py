@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Raft
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce

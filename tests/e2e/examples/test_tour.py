@@ -8,7 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from examples.kv.tour import NO_RESPONSE, REFUSED, call, free_address
+from examples.kv.tour import NO_RESPONSE, REFUSED, call
+from examples.ports import free_address
 
 ANSWERS = {
     "whole": (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n7", (200, 7)),

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self, TypeVar
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.client import RaftClient
 from raft.errors import RaftError
 

@@ -29,7 +29,7 @@ from typing import Any
 
 from flask import Flask
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.contrib.flask import handle_errors
 from raft.shared import Shared, sleep, step, step_key, wait_for
 from tests.e2e.processes.crew import Crew, Process, check, say, until

@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from examples.counter import Counter
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftError
 from raft.folder import open_node
 from raft.testing.cluster import wait_for

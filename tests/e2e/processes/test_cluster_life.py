@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient
 from tests.amounts import amount
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, ManualHost, Section

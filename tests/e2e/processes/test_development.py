@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.errors import InvalidConfigError
 from raft.ipc.discovery import find_address
 from raft.shared import Shared

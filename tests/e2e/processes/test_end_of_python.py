@@ -12,7 +12,7 @@ PROGRAM = """
 import sys
 
 from examples.counter import Counter
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.folder import open_node
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient, RaftError
 from raft.shared import LockLostError, Shared
 from raft.transport import TCPTransport

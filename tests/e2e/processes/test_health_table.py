@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient, RaftError
 from raft.cli.main import main
 from raft.contrib.web import make_page

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.cli.certificates import Authority
 from raft.cli.main import main
 from raft.client import RaftClient

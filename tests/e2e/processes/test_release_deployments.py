@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import NotAppliedError, RaftClient
 from raft.cli.main import main
 from raft.contrib.web import make_page

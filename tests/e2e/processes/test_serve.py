@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import PATIENCE, ROOT, Host, start_hosts

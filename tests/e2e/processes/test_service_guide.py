@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient
 from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.cli.certificates import main as certificates
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for

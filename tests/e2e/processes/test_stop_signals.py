@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import EnqueueTimeoutError, ServerSuffrage
 from tests.e2e.processes.web_hosts import DJANGO, FLASK, PATIENCE, Host, both_frameworks, stop
 

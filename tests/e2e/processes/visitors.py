@@ -24,7 +24,7 @@ import threading
 import time
 from pathlib import Path
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.client import RaftClient
 from raft.shared import Shared
 from tests.e2e.processes.hosts import PATIENCE, ROOT, Host, start_hosts

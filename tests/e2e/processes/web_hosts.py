@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient
 from raft.testing.cluster import SCALE, wait_for
 

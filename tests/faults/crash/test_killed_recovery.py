@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import ExactlyOnce, open_node
 from raft.hosting.inspection import inspect_data_directory
 from raft.transport import InmemTransport

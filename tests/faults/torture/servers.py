@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.systems import REFERENCE, prepare
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import NotAppliedError, RaftError
 from raft.client import RaftClient
 from raft.shared import Shared, VersionError

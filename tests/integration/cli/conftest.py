@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from tests.integration.cli.hosts import hosts  # noqa: F401 - a fixture
 
 SHOP = """

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, RaftError, RaftState
 from raft.cli.main import main
 from raft.endpoint import Endpoint

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Configuration, ExactlyOnce, Raft, RaftClient, RaftError, Server
 from raft.backup import open_backup
 from raft.errors import PeerUnreachableError

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import ExactlyOnce, InvalidConfigError, RaftError
 from raft.cli.main import main
 from raft.hosting.application import ReloadError, start_node

@@ -6,7 +6,7 @@ import re
 import pytest
 
 import raft
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.service.dev_node import open_dev_node
 from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import PATIENCE

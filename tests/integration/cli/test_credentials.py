@@ -2,7 +2,7 @@
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import EnqueueTimeoutError, RaftClient
 from raft.endpoint import Endpoint
 from raft.service.operations import advise_on_socket

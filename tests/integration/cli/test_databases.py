@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.cli import databases
 from raft.cli.main import main
 from raft.errors import SnapshotError, StoreError

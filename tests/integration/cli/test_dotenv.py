@@ -9,7 +9,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient
 from tests.integration.cli.conftest import SHOP
 

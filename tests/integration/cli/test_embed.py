@@ -8,7 +8,7 @@ import urllib.request
 import pytest
 
 import raft
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
 from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import PATIENCE, Ledger

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Log, Raft, RaftState
 from raft.cli.main import main
 from raft.endpoint import Endpoint

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.hosting.application import start_node
 from raft.shared import Shared, SharedMachine
 from tests.integration.cli.hosts import PATIENCE, TIMEOUT, Ledger

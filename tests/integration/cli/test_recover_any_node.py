@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Configuration, Log, Raft, Server, bootstrap_cluster, recover_cluster
 from raft.cli.main import main
 from raft.hosting.inspection import inspect_data_directory

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import ExactlyOnce
 from raft.engine.roles.leadership.peers import Peers
 from raft.shared import Shared, SharedMachine

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Configuration, FileSnapshotStore, Server, bootstrap_cluster
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteStore

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient
 from raft.cli import sql as command
 from raft.errors import InvalidConfigError

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, ExactlyOnce, SnapshotError, open_node
 from raft.endpoint import Endpoint
 from raft.service.dev_node import open_dev_node

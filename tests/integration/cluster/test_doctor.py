@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Log, Raft, RaftState
 from raft.cli.admin import EXIT_FAILED, EXIT_NO_LEADER, EXIT_OK, EXIT_UNHEALTHY
 from raft.cli.doctor import NodeReport, compare

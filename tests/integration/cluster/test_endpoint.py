@@ -29,7 +29,7 @@ from cryptography import x509
 import raft.client
 import raft.ipc.connection
 import raft.ipc.sequence_numbers
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import (
     AnswerLostError,
     CommandTooLargeError,

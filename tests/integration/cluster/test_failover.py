@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import EnqueueTimeoutError, InvalidConfigError, OutcomeUnknownError, RaftClient
 from raft.cli.main import main
 from raft.endpoint import Endpoint

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import (
     BindError,
     Config,

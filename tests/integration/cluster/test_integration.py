@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, Configuration, Raft, RaftState, Server
 from raft.messages import (
     RPC,

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import raft
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import (
     AnswerLostError,
     CantBootstrapError,

@@ -20,7 +20,7 @@ from flask.testing import FlaskClient
 from werkzeug.serving import make_server
 from werkzeug.wrappers import Response
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, InvalidConfigError
 from raft.client import RaftClient
 from raft.contrib.web import MAX_REQUEST_BYTES, make_page

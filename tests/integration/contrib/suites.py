@@ -20,7 +20,7 @@ from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.endpoint import Endpoint
 from raft.folder import open_node
 from raft.shared import SharedMachine

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import Config, InvalidConfigError, RaftClient
 from raft.contrib.django import environment
 from raft.logs import flush

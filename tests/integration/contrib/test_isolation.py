@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import ExactlyOnce
 from raft.endpoint import Endpoint
 from raft.service.dev_node import open_dev_node

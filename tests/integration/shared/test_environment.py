@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.cli.certificates import Authority
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, TransportError

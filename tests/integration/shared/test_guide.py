@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.endpoint import Endpoint
 from raft.shared import RunFailedError, make_node
 from raft.testing import check_replay

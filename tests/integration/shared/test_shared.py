@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from freezegun import freeze_time
 
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft.cli.admin import status
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
