@@ -35,10 +35,16 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 .PHONY: $(SUITES) suite-of-django-6
 .PHONY: help venv test test-slow test-newest coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
+##@ Development
+
 help:  ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^##@ / { printf "%s%s:\n", gap, substr($$0, 5); gap = "\n" } \
+	    /^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: $(VENV)/.installed-dev  ## make .venv with everything, as `test` and `lint` do by themselves
+
+demo: $(VENV)/.installed-demo  ## tour of a three-process cluster that loses its leader
+	KEEP=$(KEEP) $(RUN) -m examples.kv.tour $(ARGS)
 
 test: $(VENV)/.installed-dev  ## run the quick tests, JOBS at a time
 	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal --quick $(ARGS)
@@ -46,13 +52,33 @@ test: $(VENV)/.installed-dev  ## run the quick tests, JOBS at a time
 test-slow: $(VENV)/.installed-dev  ## run the slow tests, which `test` leaves out
 	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal -m slow $(ARGS)
 
-test-newest:  ## run the quick tests on the newest Python and packages; our deprecation warnings fail
-	.ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
-
 coverage: $(VENV)/.installed-dev  ## run the tests and report what none of them runs, with bounds
 	$(RUN) -m coverage run -m pytest $(ARGS)
 	$(RUN) -m coverage report
 	$(RUN) -m tests.coverage_bounds
+
+lint: $(VENV)/.installed-dev  ## check format, lint and types
+	$(RUN) -m ruff format --check .
+	$(RUN) -m ruff check .
+	$(RUN) -m mypy --platform linux
+	$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin raft raftsqlite
+
+format: $(VENV)/.installed-dev  ## format the sources and sort their imports
+	$(RUN) -m ruff check --select I --fix .
+	$(RUN) -m ruff format .
+
+tables: $(VENV)/.installed-dev  ## regenerate the manual's tables of commands, variables, settings and metrics
+	$(RUN) -m tests.manual.tables
+
+docs: $(VENV)/.installed-dev  ## build the manual as a site, in build/site; a warning is an error
+	$(RUN) -m sphinx --conf-dir docs/site --doctree-dir build/doctrees --fresh-env --fail-on-warning --quiet . build/site
+
+clean:  ## remove all that these targets have made, .venv included
+	rm -rf $(VENV) build dist *.egg-info .pytest_cache .ruff_cache .mypy_cache .coverage htmlcov
+	find raft raftsqlite tests benchmarks examples -name __pycache__ -prune -exec rm -rf {} + \
+	    2>/dev/null || true
+
+##@ Fault injection
 
 simulate: $(VENV)/.installed-dev  ## run SEEDS seeds of simulated clusters, and print their figures
 	$(RUN) -m raft.testing.simulation --count $(SEEDS) --jobs 2 --strict $(ARGS)
@@ -90,14 +116,19 @@ races: $(VENV)/.installed-dev  ## COUNT times starts, transfers and shutdowns ag
 interrupts: $(VENV)/.installed-dev  ## have signal handlers raise and call at each point of every call
 	$(RUN) -m tests.faults.races.interruptions $(ARGS)
 
-interop: $(VENV)/.installed-dev  ## clusters of Go and Python servers, with hashicorp/raft (needs Go)
-	$(RUN) -m tests.e2e.interop.run $(ARGS)
-
 wan: $(VENV)/.installed-dev  ## slow and long networks, made up on this machine (needs root)
 	timeout 3600 $(RUN) -m tests.faults.wan.run $(ARGS)
 
 outages: $(VENV)/.installed-dev  ## vanishing hosts and DNS outages: how long do clients pause? (needs root)
 	timeout 3600 $(RUN) -m tests.faults.outages.run $(ARGS)
+
+##@ Compatibility and releases
+
+test-newest:  ## run the quick tests on the newest Python and packages; our deprecation warnings fail
+	.ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
+
+interop: $(VENV)/.installed-dev  ## clusters of Go and Python servers, with hashicorp/raft (needs Go)
+	$(RUN) -m tests.e2e.interop.run $(ARGS)
 
 guest: $(VENV)/.installed-dev  ## run the manual's units and the compose file in a virtual machine (needs root)
 	$(RUN) -m tests.platforms.guest.run $(ARGS)
@@ -126,18 +157,10 @@ $(SUITES): suite-of-%: $(VENV)/.installed-dev
 suite-of-django-6: $(VENV)/.installed-dev
 	$(RUN) -m tests.integration.contrib.newer_django $(VENV)/newer
 
-lint: $(VENV)/.installed-dev  ## check format, lint and types
-	$(RUN) -m ruff format --check .
-	$(RUN) -m ruff check .
-	$(RUN) -m mypy --platform linux
-	$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin raft raftsqlite
+release: $(VENV)/.created  ## build and check what goes to a package index, in dist; it publishes nothing
+	PYTHON=$(abspath $(RUN)) .ci/release
 
-format: $(VENV)/.installed-dev  ## format the sources and sort their imports
-	$(RUN) -m ruff check --select I --fix .
-	$(RUN) -m ruff format .
-
-demo: $(VENV)/.installed-demo  ## tour of a three-process cluster that loses its leader
-	KEEP=$(KEEP) $(RUN) -m examples.kv.tour $(ARGS)
+##@ Benchmarks
 
 bench: $(VENV)/.installed-demo  ## measure apply() on three durable processes
 	$(RUN) -m benchmarks.bench_apply $(ARGS)
@@ -165,20 +188,6 @@ bench-stores: $(VENV)/.installed-demo  ## measure single operations of the store
 
 bench-parts: $(VENV)/.installed-dev  ## measure the steps that every command takes
 	$(RUN) -m pytest benchmarks/test_parts.py $(ARGS)
-
-tables: $(VENV)/.installed-dev  ## regenerate the manual's tables of commands, variables, settings and metrics
-	$(RUN) -m tests.manual.tables
-
-docs: $(VENV)/.installed-dev  ## build the manual as a site, in build/site; a warning is an error
-	$(RUN) -m sphinx --conf-dir docs/site --doctree-dir build/doctrees --fresh-env --fail-on-warning --quiet . build/site
-
-release: $(VENV)/.created  ## build and check what goes to a package index, in dist; it publishes nothing
-	PYTHON=$(abspath $(RUN)) .ci/release
-
-clean:  ## remove all that these targets have made, .venv included
-	rm -rf $(VENV) build dist *.egg-info .pytest_cache .ruff_cache .mypy_cache .coverage htmlcov
-	find raft raftsqlite tests benchmarks examples -name __pycache__ -prune -exec rm -rf {} + \
-	    2>/dev/null || true
 
 # Each stamp stands for one finished installation. It is made anew only when the lists of what to
 # install change: the installation is editable, so the sources need none. `demo` and `bench` do
