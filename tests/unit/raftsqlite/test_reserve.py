@@ -6,6 +6,7 @@ import logging
 import pytest
 
 import raftsqlite.database
+from raft.errors import StoreLockedError
 from raftsqlite import SQLiteStore
 from raftsqlite.reserve import DiskReserve, free_bytes
 
@@ -127,13 +128,14 @@ def test_a_store_warns_and_opens_if_the_reserve_cannot_be_created(tmp_path, capl
     assert "cannot reserve disk space" in caplog.text
 
 
-def test_a_lock_file_that_cannot_say_who_has_it_locks_all_the_same(tmp_path, monkeypatch):
+def test_a_store_is_locked_even_if_its_owner_cannot_be_recorded(tmp_path, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("raftsqlite.locking.os.write", full)
 
-    SQLiteStore(tmp_path / "raft.db").close()
+    with SQLiteStore(tmp_path / "raft.db"), pytest.raises(StoreLockedError):
+        SQLiteStore(tmp_path / "raft.db")
     SQLiteStore(tmp_path / "raft.db").close()
 
 
