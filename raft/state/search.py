@@ -51,9 +51,9 @@ def _parts(
         return schema.field_values(value).items()
     if isinstance(value, dict):
         parts = []
-        for key in keys:  # runs for every command, and a comprehension costs a call in Python 3.11
+        for key in keys:  # runs for every command
             if type(key) in _KEY_TYPES and key in value:
-                parts.append((key, value[key]))  # noqa: PERF401
+                parts.append((key, value[key]))  # noqa: PERF401 - a comprehension is a call on 3.11
         for key, item in islice(reversed(value.items()), last):
             parts += (key, key), (key, item)
         return parts
