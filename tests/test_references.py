@@ -44,11 +44,12 @@ def named_paragraphs(page: str, heading: str) -> list[str]:
 
 REFERENCES = (ROOT / "tests" / "references.md").read_text()
 ARCHITECTURE = (ROOT / "docs" / "architecture.md").read_text()
+RULES = (ROOT / "docs" / "design-rules.md").read_text()
 CATALOGUE = (ROOT / "tests" / "scenarios.md").read_text()
 
 SCENARIOS = scenarios_in(first_cells(CATALOGUE))
 FAULTS = set(re.findall(FAULT, first_cells(REFERENCES)))
-DIFFERENCES = named_paragraphs(ARCHITECTURE, "Differences from hashicorp/raft")
+DIFFERENCES = named_paragraphs(RULES, "Differences from hashicorp/raft")
 EXCUSED = scenarios_in(first_cells(CATALOGUE.partition("\n## Not tested here\n")[2]))
 
 FOLDERS = ("raft", "raftsqlite", "tests", "benchmarks", "examples", "docs")
@@ -87,7 +88,7 @@ def dead_names(page: str) -> list[str]:
 
 
 def test_names_in_the_architecture_exist() -> None:
-    assert dead_names(ARCHITECTURE) == []
+    assert dead_names(ARCHITECTURE + RULES) == []
     assert dead_names("`Commitment._recalculate` and `Commitment._reca1culate`") != []
 
 

@@ -1,7 +1,7 @@
 """Reloads a node's state from its stores after stepping down, a failed write or corruption.
 
 The node makes no decision until the reload has finished (see "stepping down", "disk failure
-handling" and "entry checksums" in docs/architecture.md). Everything here runs on the main thread,
+handling" and "entry checksums" in docs/design-rules.md). Everything here runs on the main thread,
 except for the actions passed to `write`.
 """
 

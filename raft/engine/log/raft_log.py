@@ -2,7 +2,7 @@
 
 Entries are immutable and are appended in order. The *tail* consists of the entries that a leader
 has appended but not yet written to its disk. They can be sent, applied and looked up at once. The
-store holds only durable entries (see the write invariants in docs/architecture.md).
+store holds only durable entries (see the write invariants in docs/design-rules.md).
 
 The *boundary* is the last entry that the newest snapshot covers. The log has no gaps: it starts at
 index 1, or no later than the entry after the boundary.

@@ -1,7 +1,7 @@
 """The disk writer, which serializes all writes to the log store and the stable store.
 
 Once the node is running, every write goes through `DiskWriter`, in order. Most writes run on the
-disk thread (see the write invariants in docs/architecture.md).
+disk thread (see the write invariants in docs/design-rules.md).
 
 A write that fails or stalls marks the disk as unhealthy. The node then neither votes nor leads
 until that write has ended and a *probe* is durable. A probe is a small write that tests the disk.

@@ -1,4 +1,4 @@
-"""Test the differences from hashicorp/raft (see docs/architecture.md) on live clusters."""
+"""Test the differences from hashicorp/raft (see docs/design-rules.md) on live clusters."""
 
 from __future__ import annotations
 
