@@ -102,6 +102,12 @@ def test_each_listed_test_reads_its_page():
         assert f'{page}"' in source or f'"{page.removesuffix(".md")}"' in source, (page, test)
 
 
+def test_the_web_guide_uses_the_dataclass_of_the_readme():
+    (shop,) = (block for block in blocks(PAGES["servers.md"]) if "# shop.py" in block)
+
+    assert shop[shop.index("@dataclass") :] in PAGES["README.md"]
+
+
 def test_each_block_compiles():
     for page, text in PAGES.items():
         for block in blocks(text):

@@ -51,7 +51,10 @@ class Shop:
     def restore(self, reader):
         self.rows = json.load(reader)
 """
-ORDER = 'call((order := request.environ["QUERY_STRING"]).encode(), operation_id=order)'
+PRINTED_CALL = 'Shop.connect(embedded.node).buy("tea")'
+ORDER = (
+    'embedded.node.call((order := request.environ["QUERY_STRING"]).encode(), operation_id=order)'
+)
 MAX_REQUESTS = 20  # until gunicorn recycles a worker
 WRITE_INTERVAL = 0.3  # seconds
 
@@ -97,7 +100,7 @@ class Site:
                 (host.folder / name).write_text(text)
             views = host.folder / self.framework.views
             imports = "from flask import request\n" if self.framework is FLASK else ""
-            views.write_text(imports + views.read_text().replace('call(b"1")', ORDER))
+            views.write_text(imports + views.read_text().replace(PRINTED_CALL, ORDER))
             self._check_out(host)
         return new
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 import subprocess
 import sys
 import time
@@ -110,8 +111,9 @@ def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
         host.wait_for((tmp_path / "n1.sock").exists, "the socket")
         said = host.command("bootstrap", "--peers", "peers.json")
 
+        shop = runpy.run_path(str(tmp_path / "shop.py"))["Shop"]
         with RaftClient(host.address) as client:
-            assert client.call(b"2", timeout=PATIENCE) == 2, said
+            assert shop.connect(client, timeout=PATIENCE).buy("tea") == 1, said
             assert client.stats().get("release", "") == unit_release
 
 

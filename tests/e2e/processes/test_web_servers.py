@@ -22,11 +22,12 @@ WAITING = "waiting for another process"
 FORKING_PROGRAM = """
 import os, sys
 import embedded, raft
+from shop import Shop
 embedded.start()
 if os.fork() == 0:
     sys.exit()
 os.wait()
-assert raft.RaftClient().call(b"1") == 1
+assert Shop.connect(raft.RaftClient()).buy("tea") == 1
 """
 LIFESPAN = """
 import embedded, raft
