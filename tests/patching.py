@@ -105,6 +105,7 @@ def inject(changes: Sequence[Change]) -> None:
         getattr(target, "fget", target).__code__ = code
 
 
+@cache
 def _locate(function: str) -> tuple[str, str]:
     """Return the full dotted name and the file path of a function."""
     found = [(name, file) for name, file in _functions() if name.endswith(f".{function}")]
@@ -125,9 +126,15 @@ def _functions() -> tuple[tuple[str, str], ...]:
     for path in sorted((ROOT / "raft").rglob("*.py")):
         file = path.relative_to(ROOT)
         module = ".".join(file.with_suffix("").parts)
-        names = [name for name, _ in _definitions(ast.parse(path.read_text()), module)]
-        found += [(name, str(file)) for name in names]
+        found += [(module + name, str(file)) for name, _, _ in _spans(path.read_text())]
     return tuple(found)
+
+
+@cache
+def _spans(text: str) -> list[tuple[str, int, int | None]]:
+    """Return each function's name, such as `.Log.save`, and the bounds of its slice of lines."""
+    found = _definitions(ast.parse(text), "")
+    return [(name, node.lineno - 1, node.end_lineno) for name, node in found]
 
 
 def _definitions(tree: ast.AST, inside: str) -> Iterator[tuple[str, ast.FunctionDef]]:
@@ -144,9 +151,8 @@ def _cut_out(text: str, function: str) -> tuple[str, str, str]:
     lines = text.splitlines(keepends=True)
     module = function.rpartition(".")[0]  # for a top-level function, this is the module name
     for inside in ("", f".{module}"):
-        for name, node in _definitions(ast.parse(text), inside):
-            if name.endswith(f".{function}"):
-                begin, end = node.lineno - 1, node.end_lineno
+        for name, begin, end in _spans(text):
+            if (inside + name).endswith(f".{function}"):
                 return "".join(lines[:begin]), "".join(lines[begin:end]), "".join(lines[end:])
     raise WrongCheckError(f"there is no function {function}")
 

@@ -7,6 +7,7 @@ test names the rows that it covers in its docstring or in a comment.
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -79,10 +80,15 @@ def test_an_undefined_reference_is_found() -> None:
     assert undefined(text) == {"ELE-99", "BEN-02", "H99"}
 
 
+@cache
+def words_in_sources() -> set[str]:
+    sources = "\n".join(text for path, text in FILES.items() if path.suffix == ".py")
+    return set(re.findall(r"\w+", sources))
+
+
 def dead_names(page: str) -> list[str]:
     """Return the names in backticks with a word that is nowhere in the sources."""
-    sources = "\n".join(text for path, text in FILES.items() if path.suffix == ".py")
-    words = set(re.findall(r"\w+", sources))
+    words = words_in_sources()
     names = set(re.findall(r"`([A-Za-z_][\w.]*)`", page))
     return sorted(name for name in names if set(name.split(".")) - words)
 
