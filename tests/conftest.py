@@ -85,6 +85,23 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
+    """Let one worker at a time collect a file, so that the others find its byte code.
+
+    In a fresh clone, all workers would otherwise rewrite the same assertions at the same moment.
+    """
+    is_shared = isinstance(collector, pytest.Module) and hasattr(collector.config, "workerinput")
+    if not is_shared or os.name != "posix":
+        return (yield)
+    import fcntl
+
+    with collector.path.open("rb") as file:
+        with suppress(OSError):  # a file system without locks only costs time
+            fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
 @pytest.fixture(autouse=True, scope="session")
 def private_temp_root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Give each pytest that a test starts a temporary root apart from that of this suite.
