@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import sys
 from collections.abc import Iterator
@@ -13,7 +14,9 @@ import pytest
 
 from examples.ports import free_address
 from raft import EnqueueTimeoutError, ServerSuffrage
+from raftsqlite import SQLiteStore
 from tests.e2e.processes.web_hosts import DJANGO, FLASK, PATIENCE, Host, both_frameworks, stop
+from tests.integration.cli.hosts import REPAIR_SCRIPT
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -67,6 +70,27 @@ def hosts(tmp_path: Path) -> Iterator[tuple[Host, Host]]:
         second = Host(tmp_path / "n2", members, cleanup)
         yield first, second
     print(first.log(), second.log(), sep="\n----\n")  # pytest shows it after a failure
+
+
+@pytest.mark.quick
+def test_a_script_bootstraps_a_command_adds_a_voter_and_both_frameworks_write(hosts):
+    """Run the library's three main uses in real processes, as part of `make test`."""
+    first, second = hosts
+    first.environment["RAFT_APP"] = "shop:Shop"
+    peers = [{"id": "n1", "address": first.raft_address}]
+    (first.folder / "peers.json").write_text(json.dumps(peers))
+    (first.folder / "repair.py").write_text(REPAIR_SCRIPT)
+    first.run("python repair.py bootstrap")
+    with SQLiteStore(first.folder / "data/n1/raft.db") as store:
+        assert store.last_index() == 1
+
+    first.start(FLASK.production), second.start(DJANGO.production)
+    assert first.sell() == 1
+    first.run(f"{DJANGO.add_server} n2 {second.raft_address}")
+
+    assert second.sell() == 2
+    with second.client() as client:
+        assert client.get_configuration().has_vote("n2")
 
 
 @both_frameworks
