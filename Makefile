@@ -47,7 +47,7 @@ demo: $(VENV)/.installed-demo  ## tour of a three-process cluster that loses its
 	KEEP=$(KEEP) $(RUN) -m examples.kv.tour $(ARGS)
 
 test: $(VENV)/.installed-dev  ## run the quick tests, JOBS at a time
-	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal --quick $(ARGS)
+	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal --quick $(TEST_FLAGS) $(ARGS)
 
 test-slow: $(VENV)/.installed-dev  ## run the slow tests, which `test` leaves out
 	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal -m slow $(ARGS)
@@ -124,7 +124,7 @@ outages: $(VENV)/.installed-dev  ## vanishing hosts and DNS outages: how long do
 
 ##@ Compatibility and releases
 
-test-newest:  ## run the quick tests on the newest Python and packages; our deprecation warnings fail
+test-newest:  ## run the quick and medium tests on the newest Python and packages; our deprecation warnings fail
 	.ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
 
 interop: $(VENV)/.installed-dev  ## clusters of Go and Python servers, with hashicorp/raft (needs Go)
@@ -136,8 +136,8 @@ guest: $(VENV)/.installed-dev  ## run the manual's units and the compose file in
 windows: $(VENV)/.created  ## check under Wine what a developer does on Windows (needs root, mmdebstrap and micromamba)
 	PYTHON=$(abspath $(RUN)) .ci/windows $(ARGS)
 
-macos: $(VENV)/.installed-dev  ## run the quick tests and what a developer does under a model of macOS
-	$(RUN) -m tests.platforms.macos.run $(MAKE) test
+macos: $(VENV)/.installed-dev  ## run the quick and medium tests, and what a developer does, under a model of macOS
+	$(RUN) -m tests.platforms.macos.run $(MAKE) test TEST_FLAGS=--medium
 	$(RUN) -m tests.platforms.macos.run $(RUN) -m pytest tests/platforms/development
 
 installed: $(VENV)/.created  ## install as the example image does, and test the oldest dependencies

@@ -1,11 +1,14 @@
 """The pytest plugin that splits the suite into the tests of `make test` and `make test-slow`.
 
 Plain pytest runs both sets. `--quick` leaves out the slow tests, and `-m slow` runs only those.
+The files in `medium.txt` count as slow, unless `--medium` is given.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +18,12 @@ _TESTS = Path(__file__).parent
 _SLOW_FOLDERS = (_TESTS / "e2e", _TESTS / "faults")
 # Seconds. The limit is for hangs, and a test that computes may get a fraction of a slow core.
 _SLOW_TIMEOUT = 240
-_LEFT_OUT = pytest.StashKey[int]()
+_MEDIUM_FILES = {
+    _TESTS / line
+    for line in (_TESTS / "medium.txt").read_text().splitlines()
+    if line and not line.startswith("#")
+}
+_HAS_LEFT_OUT = pytest.StashKey[bool]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -24,29 +32,63 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="leave out the tests marked slow, except in files that the command line names",
     )
+    parser.addoption(
+        "--medium", action="store_true", help="do not count the files in tests/medium.txt as slow"
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Save `--quick` the import of files without a quick test. Named files do not get here.
+
+    `--medium` is for other versions and systems, where every file should at least be imported.
+    """
+    if not config.getoption("quick") or config.getoption("medium"):
+        return None
+    # To find a named file, pytest also lists its siblings, which nobody has asked for.
+    is_wanted = not _named_paths(config).isdisjoint(collection_path.parents)
+    if is_wanted and collection_path.match("test_*.py") and _has_only_slow_tests(collection_path):
+        _record_omission(config)
+        return True
+    return None
+
+
+def _named_paths(config: pytest.Config) -> set[Path]:
+    return {(config.invocation_params.dir / arg.split("::")[0]).resolve() for arg in config.args}
+
+
+def _has_only_slow_tests(path: Path) -> bool:
+    source = path.read_text(encoding="utf-8")
+    return (
+        path in _MEDIUM_FILES
+        or (_is_in_slow_folder(path) and "mark.quick" not in source)
+        or re.search(r"^pytestmark = \[?pytest\.mark\.slow\b", source, re.MULTILINE) is not None
+    )
+
+
+@cache
+def _is_in_slow_folder(path: Path) -> bool:
+    return any(path.is_relative_to(folder) for folder in _SLOW_FOLDERS)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> Iterator[None]:
-    """Mark the tests of the slow folders before `-m` selects, and apply `--quick` afterwards."""
-    folder_is_slow = {
-        path: any(path.is_relative_to(folder) for folder in _SLOW_FOLDERS)
-        for path in {item.path for item in items}
-    }
+    """Mark the slow tests before `-m` selects, and apply `--quick` afterwards."""
     for item in items:
-        if folder_is_slow[item.path] and not item.get_closest_marker("quick"):
+        if _is_in_slow_folder(item.path) and not item.get_closest_marker("quick"):
             item.add_marker(pytest.mark.slow)
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(_SLOW_TIMEOUT))
+        if item.path in _MEDIUM_FILES and not config.getoption("medium"):
+            item.add_marker(pytest.mark.slow)  # it keeps the time limit of a quick test
     yield
     if config.getoption("quick"):
         _leave_out_slow_tests(config, items)
 
 
 def _leave_out_slow_tests(config: pytest.Config, items: list[pytest.Item]) -> None:
-    named = {(config.invocation_params.dir / arg.split("::")[0]).resolve() for arg in config.args}
+    named = _named_paths(config)
     kept: list[pytest.Item] = []
     left_out: list[pytest.Item] = []
     for item in items:
@@ -54,22 +96,28 @@ def _leave_out_slow_tests(config: pytest.Config, items: list[pytest.Item]) -> No
         (left_out if is_left_out else kept).append(item)
     items[:] = kept
     config.hook.pytest_deselected(items=left_out)
+    if left_out:
+        _record_omission(config)
+
+
+def _record_omission(config: pytest.Config) -> None:
     if hasattr(config, "workeroutput"):  # with xdist, only the workers collect
-        config.workeroutput["left_out"] = len(left_out)
+        config.workeroutput["has_left_out"] = True
     else:
-        config.stash[_LEFT_OUT] = len(left_out)
+        config.stash[_HAS_LEFT_OUT] = True
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Receive the number of tests that were left out from a worker of xdist."""
-    if count := getattr(node, "workeroutput", {}).get("left_out"):
-        node.config.stash[_LEFT_OUT] = count
+    """Learn from a worker of xdist whether it has left tests out."""
+    if getattr(node, "workeroutput", {}).get("has_left_out"):
+        _record_omission(node.config)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Print how many tests were left out, below pytest's own summary."""
+    """Report that tests were left out, below pytest's own summary."""
     reporter = config.pluginmanager.get_plugin("terminalreporter")
-    if reporter and (count := config.stash.get(_LEFT_OUT, 0)):
-        tests = "1 slow test was" if count == 1 else f"{count} slow tests were"
-        reporter.write_line(f"{tests} left out. Run `make test-slow`, or name a file in ARGS.")
+    if reporter and _HAS_LEFT_OUT in config.stash:
+        reporter.write_line(
+            "Slow tests were left out. Run `make test-slow`, or name a file in ARGS."
+        )

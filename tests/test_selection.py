@@ -10,36 +10,46 @@ from pathlib import Path
 
 import pytest
 
+from tests.selection import _MEDIUM_FILES
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parent.parent
 FILES = {
     "unit/test_a.py": "def test_cheap(): pass\n@pytest.mark.slow\ndef test_costly(): pass\n",
     "e2e/test_b.py": "def test_program(): pass\n@pytest.mark.quick\ndef test_smoke(): pass\n",
+    "unit/test_c.py": "def test_medium(): pass\n",
+    "unit/test_d.py": "pytestmark = pytest.mark.slow\ndef test_marked(): pass\n",
+    "faults/test_e.py": "def test_fault(): pass\n",
 }
+LEFT_OUT = "Slow tests were left out"
 
 
 @pytest.mark.parametrize(
     ("arguments", "expected", "last_line"),
     [
-        ("", "cheap costly program smoke", "4 passed"),
-        ("--quick", "cheap smoke", "2 slow tests were left out"),
-        ("--quick -p xdist -n 1", "cheap smoke", "2 slow tests were left out"),
-        ("-m slow", "costly program", "2 passed"),
-        ("--quick tests/unit", "cheap", "1 slow test was left out"),
-        ("--quick -k costly", "", "1 slow test was left out"),
+        ("", "cheap costly fault marked medium program smoke", "7 passed"),
+        ("--quick", "cheap smoke", LEFT_OUT),
+        ("--quick -p xdist -n 1", "cheap smoke", LEFT_OUT),
+        ("--quick --medium", "cheap medium smoke", LEFT_OUT),
+        ("-m slow", "costly fault marked medium program", "5 passed"),
+        ("--quick tests/unit", "cheap", LEFT_OUT),
+        ("--quick tests/faults", "", LEFT_OUT),
+        ("--quick -k costly", "", LEFT_OUT),
+        ("--quick tests/unit/test_c.py", "medium", "1 passed"),
         ("--quick tests/e2e/test_b.py", "program smoke", "2 passed"),
         ("--quick tests/unit/test_a.py::test_costly", "costly", "1 passed"),
     ],
 )
-def test_a_slow_test_runs_or_is_counted_in_the_last_line(
+def test_a_slow_test_runs_or_is_mentioned_in_the_last_line(
     tmp_path: Path, arguments: str, expected: str, last_line: str
 ) -> None:
     for name, source in FILES.items():
         path = tmp_path / "tests" / name
-        path.parent.mkdir(parents=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"import pytest\n{source}")
     (tmp_path / "tests/__init__.py").touch()
+    (tmp_path / "tests/medium.txt").write_text("# a comment\nunit/test_c.py\n")
     shutil.copy(ROOT / "tests/selection.py", tmp_path / "tests")
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
 
@@ -55,6 +65,10 @@ def test_a_slow_test_runs_or_is_counted_in_the_last_line(
     passed = [line.split("::test_")[1] for line in lines if line.startswith("PASSED")]
     assert sorted(passed) == expected.split()
     assert lines[-1].startswith(last_line)
+
+
+def test_each_medium_file_exists() -> None:
+    assert [path for path in _MEDIUM_FILES if not path.is_file()] == []
 
 
 def test_a_pytest_that_a_test_starts_does_not_clean_up_after_this_suite(tmp_path: Path) -> None:

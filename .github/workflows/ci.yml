@@ -37,7 +37,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: make test PYTHON=python
+      - run: make test PYTHON=python ARGS=--medium
       - run: .venv/bin/python -m pytest tests/platforms/development
         if: ${{ !cancelled() }}
 
