@@ -31,7 +31,7 @@ from benchmarks.harness.processes import (
     wait_for,
 )
 from benchmarks.startup_state import Stock
-from examples.kv.tour import free_address
+from examples.ports import free_address
 from raft import RaftClient
 
 Times = dict[str, float]  # seconds, by the name of the measurement
