@@ -172,8 +172,7 @@ from raft.types import (
 )
 from raft.util.imports import wait_for_imports as _wait_for_imports
 from raft.util.system import register_at_fork as _register_at_fork
-
-__version__ = "0.6.0.dev0"
+from raft.util.version import __version__
 
 if TYPE_CHECKING:
     from raft.bootstrap import (
