@@ -57,6 +57,7 @@ from raft.service.application import Application, application_name
 from raft.service.config_variable import read_release
 from raft.snapshots import FileSnapshotStore
 from raft.types import NO_ENTRY, NO_INDEX, Log, LogType, SnapshotMeta
+from raft.util.release_state import ReleaseState
 from raftsqlite.fsm.folder import StateFolder
 
 _log = get_logger(__name__)
@@ -199,8 +200,15 @@ def _load_machine(name: str, scratch: Path) -> tuple[Config, FSM]:
 
 def _open_node(client: RaftClient, backup: str | None, opened: ExitStack) -> _Source:
     ask, stats = client._request_once, client.stats()
-    cluster_id, state = stats.get("cluster_id", ""), stats.get("release_state", "pending")
-    release = {"pending": "", "active": stats.get("release")}.get(state)
+    cluster_id, state = (
+        stats.get("cluster_id", ""),
+        stats.get("release_state", ReleaseState.PENDING),
+    )
+    labels: dict[str, str | None] = {
+        ReleaseState.PENDING: "",
+        ReleaseState.ACTIVE: stats.get("release"),
+    }
+    release = labels.get(state)
     source = partial(_Source, release=release, applied=int(stats["applied_index"]))
     if backup:
         base = opened.enter_context(open_backup(opened.enter_context(pipes.open_source(backup))))

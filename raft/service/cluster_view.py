@@ -20,6 +20,7 @@ from raft.errors import RaftError
 from raft.service.findings import Finding, merge_findings
 from raft.service.operations import parse_releases
 from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
+from raft.util.release_state import ReleaseState
 
 _OF_THE_CLUSTER = (BACKUP_OVERDUE, MIGRATION_FAILURE)  # findings that all servers report alike
 
@@ -166,8 +167,8 @@ class ClusterView:
         is_known = is_own or (self.of_leader is not None and not is_silent)
         role = "leader" if is_leader else "follower" if is_known else None
         release = self.releases.get(server.id, {})
-        state = release.get("state", "active")
-        name = release.get("release", "") + ("" if state == "active" else f" ({state})")
+        state = release.get("state", ReleaseState.ACTIVE)
+        name = release.get("release", "") + ("" if state == ReleaseState.ACTIVE else f" ({state})")
         problem = self._problem(server, peer, is_silent=is_silent, has_finding=has_finding)
         return ServerRow(
             id=server.id,

@@ -18,6 +18,7 @@ from raft.service.cluster_view import ClusterView, Report, ServerRow, ask_leader
 from raft.service.findings import Finding
 from raft.service.operations import check_remaining_quorum
 from raft.types import LeadershipEvent, Peer
+from raft.util.release_state import ReleaseState
 
 T = TypeVar("T")
 
@@ -146,7 +147,7 @@ class ClusterMonitor:
             can_write=view.takes_writes is not False,
             can_snapshot=has_news
             and not read.failure
-            and stats.get("release_state") not in ("standby", "failed"),
+            and stats.get("release_state") not in (ReleaseState.STANDBY, ReleaseState.FAILED),
             can_grow=view.of_leader is not None and view.leader_address != DEVELOPMENT_ADDRESS,
             servers=[
                 ServerView(row, view.peers.get(row.id), _available_actions(view, row))

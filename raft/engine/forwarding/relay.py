@@ -43,6 +43,7 @@ from raft.messages import (
 from raft.sessions import Refused
 from raft.types import NO_TERM, Server, ServerID
 from raft.util.lockfree import drain
+from raft.util.release_state import ReleaseState
 
 # The first byte of an answer: a result follows, a session's `Refused`, or a reason to ask again.
 _RESULT, _REFUSED, _RETRY = b"0", b"1", b"2"
@@ -149,7 +150,7 @@ class RelayClient:
             self._queries[key] = query
             queries.append((key, query.question))
             size += len(query.question)
-        report = Report(self._config.release, "standby").encode()
+        report = Report(self._config.release, ReleaseState.STANDBY).encode()
         header = replace(self._leader_client.header, release=report)
         commands = tuple((call.id, call.command) for call in batch)
         place = self._channel, self._sequence

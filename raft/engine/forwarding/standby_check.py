@@ -14,6 +14,7 @@ from raft.config import Config
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.fsm.releases import Report
 from raft.errors import RaftError
+from raft.util.release_state import ReleaseState
 
 _POLL_FRACTION = 0.1  # of `heartbeat_timeout`
 
@@ -29,7 +30,7 @@ class StandbyCheck:
     def poll(self) -> float | None:
         """Ask once, and return the seconds until the next time. None means "until woken"."""
         report = self._report()
-        if report.state != "standby" or report.is_stopping:
+        if report.state != ReleaseState.STANDBY or report.is_stopping:
             self.objection = None
             return None
         with suppress(RaftError, OSError):

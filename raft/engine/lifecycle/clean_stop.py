@@ -9,6 +9,7 @@ from raft.engine.fsm.releases import SEALED
 from raft.engine.inbox_messages import ReportChanged
 from raft.errors import RaftError
 from raft.futures import SnapshotFuture
+from raft.util.release_state import ReleaseState
 
 _POLL_INTERVAL = 0.02  # seconds
 _LEADER_TIMEOUTS = 4  # election timeouts to wait for a leader
@@ -43,7 +44,7 @@ def ask_to_stop(core: Core, began: float) -> None:
                 break
         if core.main_exited.wait(_POLL_INTERVAL):
             return
-    if core.release_report().state == "active":
+    if core.release_report().state == ReleaseState.ACTIVE:
         core.logger.warning(
             "stopping without a leader's consent, so this release may have to run once more"
             " release=%s",
