@@ -119,6 +119,7 @@ METRICS: Mapping[str, Metric] = {
     "raft.state.follower": _counter("times that this node became a follower"),
     "raft.state.candidate": _counter("election rounds that this node started"),
     "raft.state.leader": _counter("times that this node became leader"),
+    "raft.unplannedElections": _counter("elections that this node has won without a handover"),
     "raft.transition.heartbeat_timeout": _counter(
         "times that this node timed out waiting for the leader"
     ),
@@ -201,6 +202,9 @@ METRICS: Mapping[str, Metric] = {
     "raft.halted": _counter("times that an error halted this node"),
     "raft.takesWrites": _gauge("1 on the leader while the cluster takes writes, otherwise 0"),
     "raft.failureTolerance": _gauge("on the leader, how many more servers may fail; otherwise 0"),
+    "raft.voters": _gauge("voters in the latest configuration"),
+    "raft.ready": _gauge("1 while this node is ready, as for /readyz, otherwise 0"),
+    "raft.faults": _gauge("findings of this node that are faults; the leader has its peers' too"),
     "raft.leaderKnown": _gauge("1 if this node knows a leader, otherwise 0"),
     "raft.certificate.secondsLeft": _gauge(
         "seconds until this server's certificate or revocation list expires"

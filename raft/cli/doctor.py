@@ -24,15 +24,17 @@ from raft.cli.admin import (
     check_node_reachable,
     format_write_latency,
 )
-from raft.cli.cluster_output import format_findings, view_as_json
+from raft.cli.cluster_output import format_findings, view_as_json, wrap
 from raft.client import RaftClient
+from raft.encoding.health import MAX_CLOCK_SKEW
 from raft.errors import RaftError
 from raft.service.cluster_view import ClusterView, ask_leader
-from raft.service.findings import Finding, merge_findings
-from raft.service.operations import advise_on_socket, wait_for
+from raft.service.findings import MergedFinding, merge_findings
+from raft.service.operations import diagnose_socket, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.inspection import diagnose_functions
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
+from raft.util.findings import Finding, Kind
 
 _SAMPLE_INTERVAL = 1.0  # seconds between the two samples of a node's stats
 _WRITE_TIMEOUT = 3.0  # seconds to wait for the test write
@@ -40,21 +42,20 @@ _QUERY_TIMEOUT = 1.0  # seconds to wait for each query about durable functions
 # Report a write that takes more seconds than this. A round trip alone may take 0.35 s.
 _SLOW_WRITE_THRESHOLD = 0.5
 _MIN_FAULT_TOLERANT_VOTERS = 3  # the fewest voters that can tolerate one failure
-_MAX_CLOCK_SKEW = 5.0  # seconds of clock skew tolerated between servers
 
 
 class NodeReport(NamedTuple):
     """Diagnostics collected from one node. Empty `stats` means that the node did not respond."""
 
     id: str
-    troubles: list[str]  # those that the node does not report itself
+    troubles: list[Finding]  # those that the node does not report itself
     stats: dict[str, str] = {}  # noqa: RUF012 - never mutated
     leader: ServerID = ""
     peers: Sequence[Peer] = ()
     clock_offset: float = 0.0  # seconds by which the node's wall clock is ahead of the local clock
     timeouts: tuple[float, float] = (0.0, 0.0)  # heartbeat_timeout and election_timeout
     view: ClusterView | None = None
-    function_problems: Sequence[str] = ()  # from replicated state, so the same on all nodes
+    function_problems: Sequence[Finding] = ()  # from replicated state, so the same on all nodes
 
     def is_leader(self) -> bool:
         """Return True if this node considers itself the leader."""
@@ -67,8 +68,9 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
         reports = list(threads.map(_collect_report, options.sockets))
     views = [each.view for each in reports if each.view]
     view = max(views, key=lambda i: (i.of_leader is not None, bool(i.leader)), default=None)
-    problems = _collect_problems(reports, view)
-    findings = view.findings(problems) if view else merge_findings(problems, ())
+    others, found = [each.own for each in views if each is not view], _own_findings(reports)
+    findings = view.findings(others, found) if view else merge_findings(found)
+    problems = [*(view.troubles(others) if view else ()), *((i.reporter, str(i)) for i in found)]
     lines = [*(_summarize(view, findings) if view else ()), *format_findings(findings)]
     data = {
         "leader": (view and view.leader) or None,
@@ -76,22 +78,19 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
         **view_as_json(view, findings),
     }
     status = _exit_status(view, bool(problems))
-    return CommandResult("\n".join(lines).strip(), data, status)
+    return CommandResult(wrap("\n".join(lines).strip()), data, status)
 
 
-def _collect_problems(reports: list[NodeReport], view: ClusterView | None) -> list[tuple[str, str]]:
-    """Return each problem after the server that reports it, or after "" for the whole cluster."""
-    others = [each.view.own for each in reports if each.view and each.view is not view]
-    of_functions = next((each.function_problems for each in reports if each.function_problems), ())
-    of_cluster = *compare([each for each in reports if each.stats]), *of_functions
+def _own_findings(reports: list[NodeReport]) -> list[Finding]:
+    """Return the problems that this command has found, and no node reports."""
     return [
-        *(view.troubles(others) if view else ()),
-        *((each.id, text) for each in reports for text in each.troubles),
-        *(("", text) for text in of_cluster),
+        *(finding.reported_by(each.id) for each in reports for finding in each.troubles),
+        *compare([each for each in reports if each.stats]),
+        *next((each.function_problems for each in reports if each.function_problems), ()),
     ]
 
 
-def _summarize(view: ClusterView, findings: list[Finding]) -> Iterator[str]:
+def _summarize(view: ClusterView, findings: list[MergedFinding]) -> Iterator[str]:
     yield one_line(view.headline(findings))
     if view.leader:
         yield f"{view.leader} leads in term {view.own.stats['term']}."
@@ -134,7 +133,7 @@ def _collect_report(address: str) -> NodeReport:
                 troubles += _check_write_latency(client)
             of_functions = _check_functions(client, stats) if leader else []
     except (RaftError, TimeoutError) as error:
-        return NodeReport(address, [f"{advise_on_socket(error)}."])
+        return NodeReport(address, [diagnose_socket(error)])
     ahead = float(stats["wall_clock"]) - clock
     timeouts = settings.heartbeat_timeout, settings.election_timeout
     return NodeReport(
@@ -142,7 +141,7 @@ def _collect_report(address: str) -> NodeReport:
     )
 
 
-def _check_functions(client: RaftClient, stats: dict[str, str]) -> list[str]:
+def _check_functions(client: RaftClient, stats: dict[str, str]) -> list[Finding]:
     """Return the problems of schedules and runs, if the node has the shared primitives."""
     if "shared" in stats:
         with suppress(RaftError, TimeoutError):  # other checks explain why queries fail
@@ -151,22 +150,25 @@ def _check_functions(client: RaftClient, stats: dict[str, str]) -> list[str]:
     return []
 
 
-def _check_write_latency(client: RaftClient) -> Iterator[str]:
+def _check_write_latency(client: RaftClient) -> Iterator[Finding]:
     """Time a test write, and yield its latency breakdown if it is slow."""
     with suppress(RaftError, TimeoutError):  # other checks explain why writes fail
         times = client.time_write(_WRITE_TIMEOUT)
         if times.applied > _SLOW_WRITE_THRESHOLD:
-            yield format_write_latency(times)
+            yield Finding(Kind.SLOW_COMMITS, format_write_latency(times), servers=[])
 
 
 def _check_progress(
     before: dict[str, str], after: dict[str, str], peers: Sequence[Peer]
-) -> Iterator[str]:
+) -> Iterator[Finding]:
     """Yield problems found by comparing two samples: repeated elections or a stalled commit."""
     if int(after["term"]) > int(before["term"]) + 1:  # a single election is normal
-        yield (
+        yield Finding(
+            Kind.ELECTIONS,
             f"The term has grown from {before['term']} to {after['term']} within a second: servers"
-            " keep starting elections. Look for a slow disk, or a bad network."
+            " keep starting elections.",
+            steps=["Look for a slow disk, or a bad network."],
+            servers=[],
         )
     elif before["state"] == after["state"] == "Leader":
         committed = int(after["commit_index"])
@@ -174,55 +176,73 @@ def _check_progress(
             peer.id for peer in peers if _is_voter(peer) and (peer.match_index or 0) <= committed
         ]
         if int(before["last_log_index"]) > committed and lacking:
-            yield (
+            yield Finding(
+                Kind.SLOW_COMMITS,
                 f"Entry {committed + 1} has waited for a majority for more than a second, with all"
-                f" that came after it. It is not stored by {', '.join(lacking)}."
+                f" that came after it. It is not stored by {', '.join(lacking)}.",
+                servers=lacking,
             )
 
 
-def compare(nodes: Sequence[NodeReport]) -> Iterator[str]:
+def compare(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
     """Yield problems found by comparing nodes, such as two leaders or clock skew."""
     leaders = sorted(
         (node for node in nodes if node.is_leader()), key=lambda v: int(v.stats["term"])
     )
     for old, new in pairwise(leaders):
         if old.stats["cluster_id"] == new.stats["cluster_id"]:
-            yield (
+            yield Finding(
+                Kind.ELECTIONS,
                 f"{old.id} and {new.id} both claim to lead. {new.id} has the later term. {old.id}"
-                " cannot commit, and will step down when it detects that it has no quorum."
+                " cannot commit, and will step down when it detects that it has no quorum.",
+                servers=[old.id],
             )
     running = {node.id for node in nodes}
     for node in nodes:
         for peer in node.peers:
-            if peer.failures and peer.id in running:
-                yield (
-                    f"{peer.id} runs, but {node.id} does not reach it at {peer.address}. Look at"
-                    " the network between them, firewalls included."
+            is_silent = node.view is None or peer.id in node.view.own.health.get("silent", ())
+            if peer.failures and is_silent and peer.id in running:
+                yield Finding(
+                    Kind.UNREACHABLE,
+                    f"{peer.id} runs, but {node.id} does not reach it at {peer.address}.",
+                    steps=["Look at the network between them, firewalls included."],
+                    servers=[peer.id],
+                    cause=f"failure of {peer.id}",
                 )
     for one, other in pairwise(sorted(nodes, key=lambda node: node.clock_offset)):
-        if other.clock_offset - one.clock_offset > _MAX_CLOCK_SKEW:
-            yield (
-                f"The clock of {other.id} is {other.clock_offset - one.clock_offset:.0f} s ahead of"
-                " that of"
-                f" {one.id}. Correct it: certificates and sessions depend on it."
+        if other.clock_offset - one.clock_offset > MAX_CLOCK_SKEW:
+            yield Finding(
+                Kind.CLOCK,
+                f"The clock of {other.id} is {other.clock_offset - one.clock_offset:.0f} s ahead"
+                f" of that of {one.id}.",
+                steps=["Correct it: certificates and sessions depend on it."],
+                servers=[],
+                cause="clocks",
             )
     yield from _compare_timeouts(nodes)
     clusters = {node.stats["cluster_id"]: node.id for node in nodes if node.stats["cluster_id"]}
     if len(clusters) > 1:
-        yield (
+        yield Finding(
+            Kind.SECOND_CLUSTER,
             f"{' and '.join(clusters.values())} belong to different clusters. One of them has a"
-            " wrong folder or address, or was once started alone."
+            " wrong folder or address, or was once started alone.",
+            servers=list(clusters.values()),
         )
 
 
-def _compare_timeouts(nodes: Sequence[NodeReport]) -> Iterator[str]:
+def _compare_timeouts(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
     if len({node.timeouts for node in nodes}) > 1:
         found = "; ".join(f"{v.id}: {v.timeouts[0]:g} and {v.timeouts[1]:g} s" for v in nodes)
         # Every server accepts the longest ones, whatever its `leader_lease_timeout`.
         heartbeat, election = map(max, zip(*(node.timeouts for node in nodes), strict=True))
-        yield (
+        yield Finding(
+            Kind.SETTINGS,
             f"heartbeat_timeout and election_timeout differ ({found}), so the servers do not agree"
-            " on when a leader is missing. Use the same on all: `raft config set-all"
-            f" heartbeat_timeout={heartbeat} election_timeout={election}` changes them until the"
-            " next restart; to make that permanent, set them in RAFT_CONFIG, or in your own Config."
+            " on when a leader is missing.",
+            steps=[
+                f"Use the same on all: `raft config set-all heartbeat_timeout={heartbeat}"
+                f" election_timeout={election}` changes them until the next restart; to make that"
+                " permanent, set them in RAFT_CONFIG, or in your own Config."
+            ],
+            servers=[],
         )

@@ -15,13 +15,14 @@ from statistics import median
 from typing import NamedTuple
 
 from raft.cli.admin import CommandResult
-from raft.cli.cluster_output import align
+from raft.cli.cluster_output import format_findings, format_servers, view_as_json, wrap
 from raft.cli.output import dump_json
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
-from raft.service.operations import leader_peers
-from raft.types import Peer, Server, ServerID, escape_unprintable
+from raft.service.cluster_view import ClusterView, ask_leader
+from raft.types import escape_unprintable
+from raft.util.findings import problem_texts
 
 _REFRESH_INTERVAL = 1.0  # seconds between refreshes
 _SLEEP_EVENT = threading.Event()  # never set; only a signal interrupts a wait on this event
@@ -30,35 +31,31 @@ _MAX_LATENCY_SAMPLES = 60  # write latency samples to keep, about one minute's w
 _ENTER_ALT_SCREEN, _LEAVE_ALT_SCREEN = "\033[?1049h", "\033[?1049l"
 _REDRAW = "\033[H\033[J"
 _BOLD, _RED, _RESET_STYLE = "\033[1m", "\033[31m", "\033[m"
-_MISSING = "missing"
 
 
 class StatusSample(NamedTuple):
     """A sample of the cluster's status, as reported by one node at one moment."""
 
     at: float
-    stats: dict[str, str]
-    leader: ServerID
-    servers: Sequence[Server]
-    peers: dict[ServerID, Peer]
-    troubles: list[str]
+    view: ClusterView
     write_latencies: Sequence[float] = ()  # latencies of the recent test writes, in seconds
     test_entries: int = 0  # test entries written for this sample, which the commit rate excludes
+
+    @property
+    def stats(self) -> dict[str, str]:
+        """The statistics of the node that was asked."""
+        return self.view.own.stats
 
     @classmethod
     def collect(cls, client: RaftClient, before: StatusSample | None = None) -> StatusSample:
         """Sample a node's status and, if there is a leader, time a test write."""
         sight = cls(
             THREADS.monotonic(),
-            client.stats(),
-            client.leader_with_id()[1],
-            client.get_configuration().servers,
-            {peer.id: peer for peer in leader_peers(client)},
-            client.explain(),
+            ClusterView(client, ask_leader(client)),
             before.write_latencies if before is not None else (),
         )
-        if sight.leader:
-            with suppress(RaftError, TimeoutError):  # `troubles` explains a failed write
+        if sight.view.leader:
+            with suppress(RaftError, TimeoutError):  # a finding explains a failed write
                 latest = client.time_write(_REFRESH_INTERVAL).applied
                 sight = sight._replace(
                     write_latencies=[*sight.write_latencies[1 - _MAX_LATENCY_SAMPLES :], latest],
@@ -113,33 +110,38 @@ def watch(client: RaftClient, options: argparse.Namespace) -> CommandResult:
 
 def format_line(now: StatusSample, before: StatusSample | None) -> str:
     """Format a sample as one key=value line, for output to a file or a pipe."""
-    lags = "".join(f" {peer.id}={peer.lag}" for peer in now.peers.values() if peer.lag is not None)
+    lags = "".join(
+        f" {peer.id}={peer.lag}" for peer in now.view.peers.values() if peer.lag is not None
+    )
     return (
-        f"{time.strftime('%X')} leader={now.leader or '-'} term={now.stats['term']}"
+        f"{time.strftime('%X')} leader={now.view.leader or '-'} term={now.stats['term']}"
         f" committed={now.stats['commit_index']} rate={now.commit_rate(before):.0f}/s"
         f"{f' write={now.write_latencies[-1] * 1000:.1f}ms' if now.write_latencies else ''}"
-        f" troubles={len(now.troubles)}{' lag' if lags else ''}{lags}"
+        f" troubles={len(problem_texts(now.view.own.findings))}{' lag' if lags else ''}{lags}"
     )
 
 
 def _as_json(now: StatusSample, before: StatusSample | None) -> str:
     found = {
         "at": time.time(),
-        "leader": now.leader or None,
+        "leader": now.view.leader or None,
         "term": int(now.stats["term"]),
         "commit_index": int(now.stats["commit_index"]),
         "rate": now.commit_rate(before),
         "write": now.write_latencies[-1] if now.test_entries else None,
-        "troubles": now.troubles,
-        "lag": {peer.id: peer.lag for peer in now.peers.values() if peer.lag is not None},
+        "troubles": problem_texts(now.view.own.findings),
+        "lag": {peer.id: peer.lag for peer in now.view.peers.values() if peer.lag is not None},
+        "servers": [row._asdict() for row in now.view.rows()],
+        **view_as_json(now.view, now.view.findings()),
     }
     return dump_json(found)
 
 
 def format_table(now: StatusSample, before: StatusSample | None) -> Iterator[str]:
     """Yield the lines of the full-screen view: a summary, the server table and any problems."""
-    stats = now.stats
-    who = f"{now.leader} leads" if now.leader else "nobody leads"
+    stats, findings = now.stats, now.view.findings()
+    yield now.view.headline(findings)
+    who = f"{now.view.leader} leads" if now.view.leader else "nobody leads"
     yield f"{who} in term {stats['term']}, says {stats['server_id']}  {time.strftime('%X')}"
     yield (
         f"{int(stats['commit_index']):,} entries committed, {now.commit_rate(before):,.0f} a"
@@ -155,41 +157,21 @@ def format_table(now: StatusSample, before: StatusSample | None) -> Iterator[str
             f" {max(now.write_latencies) * 1000:.1f} ms at most"
         )
     yield ""
-    rows: list[tuple[str, ...]] = [
-        ("server", "address", "role", "lacks", "heard", "round trip", "")
-    ]
-    rows += [_row(now, server) for server in now.servers]
-    yield from align(rows)
-    if now.troubles:
-        yield ""
-        yield from now.troubles
-
-
-def _row(now: StatusSample, server: Server) -> tuple[str, ...]:
-    role = "leader" if server.id == now.leader else server.suffrage.name.lower()
-    peer = now.peers.get(server.id)
-    # A node has no lag figure for itself, and only the leader has figures for its peers.
-    if peer is None or peer.lag is None:
-        return server.id, server.address, role, "", "", "", ""
-    return (
-        server.id,
-        server.address,
-        role,
-        f"{peer.lag:,}",
-        f"{peer.last_contact or 0.0:.1f} s ago",
-        f"{peer.round_trip * 1000:.1f} ms" if peer.round_trip else "",
-        _MISSING if peer.failures else peer.activity,
-    )
+    yield from format_servers(now.view, with_links=True)
+    yield from format_findings(findings)
 
 
 def _fit_to_terminal(text: str, *, has_color: bool) -> str:
     """Wrap and crop text to the terminal; with color, highlight the title and missing peers."""
     width, height = shutil.get_terminal_size()
-    lines = [part for each in text.splitlines() for part in textwrap.wrap(each, width) or [""]]
+    lines = [
+        part for each in wrap(text).splitlines() for part in textwrap.wrap(each, width) or [""]
+    ]
     lines = lines[: height - 1]
     if has_color:
         lines[0] = f"{_BOLD}{lines[0]}{_RESET_STYLE}"
         lines = [
-            f"{_RED}{each}{_RESET_STYLE}" if each.endswith(_MISSING) else each for each in lines
+            f"{_RED}{each}{_RESET_STYLE}" if each.endswith("  unreachable") else each
+            for each in lines
         ]
     return "\n".join(lines)

@@ -42,14 +42,14 @@ SNAPSHOT_FAILED = "The last snapshot of this server failed"
 FINDING_SEPARATOR = "  "
 """Separates the findings in `RPCHeader.troubles`. Versions up to 0.4.0 send only one space."""
 
-RELAYED_FINDING = re.compile(r"(.+?) (?:says|said last): (.*)")
-"""Matches the leader's finding that repeats a peer's `RPCHeader.troubles`."""
-
-# By these, `raft status`, `raft doctor` and the web page recognize the findings of other servers.
+# The tools of 0.5.0 recognize findings by these texts, and so does `raft/compat/findings.py`.
 FORECAST = "Forecast:"
 DEPLOYING = "The cluster runs release"
 STANDS_BY = "and the cluster does not. It stands by"
 BARE_QUORUM = "If one more server fails, no command works."
+BACKUP_OVERDUE = "The cluster has had no backup"
+MIGRATION_FAILURE = "Migration "
+NOT_READY = "is not ready, because it"  # makes the `raft ping` of 0.4.0 fail
 
 
 def names_a_leader(rejection: str) -> bool:

@@ -6,10 +6,20 @@ roles cannot import that class, so they use this protocol.
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raft.messages import RPCHeader
 from raft.types import Peer, ServerID
+
+
+class HeartbeatReport(NamedTuple):
+    """What the heartbeats to one peer have shown, beyond its `Peer`."""
+
+    status: bytes = b""  # the `ServerStatus` of the latest response
+    received_at: float = 0.0  # the leader's time of day at that response
+    round_trip: float = 0.0  # of that heartbeat
+    answered_for: float = 0.0  # the seconds since heartbeats have begun to succeed
+    error: type[BaseException] | None = None  # of the latest heartbeat
 
 
 class Leadership(Protocol):
@@ -23,6 +33,9 @@ class Leadership(Protocol):
 
     def peer_headers(self) -> list[RPCHeader]:
         """Return the header of each peer's latest response."""
+
+    def heartbeat_reports(self) -> dict[ServerID, HeartbeatReport]:
+        """Return what the heartbeats to each peer have shown."""
 
     def peer_indexes(self) -> list[int]:
         """Return each reachable peer's last index, counting a snapshot that is in flight to it."""

@@ -43,6 +43,7 @@ class LostRound:
     votes: int
     voters: int
     refusals: Mapping[ServerID, str]  # for each voter that did not grant its vote, the reason
+    unreachable: Collection[ServerID] = ()  # those of them that gave no sign of life
 
     def __str__(self) -> str:
         count = f"{self.votes} of {self.voters} votes"
@@ -156,6 +157,7 @@ class ElectionHistory:
         reasons: Mapping[ServerID, str],
         *,
         warn: bool,
+        unreachable: Collection[ServerID] = (),
     ) -> None:
         """Record and log a lost round. `reasons` explains each rejected or failed vote request."""
         voters = [server.id for server in configuration.voters()]
@@ -164,7 +166,8 @@ class ElectionHistory:
             for peer in voters
             if peer not in granted
         }
-        self.last_lost_round = LostRound(len(voters) - len(refusals), len(voters), refusals)
+        silent = [peer for peer in refusals if peer in unreachable]
+        self.last_lost_round = LostRound(len(voters) - len(refusals), len(voters), refusals, silent)
         should_warn = warn and self._throttle.allow()
         log = self._log.warning if should_warn else self._log.debug
         log("election timeout reached, restarting election: %s", self.last_lost_round)

@@ -1,7 +1,7 @@
-"""The one view of a cluster that `raft status`, `raft doctor` and the web page show.
+"""The one view of a cluster that `raft status`, `raft watch`, `raft doctor` and the page show.
 
-It joins the report of a host's node with that of the leader. None stands for "unknown": a
-non-voter cannot ask the leader, and a leader of 0.4.0 does not assess the cluster's health.
+It joins the report of a host's node with that of the leader. None stands for "unknown": the
+leader may be out of reach, and one of an earlier version reports less.
 """
 
 from __future__ import annotations
@@ -11,18 +11,16 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raft.client import RaftClient
-from raft.compat.texts import BARE_QUORUM, DEPLOYING, STANDS_BY
-from raft.encoding.sql_control import MIGRATION_FAILURE
-from raft.engine.diagnostics.explain import BACKUP_OVERDUE, MAX_LAG_ENTRIES
-from raft.engine.diagnostics.health import Health
-from raft.engine.diagnostics.network_hints import is_unreachable
+from raft.compat.findings import parse_report, reports_silence
+from raft.encoding.health import MAX_LAG_ENTRIES, Health
 from raft.errors import RaftError
-from raft.service.findings import Finding, merge_findings
+from raft.service.findings import MergedFinding, merge_findings
 from raft.service.operations import parse_releases
 from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
+from raft.util.findings import Finding, Kind
 from raft.util.release_state import ReleaseState
 
-_OF_THE_CLUSTER = (BACKUP_OVERDUE, MIGRATION_FAILURE)  # findings that all servers report alike
+_OF_THE_CLUSTER = (Kind.BACKUP_OVERDUE, Kind.MIGRATION_FAILED)  # all servers report these alike
 
 
 class Report(NamedTuple):
@@ -31,17 +29,28 @@ class Report(NamedTuple):
     id: ServerID
     stats: dict[str, str]
     peers: list[Peer]
-    troubles: list[str]
+    findings: list[Finding]
     health: Health
 
 
 def fetch_report(client: RaftClient, *, of_leader: bool = False) -> Report:
     """Return the report of the client's node, or that of its leader."""
     stats, health = client._request_status("stats", of_leader), Health()
-    peers, troubles = client.peers(of_leader=of_leader), client.explain(of_leader=of_leader)
+    server_id, peers = stats["server_id"], client.peers(of_leader=of_leader)
     with suppress(RaftError, KeyError):  # either is the answer of a node of 0.4.0
         health = client._request_status("health", of_leader)
-    return Report(stats["server_id"], stats, peers, troubles, health)
+    if "findings" in health:
+        findings = [Finding.from_fields(each).reported_by(server_id) for each in health["findings"]]
+        return Report(server_id, stats, peers, findings, health)
+
+    texts = [(server_id, text) for text in client.explain(of_leader=of_leader)]
+    texts += health.get("forecasts", ())
+    members = [server_id, *(peer.id for peer in peers)]
+    findings = [each for who, text in texts for each in parse_report(who, text, members)]
+    failing = [peer for peer in peers if peer.failures or peer.match_index is None]
+    refusing = {peer.id for peer in failing if not reports_silence(peer.last_error)}
+    health["silent"] = sorted({*health.get("silent", ()), *(i.id for i in failing)} - refusing)
+    return Report(server_id, stats, peers, findings, health)
 
 
 def ask_leader(client: RaftClient) -> Report | None:
@@ -62,6 +71,10 @@ class ServerRow(NamedTuple):
     lag: int | None  # entries that its log lacks
     release: str | None  # "" if it runs without a name
     problem: str | None  # a short label, or "" if there is none
+    is_ready: bool | None = None
+    version: str | None = None  # of the library
+    uptime: float | None = None  # seconds
+    clock_offset: float | None = None  # seconds by which its clock is ahead of the leader's
 
 
 class ClusterView:
@@ -79,7 +92,8 @@ class ClusterView:
         self.health = best.health
         self.peers = {peer.id: peer for peer in best.peers}
         self.releases = parse_releases(best.stats.get("releases", ""))
-        self.is_deploying = any(each.startswith(DEPLOYING) for each in best.troubles)
+        self.is_deploying = any(each.kind == Kind.DEPLOYMENT for each in best.findings)
+        self.last_restore = self.own.stats.get("last_restore") or best.stats.get("last_restore")
 
     # ---- the first two questions ----
 
@@ -95,12 +109,15 @@ class ClusterView:
         """How many more servers may fail before the cluster stops taking writes."""
         return self.health.get("failure_tolerance")
 
-    def headline(self, findings: Sequence[Finding]) -> str:
+    def headline(self, findings: Sequence[MergedFinding]) -> str:
         """Answer both questions, and name a divergence or a deployment."""
         if not self.leader and self.members.server(self.own.id) is None:
             return "This host takes no writes, because its server is not in a cluster."
         if not self.leader:
             return "The cluster is down, as seen from this host: there is no leader to take writes."
+        is_cut_off = any(each.kind == Kind.CONNECTION for each in self.own.findings)
+        if self.takes_writes is None and is_cut_off:
+            return f"This host takes no writes, because it cannot call the leader {self.leader}."
         if self.takes_writes is None:
             return f"{self.leader} leads, but it is unknown here whether the cluster takes writes."
         if not self.takes_writes:
@@ -110,7 +127,7 @@ class ClusterView:
             remark = ", but its servers have different data"
         elif not self.is_ready:
             remark = ", but this host is not ready"
-        elif any(map(is_fault, findings)):
+        elif any(each.is_fault for each in findings):
             remark = ", but needs attention"
         elif self.is_deploying:
             remark = ", while a deployment is in progress"
@@ -121,55 +138,59 @@ class ClusterView:
 
     # ---- findings ----
 
+    def _reported(self, others: Sequence[Report]) -> list[tuple[ServerID, Finding]]:
+        """Return each finding after the node that has sent it. A node's own word is the latest."""
+        reports = {each.id: each.findings for each in (self.own, *others)}
+        heard = map(Finding.from_fields, self.own.health.get("leader_findings", ()))
+        reports.setdefault(self.leader, self.of_leader.findings if self.of_leader else list(heard))
+        return [
+            (sender, each)
+            for sender, findings in reports.items()
+            for each in findings
+            if each.reporter == sender or each.reporter not in reports
+        ]
+
     def troubles(self, others: Sequence[Report] = ()) -> list[tuple[ServerID, str]]:
-        """Return each problem after its reporter. `others` are further nodes that were asked."""
-        asked = {each.id: each for each in (self.own, *others)}
-        reports = [self.own, *others]
-        if self.of_leader and self.leader not in asked:
-            reports.append(self.of_leader)
-        repeated = tuple(f"{server_id} says: " for server_id in asked)
+        """Return each problem's text after its sender. `others` are further nodes' reports."""
         found = [
-            ("" if text.startswith(_OF_THE_CLUSTER) else report.id, text)
-            for report in reports
-            for text in report.troubles
-            if not text.startswith(repeated)
+            ("" if each.kind in _OF_THE_CLUSTER else sender, str(each))
+            for sender, each in self._reported(others)
+            if each.kind != Kind.FORECAST
         ]
         return list(dict.fromkeys(found))
 
-    def findings(self, troubles: Sequence[tuple[ServerID, str]]) -> list[Finding]:
-        """Merge problems for display, and add the forecasts."""
-        texts = [
-            *troubles,
-            *self.own.health.get("forecasts", ()),
-            *self.health.get("forecasts", ()),
-        ]
-        return [
+    def findings(
+        self, others: Sequence[Report] = (), of_tool: Sequence[Finding] = ()
+    ) -> list[MergedFinding]:
+        """Merge the findings of the nodes and of a tool for display. Forecasts come last."""
+        found = [
             each
-            for each in merge_findings(texts, [server.id for server in self.members.servers])
+            for _, each in self._reported(others)
             # The headline or the leader's finding says the same as these.
-            if not (each.summary == BARE_QUORUM and self.takes_writes)
-            and not (STANDS_BY in each.summary and self.is_deploying)
+            if not (each.kind == Kind.NO_SPARE and self.takes_writes)
+            and not (each.kind == Kind.STANDBY and self.is_deploying)
         ]
+        return sorted(merge_findings([*found, *of_tool]), key=lambda each: each.is_forecast)
 
     # ---- servers ----
 
     def rows(self) -> list[ServerRow]:
         """Return a row for each member."""
-        troubled = {
-            i for each in self.findings(self.troubles()) if is_fault(each) for i in each.servers
-        }
+        troubled = {i for each in self.findings() if each.is_fault for i in each.servers}
         return [self._row(each, each.id in troubled) for each in self.members.servers]
 
     def _row(self, server: Server, has_finding: bool) -> ServerRow:
         peer = self.peers.get(server.id) or Peer(server.id, server.address, server.suffrage)
         is_own, is_leader = server.id == self.own.id, server.id == self.leader
-        is_silent = server.id in self.health.get("silent", ()) or bool(peer.failures)
+        is_silent = server.id in self.health.get("silent", ())
         is_known = is_own or (self.of_leader is not None and not is_silent)
         role = "leader" if is_leader else "follower" if is_known else None
         release = self.releases.get(server.id, {})
         state = release.get("state", ReleaseState.ACTIVE)
         name = release.get("release", "") + ("" if state == ReleaseState.ACTIVE else f" ({state})")
         problem = self._problem(server, peer, is_silent=is_silent, has_finding=has_finding)
+        servers = self.own.health.get("servers", {}) | self.health.get("servers", {})
+        facts = servers.get(server.id, {})
         return ServerRow(
             id=server.id,
             address=server.address,
@@ -179,11 +200,15 @@ class ClusterView:
             lag=0 if is_leader and is_known else peer.lag,
             release=name if is_known else None,
             problem=problem or ("" if is_known else None),
+            is_ready=self.is_ready if is_own else facts.get("is_ready"),
+            version=facts.get("version"),
+            uptime=facts.get("uptime"),
+            clock_offset=facts.get("clock_offset"),
         )
 
     def _problem(self, server: Server, peer: Peer, *, is_silent: bool, has_finding: bool) -> str:
         """Return the label of a server's most serious problem, or "" if none is known."""
-        if is_silent or (not self.leader and is_unreachable(peer.last_error)):
+        if is_silent:
             return "unreachable"
         if server.suffrage is not ServerSuffrage.NONVOTER and peer.counts is False:
             return "excluded from quorum"
@@ -192,8 +217,3 @@ class ClusterView:
         if (peer.lag or 0) > MAX_LAG_ENTRIES:
             return "lagging"
         return "needs attention" if has_finding else ""
-
-
-def is_fault(finding: Finding) -> bool:
-    """Return False for a forecast, and for the finding of a normal deployment."""
-    return not (finding.is_forecast or finding.summary.startswith(DEPLOYING))

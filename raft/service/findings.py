@@ -1,66 +1,61 @@
-"""Turns the texts of `Raft.explain` into findings, each with its servers and its steps.
-
-Servers of all versions exchange their problems as plain text. Such a text states the problem
-first, and then has one sentence for each step, which begins with a verb or a condition.
-"""
+"""Merges the findings of several servers for display, so that one cause gives one finding."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterable
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from raft.compat.texts import FINDING_SEPARATOR, FORECAST, RELAYED_FINDING
 from raft.types import ServerID, one_line
+from raft.util.findings import Finding, Kind
 
-_FIRST_WORDS_OF_STEPS = (
-    "Add|Ask|Check|Compare|Correct|Deploy|Find|Finish|Fix|For|Give|Hash|If|Install|Issue|Keep|Look|Make"
-    "|Nothing listens|Pause|Raise|Remove|Renew|Restart|Run|Start|Stop|Then|To|Unless|Upgrade|Use"
-    "|Wrap|Write"
-)
-_OUTSIDE_EXCEPTION = r"""(?![^(]*["']\))"""  # whose text may have sentences of its own
-_BEFORE_STEP = re.compile(rf"(?<=\.) {_OUTSIDE_EXCEPTION}(?=(?:{_FIRST_WORDS_OF_STEPS}) (?!not\b))")
-_ABOUT_REPORTER = re.compile(r"\bthis (server|host|node|process)\b", re.IGNORECASE)
-# The figures in which the servers' reports of one problem differ.
-_VARYING = re.compile(r"\b[\d.]+ (ms|s|min|h)\b|(state at|with) entry \d+")
+# A finding of these kinds is left out if one of its servers also has one of the listed kinds.
+_EXPLAINED_BY: dict[str, tuple[Kind, ...]] = {
+    Kind.REFUSING: (Kind.DISK_FAILED, Kind.LOST_WRITES),
+    Kind.LAGGING: (Kind.DISK_FAILED, Kind.LOST_DATA),
+    Kind.BACKLOG: (Kind.STUCK,),
+    Kind.CONNECTION: (Kind.NO_DESCRIPTORS,),
+    Kind.NOT_READY: (Kind.STUCK, Kind.LAGGING, Kind.DISK_FAILED),
+}
 
 
-class Finding(NamedTuple):
+class MergedFinding(NamedTuple):
     """One problem or forecast, however many servers report it."""
 
+    kind: str
+    servers: list[ServerID]  # empty if it concerns the cluster as a whole
     summary: str
     steps: list[str]
-    servers: list[ServerID]  # those that it concerns; empty if it is the cluster as a whole
+    is_fault: bool
     is_forecast: bool
-
-    def heading(self) -> str:
-        """Return the summary, after the servers unless it names them itself."""
-        if _named_in(self.summary, self.servers) == self.servers:
-            return self.summary
-        return f"{', '.join(self.servers)}: {self.summary}"
+    lines: list[str]  # the parts of the summary, after the servers unless it names them itself
 
 
-def merge_findings(
-    reports: Iterable[tuple[ServerID, str]], members: Collection[ServerID]
-) -> list[Finding]:
-    """Return the findings in some texts, each of which follows the server that has reported it."""
-    merged: dict[str, Finding] = {}
-    for reporter, report in reports:
-        relayed = RELAYED_FINDING.fullmatch(report)
-        if relayed := relayed if relayed and relayed[1] in members else None:
-            reporter = relayed[1]
-        for text in relayed[2].split(FINDING_SEPARATOR) if relayed else [report]:
-            summary, *steps = _BEFORE_STEP.split(one_line(text))
-            is_forecast = text.startswith(FORECAST)
-            is_own = relayed or is_forecast or _ABOUT_REPORTER.search(summary)
-            servers = [] if is_own else _named_in(summary, members)
-            found = merged.setdefault(
-                _VARYING.sub("", summary), Finding(summary, [], [], is_forecast)
-            )
-            found.steps.extend(each for each in steps if each not in found.steps)
-            found.servers[:] = sorted({*found.servers, *(servers or [reporter])} - {""})
-    return list(merged.values())
+def merge_findings(findings: Sequence[Finding]) -> list[MergedFinding]:
+    """Return one finding for each cause, in the order of their first reports."""
+    by_cause: dict[str, list[Finding]] = {}
+    for each in findings:
+        if not _is_consequence(each, findings):
+            sent = each.sanitized()  # as a peer's report of the same would read
+            by_cause.setdefault(sent.cause or sent.summary, []).append(each)
+    return [_merge(reports) for reports in by_cause.values()]
 
 
-def _named_in(text: str, servers: Iterable[ServerID]) -> list[ServerID]:
-    return [i for i in servers if re.search(rf"(?<!\S){re.escape(i)}[.,:;]?(?!\S)", text)]
+def _is_consequence(finding: Finding, findings: Sequence[Finding]) -> bool:
+    causes = [each for each in findings if each.kind in _EXPLAINED_BY.get(finding.kind, ())]
+    explained = {server for each in causes for server in each.affected()}
+    return not explained.isdisjoint(finding.affected())
+
+
+def _merge(reports: list[Finding]) -> MergedFinding:
+    servers = sorted({server for each in reports for server in each.affected()})
+    # Servers that each speak of "this server" say the same, but for their figures.
+    shown = [each for each in reports if each is reports[0] or each.servers is not None]
+    lines = list(dict.fromkeys(one_line(each.summary) for each in shown))
+    summary = " ".join(lines)
+    if reports[0].servers is None:
+        lines[0] = f"{', '.join(servers)}: {lines[0]}"
+    steps = list(dict.fromkeys(one_line(step) for each in reports for step in each.steps))
+    # A diagnosis ends with its conclusion.
+    last = next((each for each in reversed(reports) if each.kind != Kind.OTHER), reports[0])
+    is_forecast = last.kind == Kind.FORECAST
+    return MergedFinding(last.kind, servers, summary, steps, last.is_fault, is_forecast, lines)

@@ -16,6 +16,7 @@ from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
 from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
 from raft.types import Configuration, Peer, one_line
+from raft.util.findings import Finding, Kind
 from raft.util.variables import read_variable
 
 _POLL_INTERVAL = 0.2  # seconds
@@ -24,20 +25,36 @@ _MAX_SUMMARY_NAMESPACES = 8  # maximum number of namespaces named in the one-lin
 
 def advise_on_socket(error: Exception) -> str:
     """Return the message of a connection error, followed by advice on how to fix it."""
+    return str(diagnose_socket(error)).removesuffix(".")
+
+
+def diagnose_socket(error: Exception) -> Finding:
+    """Return the finding about a node that this process cannot use."""
     text = str(error)
     if TOO_MANY_CLIENTS in text or _CREDENTIALS_ADVICE in text:
-        return text
+        return Finding(Kind.NO_CLIENTS, f"{text}.")
     # The client's own advice fits only a node that is not running.
     text, _, for_embedded_nodes = text.partition(". Start a node with `raft serve`")
     if "Permission denied" in text:
-        return f"{text}. Run this command as the user that runs the node"
-    if "refused" in text or "No such file" in text:
-        return (
-            f"{text}. Start the node's service, or run `raft serve` with that service's variables,"
-            " or pass the node's address with --socket. If the node exits right after it starts,"
-            f" read its log{_advise_on_folder()}{for_embedded_nodes}"
+        return Finding(
+            Kind.NO_CLIENTS, f"{text}.", steps=["Run this command as the user that runs the node."]
         )
-    return f"{text}. The node may be overloaded or stuck: check its log"
+    if "refused" in text or "No such file" in text:
+        return Finding(
+            Kind.STOPPED,
+            f"{text}.",
+            steps=[
+                "Start the node's service, or run `raft serve` with that service's variables, or"
+                " pass the node's address with --socket.",
+                "If the node exits right after it starts, read its"
+                f" log{_advise_on_folder()}{for_embedded_nodes}.",
+            ],
+        )
+    return Finding(
+        Kind.NO_CLIENTS,
+        f"{text}. The node may be overloaded or stuck: check its log.",
+        steps=["Run `raft doctor` on another host, which may know the cause."],
+    )
 
 
 def _advise_on_folder() -> str:

@@ -15,6 +15,7 @@ from raft.errors import ClusterMismatchError, ConnectionLostError, PeerUnreachab
 from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
 from raft.types import NO_INDEX, NO_TERM, ServerAddress, ServerID
+from raft.util.findings import Finding, Kind
 
 _PROBE_TIMEOUT = 2.0  # seconds to wait for each server's response
 
@@ -85,14 +86,24 @@ def _is_refusal(error: RaftError) -> bool:
 
 def describe_missed_changes(
     own: ServerID, address: ServerAddress, who: ServerID, voters: tuple[ServerID, ...]
-) -> str:
+) -> Finding:
     """Return advice for the operator of a server that has missed membership changes."""
     known = (
         f"The cluster has gone on: {who} knows later members, with the voters {', '.join(voters)}"
     )
     if own in voters:
-        return f"{known}. Run `raft doctor` on the host of {who}."
-    return (
-        f"{known}. So {own} was removed, or has no vote. If it is to come back, run `raft add {own}"
-        f" {address}` on the host of {who} while its service runs."
+        return Finding(
+            Kind.NO_LEADER,
+            f"{known}.",
+            steps=[f"Run `raft doctor` on the host of {who}."],
+            servers=[own],
+        )
+    return Finding(
+        Kind.NOT_A_MEMBER,
+        f"{known}. So {own} was removed, or has no vote.",
+        steps=[
+            f"If it is to come back, run `raft add {own} {address}` on the host of {who} while its"
+            " service runs."
+        ],
+        servers=[own],
     )

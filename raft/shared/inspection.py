@@ -14,6 +14,7 @@ from raft.shared.dicts import SharedDict
 from raft.shared.durable.worker.schedules import find_zone
 from raft.shared.fsm.commands import RemoveSchedule
 from raft.types import sanitize_for_log
+from raft.util.findings import Finding, Kind
 
 LOCK_PREFIXES = ("lock/", "semaphore/")
 """Namespace prefixes of the primitives that an operator may forcibly release."""
@@ -158,38 +159,50 @@ def remove_schedule(connection: SharedConnection, function: str) -> None:
         )
 
 
-def diagnose_functions(connection: SharedConnection, now: float) -> Iterator[str]:
+def diagnose_functions(connection: SharedConnection, now: float) -> Iterator[Finding]:
     """Yield a finding for each stopped schedule, blocked key, and wait for other code."""
     for each in list_schedules(connection, now):
         if each.is_stopped():
             name = sanitize_for_log(each.function)
             due = f" It {_describe_due(each.next_due, now)}." if each.next_due else ""
-            yield (
-                f"No worker follows the schedule of {name} ({sanitize_for_log(each.schedule)})."
-                f"{due} Start a worker with `raft work MODULE`. If the schedule is retired, use"
-                f" `raft runs {quote(name)} --remove-schedule`."
+            yield Finding(
+                Kind.FUNCTIONS,
+                f"No worker follows the schedule of {name}"
+                f" ({sanitize_for_log(each.schedule)}).{due}",
+                steps=[
+                    "Start a worker with `raft work MODULE`.",
+                    f"If the schedule is retired, use `raft runs {quote(name)} --remove-schedule`.",
+                ],
+                servers=[],
             )
     for function, count, number in _query_if_supported(connection, "mismatches") or ():
         name = sanitize_for_log(function)
         subject = f"1 run of {name} waits" if count == 1 else f"{count:,} runs of {name} wait"
-        yield (
-            f"{subject} for other code: `raft run {number}` says why. Deploy the code that the run"
-            f" began with, or end the wait with `raft run {number} --cancel`. To repeat the run"
-            " from a step instead, see `raft help functions`."
+        yield Finding(
+            Kind.FUNCTIONS,
+            f"{subject} for other code: `raft run {number}` says why.",
+            steps=[
+                f"Deploy the code that the run began with, or end the wait with `raft run {number}"
+                " --cancel`.",
+                "To repeat the run from a step instead, see `raft help functions`.",
+            ],
+            servers=[],
         )
     for key in list_keys(connection):
         if key.is_stuck or now - key.since > _KEY_HELD_SECONDS:
             yield _describe_blocked_key(key)
 
 
-def _describe_blocked_key(key: KeyInfo) -> str:
+def _describe_blocked_key(key: KeyInfo) -> Finding:
     name = sanitize_for_log(key.function)
     subject = f"1 run of {name} waits" if key.queued == 1 else f"{key.queued:,} runs of {name} wait"
     cause = "That run waits for other code" if key.is_stuck else "The wait has lasted over an hour"
-    return (
+    return Finding(
+        Kind.FUNCTIONS,
         f"{subject} for the key {sanitize_for_log(repr(key.key))}, which run {key.run} has."
         f" {cause}. `raft run {key.run}` shows the run, and `raft run {key.run} --cancel` frees"
-        " the key."
+        " the key.",
+        servers=[],
     )
 
 

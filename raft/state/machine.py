@@ -39,6 +39,7 @@ from raft.state.schema import DefinitionError, Schema, default_of, describe_unde
 from raft.state.search import check_storable
 from raft.state.writer import DigestWriter, StateWriter, to_line, write_state
 from raft.types import Log
+from raft.util.findings import Finding, Kind
 from raft.util.machine_status import Code, WithStatus
 
 if TYPE_CHECKING:
@@ -417,11 +418,14 @@ def _check_after_command(
         if not status.has_node:
             raise
         if not status.problem:
-            status.problem = (
-                f"Since the command `{name}`, the state cannot be saved: {error}. No write is lost,"
-                " but snapshots and deployments fail. Deploy a fix under the same release name"
-                " (`raft help fixing a broken release`), or overwrite the value and run"
-                " `raft snapshot` on every host."
+            status.problem = Finding(
+                Kind.SNAPSHOT_FAILED,
+                f"Since the command `{name}`, the state cannot be saved: {error}. No write is"
+                " lost, but snapshots and deployments fail.",
+                steps=[
+                    "Deploy a fix under the same release name (`raft help fixing a broken"
+                    " release`), or overwrite the value and run `raft snapshot` on every host."
+                ],
             )
             _log.error("%s", status.problem)
 

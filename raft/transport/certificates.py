@@ -21,6 +21,7 @@ from raft.errors import InvalidConfigError
 from raft.transport.pem import crl_expiry, diagnose_pem_file, is_encrypted, latest_valid_from
 from raft.types import ServerID
 from raft.util.files import warn_if_secret_exposed
+from raft.util.findings import Finding, Kind
 
 _URI_PREFIX = "raft:server:"
 _MAX_HANDSHAKE_ROUNDS = (
@@ -61,16 +62,17 @@ def certificate_ids(certificate: Mapping[str, Any]) -> frozenset[ServerID]:
     return frozenset(i for uri, i in ids.items() if i and server_uri(i) == uri)
 
 
-def dns_name_warning(certificate: Mapping[str, Any], server_id: ServerID) -> str:
-    """Return a warning if the certificate identifies the server only by DNS name, otherwise ""."""
+def dns_name_warning(certificate: Mapping[str, Any], server_id: ServerID) -> Finding | None:
+    """Return a warning if the certificate identifies the server only by DNS name, or None."""
     if ("DNS", server_id) not in certificate.get("subjectAltName", ()):
-        return ""
+        return None
     if server_uri(server_id) in (name for _, name in certificate["subjectAltName"]):
-        return ""
-    return (
+        return None
+    return Finding(
+        Kind.CERTIFICATE,
         f"This server's certificate identifies it only by the DNS name {server_id}, which a web"
-        " server's certificate could also contain. Reissue it with"
-        f" URI:{server_uri(server_id)} (`raft help transports`)."
+        " server's certificate could also contain.",
+        steps=[f"Reissue it with URI:{server_uri(server_id)} (`raft help transports`)."],
     )
 
 

@@ -25,6 +25,7 @@ from raft.transport.network import (
 from raft.transport.secret import SecretStream, check_secrets
 from raft.transport.stream import SocketStream
 from raft.types import ServerAddress, check_address
+from raft.util.findings import Finding, Kind
 
 logger = get_logger(__name__)
 
@@ -43,6 +44,7 @@ class TCPStreamLayer:
     `secret` and `unprotected`.
     """
 
+    _finding: Finding | None = None  # `doubt` as a record
     doubt = ""
     """A warning about insecure settings, with advice on fixing them, or "" if there is none."""
     _forgets_deleted_names = False
@@ -79,12 +81,16 @@ class TCPStreamLayer:
     def warn_unprotected(self, host: str) -> None:
         """Warn that peers are not authenticated, unless `host` is a loopback address."""
         if not ipaddress.ip_address(host.partition("%")[0]).is_loopback:
-            self.doubt = (
+            self._finding = Finding(
+                Kind.SETTINGS,
                 f"Any machine that reaches {self._local_addr} can read, change and erase all data,"
-                " because plain TCP does not authenticate peers. Use TLSTransport, or give all"
-                " servers the same secret=... If only the servers are on that network, pass"
-                " unprotected=True."
+                " because plain TCP does not authenticate peers.",
+                steps=[
+                    "Use TLSTransport, or give all servers the same secret=...",
+                    "If only the servers are on that network, pass unprotected=True.",
+                ],
             )
+            self.doubt = str(self._finding)
             logger.warning("%s", self.doubt)
 
     def local_addr(self) -> ServerAddress:

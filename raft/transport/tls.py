@@ -235,7 +235,8 @@ class TLSStreamLayer(TCPStreamLayer):
                 " use this server's own certificate, or reissue it with"
                 f" URI:{server_uri(local_id)}"
             )
-        self.doubt = dns_name_warning(certificate, local_id)
+        self._finding = dns_name_warning(certificate, local_id)
+        self.doubt = str(self._finding or "")
         if self.doubt:
             logger.warning("%s", self.doubt)
 

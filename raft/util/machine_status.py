@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from raft.util import system
+from raft.util.findings import Finding
 
 _MAX_DIGEST_SECONDS = 0.1
 
@@ -25,7 +26,7 @@ class MachineStatus:
     skipped_migrations: Sequence[str] = ()
     final_check: Callable[[], None] | None = None
     needs_rehearsal = True  # False if a restore proves that the state can be saved again
-    problem = ""  # a finding for `raft doctor`
+    problem: Finding | None = None  # why the state cannot be saved
     is_digest_slow = False  # if so, it is computed only on request, or when results differ
 
     def finish_restore(self) -> None:
@@ -40,7 +41,7 @@ class MachineStatus:
         began = system.monotonic()
         yield
         self.is_digest_slow = system.monotonic() - began > _MAX_DIGEST_SECONDS
-        self.problem = ""
+        self.problem = None
 
 
 class Code(NamedTuple):

@@ -1,8 +1,9 @@
 """A stand-in for `Core.leadership`, for tests that need peers but no running leader."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from raft.engine.current_leadership import HeartbeatReport
 from raft.messages import RPCHeader
 from raft.types import Peer
 
@@ -15,6 +16,10 @@ class FakeLeadership:
     headers: Sequence[RPCHeader] = ()
     target: str = ""
     write_obstacle: str = ""
+    reports: dict[str, HeartbeatReport] = field(default_factory=dict)
+
+    def heartbeat_reports(self):
+        return self.reports
 
     def peer_states(self):
         return tuple(self.peers)

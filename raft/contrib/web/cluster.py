@@ -14,10 +14,11 @@ from raft.client import RaftClient
 from raft.compat.texts import DEVELOPMENT_ADDRESS, voters_without
 from raft.errors import RaftError
 from raft.runtime import THREADS, start_thread
-from raft.service.cluster_view import ClusterView, Report, ServerRow, ask_leader, is_fault
-from raft.service.findings import Finding
+from raft.service.cluster_view import ClusterView, Report, ServerRow, ask_leader
+from raft.service.findings import MergedFinding
 from raft.service.operations import check_remaining_quorum
 from raft.types import LeadershipEvent, Peer
+from raft.util.findings import Finding, Kind
 from raft.util.release_state import ReleaseState
 
 T = TypeVar("T")
@@ -60,14 +61,13 @@ class PageStatus:
     """A summary of the cluster's health, shown as the page's heading."""
     severity: str
     """The CSS class of the summary: `well`, `running` (a deployment), `poor` or `bad`."""
-    findings: list[Finding]
+    findings: list[MergedFinding]
     can_write: bool
     """False if a command would certainly fail."""
     can_snapshot: bool
     can_grow: bool
     servers: list[ServerView]
-    has_leader_report: bool
-    """True if the leader sent its status. Otherwise this host cannot submit membership changes."""
+    can_change_members: bool
     outdated_voters: str
     """Names the voters that must be upgraded before durable functions can run; empty if none."""
     read_seconds: float | None
@@ -80,10 +80,19 @@ class PageStatus:
         return float(self.stats["wall_clock"])
 
     @property
-    def recent_failures(self) -> list[tuple[str, str]]:
-        """The index and the error class of the application's latest commands that raised."""
-        listed = filter(None, self.stats.get("fsm_recent_failures", "").split("; "))
-        return [each.partition(" ")[::2] for each in listed]
+    def uses_shared(self) -> bool:
+        """False if the node lacks `raft.shared`, or if its application has never used that."""
+        is_wanted = bool(self.outdated_voters) or "shared_unused" not in self.stats
+        return "shared" in self.stats and is_wanted
+
+    @property
+    def recent_failures(self) -> list[tuple[str, str, str]]:
+        """The index, the error class and the name of the latest commands that raised."""
+        errors, names = (
+            dict(each.partition(" ")[::2] for each in self.stats.get(key, "").split("; ") if each)
+            for key in ("fsm_recent_failures", "fsm_recent_failure_names")
+        )
+        return [(index, error, names.get(index, "")) for index, error in errors.items()]
 
 
 class _SingleFlightQuery(Generic[T]):
@@ -122,6 +131,7 @@ class ClusterMonitor:
     def __init__(self, client: RaftClient) -> None:
         self._client = client
         self._leader_query = _SingleFlightQuery(lambda: ask_leader(client))
+        self._store_query = _SingleFlightQuery(lambda: client.store_stats())
         self._read_probe = _SingleFlightQuery(self._time_read)
 
     def get_status(self) -> PageStatus:
@@ -135,7 +145,7 @@ class ClusterMonitor:
         )
         view = ClusterView(client, report)
         stats, leaders = view.own.stats, view.of_leader.stats if view.of_leader else {}
-        findings = view.findings([*view.troubles(), *_compare_applications(stats, leaders)])
+        findings = view.findings(of_tool=list(_compare_applications(stats, leaders)))
         summary, severity = _summarize_health(view, read, findings)
         has_news = int(stats["applied_index"]) > int(stats["last_snapshot_index"])
         return PageStatus(
@@ -148,17 +158,24 @@ class ClusterMonitor:
             can_snapshot=has_news
             and not read.failure
             and stats.get("release_state") not in (ReleaseState.STANDBY, ReleaseState.FAILED),
-            can_grow=view.of_leader is not None and view.leader_address != DEVELOPMENT_ADDRESS,
+            can_grow=_can_change_members(view) and view.leader_address != DEVELOPMENT_ADDRESS,
             servers=[
                 ServerView(row, view.peers.get(row.id), _available_actions(view, row))
                 for row in view.rows()
             ],
-            has_leader_report=view.of_leader is not None,
+            can_change_members=_can_change_members(view),
             outdated_voters=voters_without("raft.shared", 3, leaders.get("fsm_versions", "")),
             read_seconds=read.seconds,
-            free_disk_bytes=client.store_stats().get("room_bytes"),
+            free_disk_bytes=self._free_disk_bytes(),
             events=client.history()[: -_MAX_LEADERSHIP_EVENTS - 1 : -1],
         )
+
+    def _free_disk_bytes(self) -> int | None:
+        """Return the free space, or None if the disk has failed or does not answer in time."""
+        query = self._store_query.start_or_join()
+        if wait([query], QUERY_TIMEOUT).done and query.exception() is None:
+            return query.result().get("room_bytes")
+        return None
 
     def _probe_leader(self) -> tuple[Report | None, _ProbeResult]:
         # Query the leader and time a test read concurrently, with one timeout for both.
@@ -181,35 +198,38 @@ class ClusterMonitor:
         return _ProbeResult(THREADS.monotonic() - began)
 
 
-def _compare_applications(
-    own: dict[str, str], leaders: dict[str, str]
-) -> Iterator[tuple[str, str]]:
+def _compare_applications(own: dict[str, str], leaders: dict[str, str]) -> Iterator[Finding]:
     ours, theirs = own.get("fsm_application"), leaders.get("fsm_application")
     if ours and theirs and ours != theirs:
-        text = (
+        yield Finding(
+            Kind.WRONG_CODE,
             f"{own['server_id']} runs the state machine {ours}, but the leader"
-            f" {leaders['server_id']} runs {theirs}. Unless you are renaming the class, correct"
-            " RAFT_APP on one of them."
+            f" {leaders['server_id']} runs {theirs}.",
+            steps=["Unless you are renaming the class, correct RAFT_APP on one of them."],
+            servers=[own["server_id"], leaders["server_id"]],
         )
-        yield "", text
 
 
 def _summarize_health(
-    view: ClusterView, read: _ProbeResult, findings: list[Finding]
+    view: ClusterView, read: _ProbeResult, findings: list[MergedFinding]
 ) -> tuple[str, str]:
     """Return the page's heading, and the CSS class for its severity."""
     if read.failure and view.is_ready and view.takes_writes is not False:
         return f"The cluster has a leader, but {read.failure}.", "bad"
     if view.takes_writes is False or view.health.get("diverged") or not view.is_ready:
         return view.headline(findings), "bad"
-    if view.takes_writes is None or any(map(is_fault, findings)):
+    if view.takes_writes is None or any(each.is_fault for each in findings):
         return view.headline(findings), "poor"
     return view.headline(findings), "running" if view.is_deploying else "well"
 
 
+def _can_change_members(view: ClusterView) -> bool:
+    return view.of_leader is not None and view.members.has_vote(view.own.id)
+
+
 def _available_actions(view: ClusterView, server: ServerRow) -> list[str]:
     """Return the names of the actions on a server that can succeed now."""
-    if view.of_leader is None or view.takes_writes is False or server.id == view.leader:
+    if not _can_change_members(view) or view.takes_writes is False or server.id == view.leader:
         return []
     actions = []
     if server.problem not in ("unreachable", "excluded from quorum", "diverged"):

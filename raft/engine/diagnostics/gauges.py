@@ -1,19 +1,23 @@
 """Emits gauges for the log, the FSM and the disk every ten seconds.
 
-This runs on a separate thread, because reading the store may block. Only a node with a metrics sink
-starts that thread.
+Only a node with a metrics sink starts these two threads. The store has its own, because reading it
+may block, and a stalled disk must not freeze the gauges that alerts read.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from raft.engine.core import Core
+from raft.engine.diagnostics.explain import find_problems, is_ready
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.stats import seconds_until_tls_expiry
 from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
 from raft.types import RaftState, ServerID
+from raft.util.findings import Finding
 
 # Seconds between two reports. hashicorp/raft reports the log's age at the same interval.
 _REPORT_INTERVAL = 10.0
@@ -29,7 +33,15 @@ _STORE_GAUGES = {
 class Gauges:
     """Emits gauges every `period` seconds until the node's main thread exits."""
 
-    def __init__(self, core: Core, metrics: Metrics, period: float = _REPORT_INTERVAL) -> None:
+    def __init__(
+        self,
+        core: Core,
+        metrics: Metrics,
+        period: float = _REPORT_INTERVAL,
+        *,
+        findings: Callable[[], list[Finding]] | None = None,
+    ) -> None:
+        self._findings = findings or partial(find_problems, core)
         self._core = core
         self._metrics = metrics
         self._period = period
@@ -44,9 +56,24 @@ class Gauges:
 
     def run(self) -> None:
         """Run the loop of the metrics thread."""
+        self._metrics.incr_counter("raft.unplannedElections", 0)  # or a rate would miss the first
         while not self._core.main_exited.wait(self._period):
             self._report()
         self._report_role()
+
+    def run_for_store(self) -> None:
+        """Run the loop of the thread that reads the store."""
+        while not self._core.main_exited.wait(self._period):
+            self._report_log_age()
+            self._report_store()
+        self._report_log_age()
+
+    def _report_log_age(self) -> None:
+        leads = self._core.state.role is RaftState.LEADER
+        if leads or self._was_leader:
+            age = self._oldest_log_age() if leads else 0.0
+            self._metrics.set_gauge("raft.leader.oldestLogAge", age)
+        self._was_leader = leads
 
     def _report_role(self) -> None:
         """Emit the gauges that depend on the role.
@@ -61,6 +88,9 @@ class Gauges:
         health = assess_health(core)
         emit("raft.takesWrites", float(health.get("obstacle") == ""))
         emit("raft.failureTolerance", health.get("failure_tolerance", 0))
+        emit("raft.voters", len(now.configuration.voters()))
+        emit("raft.ready", float(is_ready(core) and not core.main_exited.is_set()))
+        emit("raft.faults", self._count_faults())
         lags = {peer.id: peer.lag for peer in core.peers() if peer.lag is not None}
         for peer, lag in (dict.fromkeys(self._lags, 0) | lags).items():
             emit("raft.replication.lag", lag, (("peer_id", peer),))
@@ -68,9 +98,13 @@ class Gauges:
         leads = now.role is RaftState.LEADER
         finding = (leads and core.result_finding) or core.fsm.checks.record.findings.changed
         emit("raft.fsm.resultsDiffer", float(bool(finding)))
-        if leads or self._was_leader:
-            emit("raft.leader.oldestLogAge", self._oldest_log_age() if leads else 0.0)
-        self._was_leader = leads
+
+    def _count_faults(self) -> int:
+        try:
+            return len({each.cause or each.summary for each in self._findings() if each.is_fault})
+        except Exception as error:  # noqa: BLE001 - a user's store or transport may raise anything
+            self._core.logger.warning("failed to check this server error=%r", error)
+            return 1
 
     def _report(self) -> None:
         core, emit = self._core, self._metrics.set_gauge
@@ -86,7 +120,6 @@ class Gauges:
             emit("raft.certificate.secondsLeft", seconds)
         if (age := core.last_backup.age()) is not None:
             emit("raft.backup.age", 1000 * age)
-        self._report_store()
         if core.features.shared_fsm is not None:
             self._report_functions(
                 core.features.shared_fsm.functions(), now.role is RaftState.LEADER

@@ -6,9 +6,11 @@ A forecast is no problem yet. So `Raft.explain` omits it, and it changes no exit
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from raft.compat.texts import FORECAST
 from raft.engine.core import Core
+from raft.util.findings import Finding, Kind
 from raft.util.machine_status import WithStatus
 
 _VIEW_TIMEOUT = 5.0  # seconds, as in the manual's views. `call` and `query` wait twice as long
@@ -22,15 +24,15 @@ _PIECES_ADVICE = "Write the state in pieces, in `persist` (`raft help state-mach
 _DIGEST_ADVICE = "Hash the state in pieces on another thread (`raft help state-machines`)."
 
 
-def forecasts(core: Core) -> Iterator[str]:
+def forecasts(core: Core) -> Iterator[Finding]:
     """Yield this server's forecasts. Thread-safe and lock-free."""
     if edit := core.fsm.checks.replay.edits.describe(is_harmful=False):
-        yield f"{FORECAST} {edit}"
+        yield replace(edit, kind=Kind.FORECAST, summary=f"{FORECAST} {edit.summary}")
     timings, timeout = core.fsm.timings, core.config.heartbeat_timeout
     is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
     is_in_memory = core.fsm.persistent is None
     has_rivals = core.state.published().configuration.has_other_voter(core.local_id)
-    way_out = f" {_ON_DISK_ADVICE}" if is_in_memory else ""
+    way_out = [_ON_DISK_ADVICE] if is_in_memory else []
     for method in ("snapshot", "persist", "digest"):
         seconds = timings.seconds[method]
         # A hand-written method is usually one long call such as `json.dumps`, which holds the GIL.
@@ -44,9 +46,11 @@ def forecasts(core: Core) -> Iterator[str]:
             and not is_dataclass
         ):
             advice = _DIGEST_ADVICE if method == "digest" else _PIECES_ADVICE
-            yield f"{start}, and a stall of {timeout:g} s costs an election. {advice}{way_out}"
+            summary = f"{start}, and a stall of {timeout:g} s costs an election."
+            yield Finding(Kind.FORECAST, summary, [advice, *way_out], cause=f"stall in {method}")
         elif seconds > _WARNING_FRACTION * _VIEW_TIMEOUT and method != "persist":
-            yield f"{start}, for which this server's callers had to wait.{way_out}"
+            summary = f"{start}, for which this server's callers had to wait."
+            yield Finding(Kind.FORECAST, summary, way_out, cause=f"slow {method}")
 
     # The state may have grown since either was measured, and they usually cost about the same.
     seconds, method = max(
@@ -56,8 +60,14 @@ def forecasts(core: Core) -> Iterator[str]:
     steps = _SWITCH_STEPS + (_REHEARSAL_STEPS if is_in_memory and not is_dataclass else 0)
     pause, release = _PROCESS_START_SECONDS + steps * seconds, core.features.release
     if release.own and not release.is_neutral and pause > _WARNING_FRACTION * _VIEW_TIMEOUT:
-        yield (
+        yield Finding(
+            Kind.FORECAST,
             f"{FORECAST} `{method}` took {seconds:.1f} s, so a deployment may pause a host for"
-            f" {pause:.0f} s, and requests usually time out after 5 or 10 s. Raise the timeouts of"
-            f" your views, or deploy without releases (`raft help releases`).{way_out}"
+            f" {pause:.0f} s, and requests usually time out after 5 or 10 s.",
+            steps=[
+                "Raise the timeouts of your views, or deploy without releases (`raft help"
+                " releases`).",
+                *way_out,
+            ],
+            cause="slow deployment",
         )

@@ -6,61 +6,85 @@ them for `raft status`, `raft doctor` and the web page.
 
 from __future__ import annotations
 
-from typing import TypedDict
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any
 
-from raft.compat.texts import FINDING_SEPARATOR, FORECAST
+from raft.encoding.health import Health, ServerStatus
 from raft.engine.core import Core
+from raft.engine.current_leadership import Leadership
 from raft.engine.diagnostics.divergence import find_diverged
-from raft.engine.diagnostics.growth import forecasts
-from raft.messages import RPCHeader
+from raft.engine.diagnostics.explain import is_ready
+from raft.engine.diagnostics.peer_reports import Link, PeerReports
 from raft.types import ServerID
+from raft.util.findings import Finding, Kind
+from raft.util.version import __version__
 
 
-class Health(TypedDict, total=False):
-    """Sent between processes, so a reader must expect other keys, and missing ones."""
+def assess_health(core: Core, findings: Sequence[Finding] = ()) -> Health:
+    """Return the verdict of this server, together with its `findings`. Thread-safe."""
+    found, reports = [each.reported_by(core.local_id) for each in findings], PeerReports(core)
+    health = Health(
+        findings=[each.to_fields() for each in found],
+        forecasts=[(each.reporter, str(each)) for each in found if each.kind == Kind.FORECAST],
+        servers=_describe_servers(core, reports),
+    )
+    if (leadership := core.leadership) is not None:
+        return health | _assess_cluster(core, leadership, reports)
+    if not (leader := core.state.leader()[1]):
+        lost = core.elections.last_lost_round
+        health["silent"] = list(lost.unreachable) if lost else []
+    elif status := ServerStatus.decode(core.status.of_leader):
+        health["leader_findings"] = [i.reported_by(leader).to_fields() for i in status.findings]
+    return health
 
-    obstacle: str  # why the cluster takes no writes, or ""
-    failure_tolerance: int  # how many more servers may fail, whichever they are
-    silent: list[ServerID]
-    successors: list[ServerID]  # the voters that could take over as the leader
-    diverged: list[ServerID]
-    forecasts: list[tuple[ServerID, str]]
+
+def _describe_servers(core: Core, reports: PeerReports) -> dict[ServerID, dict[str, Any]]:
+    own = ServerStatus(__version__, is_ready(core), (), {}, core.status.uptime())
+    offsets = reports.clock_offsets() if core.leadership else {}
+    return {
+        server_id: {
+            "version": status.version,
+            "uptime": status.uptime,
+            "clock_offset": offsets.get(server_id),
+            "is_ready": status.is_ready,
+        }
+        for server_id, status in (reports.current() | {core.local_id: own}).items()
+    }
 
 
-def assess_health(core: Core) -> Health:
-    """Return what this server knows. Unless it leads, that is only its forecasts. Thread-safe."""
-    own = [(core.local_id, text) for text in forecasts(core)]
-    if (leadership := core.leadership) is None:
-        return Health(forecasts=own)
-    peers, headers = leadership.peer_states(), leadership.peer_headers()
-    timeout = core.config.heartbeat_timeout
-    silent = [peer.id for peer in peers if peer.failures or (peer.last_contact or 0.0) > timeout]
-    voters = [peer.id for peer in peers if peer.counts and peer.id not in silent]
+def _assess_cluster(core: Core, leadership: Leadership, reports: PeerReports) -> Health:
+    # In an idle cluster, no request fails because of a failed disk.
+    statuses = reports.statuses.items()
+    failed = [i for i, each in statuses if any(f.kind == Kind.DISK_FAILED for f in each.findings)]
+    absent = {*reports.silent, *failed, *(peer.id for peer in reports.peers if peer.failures)}
+    voters = [peer for peer in reports.peers if peer.counts and peer.id not in absent]
     # A server that stands by still counts toward the quorum, but some survivor must apply commands.
-    unfit = {each.id for each in headers if each.lacks_room}
-    successors = [each for each in voters if each not in unfit]
+    unfit = {each.id for each in leadership.peer_headers() if each.lacks_room}
+    successors = [peer.id for peer in voters if peer.id not in unfit]
     # A new leader knows nothing of a peer until that has acknowledged an entry.
-    votes = 1 + sum(peer.id in voters for peer in peers if peer.match_index)
+    counted = {core.local_id, *(peer.id for peer in voters if peer.match_index)}
+    votes = len(_fully_connected(counted, reports.broken_links()))
     spare_votes = votes - core.state.published().configuration.quorum()
 
     obstacle = leadership.write_obstacle
     if not successors and core.apply_lag.seconds > core.config.disk_stall_timeout / 2:
         obstacle = obstacle or "the state machine is stuck or far behind"
+    disputing = finding.affected() if (finding := core.result_finding) else ()
     return Health(
         obstacle=obstacle,
         failure_tolerance=0 if obstacle else max(0, min(spare_votes, len(successors))),
-        silent=silent,
+        silent=reports.silent,
         successors=successors,
-        diverged=sorted({*core.disputing_servers, *find_diverged(core, core.header.digest[0])[0]}),
-        forecasts=own + _relayed_forecasts(headers),
+        diverged=sorted({*disputing, *find_diverged(core, core.header.digest[0])[0]}),
     )
 
 
-def _relayed_forecasts(headers: list[RPCHeader]) -> list[tuple[ServerID, str]]:
-    """Return the forecasts among the findings that the peers have sent, each with its server."""
-    return [
-        (header.id, text)
-        for header in headers
-        for text in header.troubles.split(FINDING_SEPARATOR)
-        if text.startswith(FORECAST)
-    ]
+def _fully_connected(voters: set[ServerID], broken: Collection[Link]) -> set[ServerID]:
+    """Leave out the voters with the most broken links, until all others can call each other.
+
+    One direction is not enough, because any survivor may have the longest log, and must then win.
+    """
+    while ends := Counter(end for link in broken if voters.issuperset(link) for end in link):
+        voters = voters - {ends.most_common(1)[0][0]}
+    return voters

@@ -19,6 +19,7 @@ from raft.engine.log.raft_log import RaftLog
 from raft.engine.membership.configurations import Membership
 from raft.runtime import Deadline
 from raft.types import EntryID, ServerID
+from raft.util.findings import Finding, Kind
 
 # Released servers give their reasons only as text, so `request_vote.py` must keep this wording.
 _LONGER_LOG = "log ends earlier than ours"
@@ -91,15 +92,21 @@ class FirstElection:
             self._deadline = Deadline(self._context.runtime, self._context.config.election_timeout)
         return has_all_responses or self._deadline.is_over()
 
-    def describe(self) -> str:
-        """Return the finding about voters that have data, or "" if none is known."""
+    def describe(self) -> Finding | None:
+        """Return the finding about voters that have data, or None if none is known."""
         voters = sorted(i for i, vote in self._refusals.copy().items() if _shows_data(vote))
         if not voters:
-            return ""
-        return (
+            return None
+        return Finding(
+            Kind.NO_LEADER,
             f"{self._context.config.local_id} is empty, and does not begin a new cluster, because"
-            f" there is other data on {' and '.join(voters)}. If no leader appears, stop the empty"
-            f" servers, and call `recover_cluster` on {' or '.join(voters)}, unless you already"
-            " have. Then start the others with new folders, and add them instead of bootstrapping"
-            " them. To give that data up instead, restart its server with a new folder."
+            f" there is other data on {' and '.join(voters)}.",
+            steps=[
+                "If no leader appears, stop the empty servers, and call `recover_cluster` on"
+                f" {' or '.join(voters)}, unless you already have.",
+                "Then start the others with new folders, and add them instead of bootstrapping"
+                " them.",
+                "To give that data up instead, restart its server with a new folder.",
+            ],
+            servers=[self._context.config.local_id],
         )

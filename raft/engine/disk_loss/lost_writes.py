@@ -25,6 +25,7 @@ from raft.engine.disk_loss.entry_types import operation_id_of, scan_with_types
 from raft.errors import CommittedConflictError, LogNotFoundError, describe_error
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import NO_INDEX, EntryID, Log, ServerID
+from raft.util.findings import Finding, Kind
 
 _MAX_FILES_NAMED = 3  # a report must fit into a message header
 
@@ -48,7 +49,7 @@ def check_leader_history(
         if is_probe and not conflict.reuses_term:
             return  # nothing is replaced yet, and the entries will show where exactly the logs part
         if not _save(core, conflict, last_held):
-            raise CommittedConflictError(" ".join(describe_lost_writes(core)))
+            raise CommittedConflictError(" ".join(map(str, describe_lost_writes(core))))
         if conflict.reuses_term:
             _truncate(core, conflict.first_lost)
     core.commit_history.forget_after(conflict.last_shared)
@@ -117,7 +118,7 @@ def reject_leader(
     _save(core, conflict, max(index, core.known_committed_index(), _last_committed_in_log(core)))
     raise CommittedConflictError(
         f"entry {index} is committed on {core.local_id}, but leader {leader} lacks it."
-        f" {' '.join(describe_lost_writes(core))}"
+        f" {' '.join(map(str, describe_lost_writes(core)))}"
     )
 
 
@@ -193,7 +194,7 @@ def _encode(log: Log, status: str, kind: str) -> bytes:
     return json.dumps(fields).encode() + b"\n"
 
 
-def describe_lost_writes(core: Core) -> Iterator[str]:
+def describe_lost_writes(core: Core) -> Iterator[Finding]:
     """Yield the findings about committed entries that a leader lacked. Thread-safe and lock-free.
 
     They name this server, because leaders pass them on.
@@ -206,22 +207,40 @@ def describe_lost_writes(core: Core) -> Iterator[str]:
     )
     if files:
         more = ", ..." if len(files) > _MAX_FILES_NAMED else ""
-        yield (
-            f"{lost} {own} saved them in {', '.join(files[:_MAX_FILES_NAMED])}{more}. Repeat the"
-            " writes that you need, and then move the file out of that folder (`raft help backup`)."
-            " If it lacks some, they were only in a snapshot, as after a recovery: keep the folder."
+        yield Finding(
+            Kind.LOST_WRITES,
+            f"{lost} {own} saved them in {', '.join(files[:_MAX_FILES_NAMED])}{more}.",
+            steps=[
+                "Repeat the writes that you need, and then move the file out of that folder (`raft"
+                " help backup`).",
+                "If it lacks some, they were only in a snapshot, as after a recovery: keep the"
+                " folder.",
+            ],
+            servers=[own],
+            cause=f"lost writes of {own}",
         )
     if history.save_error:
-        yield (
-            f"{lost} {own} cannot save them: {history.save_error}. So it keeps them in its log, and"
-            " accepts no entries from that leader. Keep its data directory (`raft help backup`)."
+        yield Finding(
+            Kind.LOST_WRITES,
+            f"{lost} {own} cannot save them: {history.save_error}. So it keeps them in its log,"
+            " and accepts no entries from that leader.",
+            steps=["Keep its data directory (`raft help backup`)."],
+            servers=[own],
+            cause=f"lost writes of {own}",
         )
     if rejected:
-        yield (
+        yield Finding(
+            Kind.LOST_WRITES,
             f"{own} does not follow {' or '.join(rejected)}, whose log conflicts with entries"
-            f" committed on {own}. Keep the data directory of {own}, which may hold the only copy"
-            f" of acknowledged writes. Save its state with `raft backup lost-state.raft` on the"
-            f' host of {own}, and read "Lost writes" in `raft help backup`.'
+            f" committed on {own}.",
+            steps=[
+                f"Keep the data directory of {own}, which may hold the only copy of acknowledged"
+                " writes.",
+                f"Save its state with `raft backup lost-state.raft` on the host of {own}, and read"
+                ' "Lost writes" in `raft help backup`.',
+            ],
+            servers=[own],
+            cause=f"lost writes of {own}",
         )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from raft.compat.texts import SNAPSHOT_FAILED
+from raft.compat.findings import reports_failed_snapshot
 from raft.config import Config
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.fsm.releases import Report
@@ -35,8 +35,8 @@ class StandbyCheck:
             return None
         with suppress(RaftError, OSError):
             response = self._leader.read_index(report.encode())
-            if response.index and SNAPSHOT_FAILED in response.header.troubles:
-                # No switch can succeed. A leader of 0.4.0 never objects, but reports this.
+            if response.index and reports_failed_snapshot(response.header.troubles):
+                # No switch can succeed. Up to 0.5.0, a leader reports this without objecting.
                 self.objection = f"the last snapshot of {response.header.id} has failed"
             elif response.index or response.reason:
                 self.objection = response.reason

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Sequence
 from typing import Any
@@ -14,6 +15,8 @@ from raft.types import Log, LogType
 
 _WINDOW_SECONDS = 5  # the rate is the average of this many whole seconds
 _MAX_FAILURES = 10
+# Only a command of `raft.state` has a name. Its arguments are user data, which statistics omit.
+_NAME = re.compile(r"@(\w+) ")
 
 
 def name_application(fsm: FSM) -> str:
@@ -33,7 +36,7 @@ class CommandStats:
     def __init__(self, fsm: FSM) -> None:
         self.application = name_application(fsm)  # `raft serve` replaces it with MODULE:NAME
         self._counts: deque[list[int]] = deque(maxlen=_WINDOW_SECONDS + 1)  # [second, commands]
-        self._failures: deque[tuple[int, str]] = deque(maxlen=_MAX_FAILURES)
+        self._failures: deque[tuple[int, str, str]] = deque(maxlen=_MAX_FAILURES)
 
     def record(self, logs: Sequence[Log], results: Sequence[Any], now: float) -> None:
         """Note a batch that was applied at the monotonic time `now`."""
@@ -46,7 +49,9 @@ class CommandStats:
             if not (log.extensions and opens_session(log.extensions)):
                 count += 1
                 if isinstance(result, Raised):
-                    self._failures.append((log.index, type(result.error).__name__))
+                    named = _NAME.match(log.data[:100].decode(errors="replace"))
+                    error = type(result.error).__name__
+                    self._failures.append((log.index, error, named[1] if named else ""))
         if self._counts and self._counts[-1][0] == int(now):
             self._counts[-1][1] += count
         else:
@@ -57,6 +62,6 @@ class CommandStats:
         window = range(int(now) - _WINDOW_SECONDS, int(now))
         return sum(n for second, n in self._counts.copy() if second in window) / _WINDOW_SECONDS
 
-    def recent_failures(self) -> list[tuple[int, str]]:
-        """Return the index and the error class of the latest commands that raised, newest first."""
+    def recent_failures(self) -> list[tuple[int, str, str]]:
+        """Return the index, error class and name of the latest failed commands, newest first."""
         return list(reversed(self._failures.copy()))

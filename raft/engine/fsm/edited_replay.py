@@ -13,6 +13,7 @@ from typing import NamedTuple
 from raft.engine.fsm.result_record import ResultRecord
 from raft.engine.fsm.state_hash import StateHasher, are_comparable
 from raft.logs import Logger
+from raft.util.findings import Finding, Kind
 
 
 class Edit(NamedTuple):
@@ -93,21 +94,25 @@ class EditedReplay:
         found.copy_name = found.copy_name or self._copy_stores()
         self._logger.warning("%s", self._describe_edit())
 
-    def describe(self, *, is_harmful: bool) -> str:
-        """Return the finding about a harmful edit, or about an unproven one, or ""."""
+    def describe(self, *, is_harmful: bool) -> Finding | None:
+        """Return the finding about a harmful edit, or about an unproven one, or None."""
         found = self._record.findings
         is_open = found.edited_from and not found.changed and self._pending is None
-        return self._describe_edit() if is_open and found.is_edit_harmful == is_harmful else ""
+        return self._describe_edit() if is_open and found.is_edit_harmful == is_harmful else None
 
-    def _describe_edit(self) -> str:
+    def _describe_edit(self) -> Finding:
         found, path = self._record.findings, self._record.path
         source = f" --from {path.with_name(found.copy_name)}" if found.copy_name and path else ""
-        return (
+        return Finding(
+            Kind.CHANGED_RESULTS,
             f"Earlier writes {'have' if found.is_edit_harmful else 'may have'} changed, because"
-            " this server has replayed them with edited code or another Python. If the present"
-            " state is right, run `raft accept-results`. To get the old state back, restart all"
-            " servers with the earlier code. If this finding stays, run `raft backup earlier.raft"
-            f" --before {found.copy_end + 1}{source}` here, and `raft restore earlier.raft`, which"
-            " drops later writes. To prevent this, set RAFT_RELEASE (or Config.release) before the"
-            " next edit."
+            " this server has replayed them with edited code or another Python.",
+            steps=[
+                "If the present state is right, run `raft accept-results`.",
+                "To get the old state back, restart all servers with the earlier code.",
+                "If this finding stays, run `raft backup earlier.raft --before"
+                f" {found.copy_end + 1}{source}` here, and `raft restore earlier.raft`, which"
+                " drops later writes.",
+                "To prevent this, set RAFT_RELEASE (or Config.release) before the next edit.",
+            ],
         )

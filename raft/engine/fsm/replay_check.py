@@ -20,6 +20,7 @@ from raft.engine.fsm.result_record import ResultRecord
 from raft.engine.fsm.state_hash import UNAVAILABLE, StateHasher, are_comparable
 from raft.logs import Logger
 from raft.types import NO_INDEX, Log, ServerID
+from raft.util.findings import Finding, Kind
 
 
 class ReplayCheck:
@@ -144,17 +145,22 @@ class ReplayCheck:
             found.stopped, found.stopped_state = position, self._hasher.hash_unless_locked()
             record.save()
 
-    def describe(self) -> str:
-        """Return the finding, or "" if there is none. For any thread."""
+    def describe(self) -> Finding | None:
+        """Return the finding, or None if there is none. For any thread."""
         found, path, own = self._record.findings, self._record.path, self._server_id
         if not found.changed:
             return self.edits.describe(is_harmful=True)
         if found.changed > found.copy_end:
-            return (
+            return Finding(
+                Kind.CHANGED_RESULTS,
                 f"The earlier results of {own} are back. But it has acknowledged entry"
-                f" {found.changed} with the code in between, and that entry has another result now."
-                " No write is lost. Check the commands from there on with `raft log --all`, and run"
-                " `raft accept-results`."
+                f" {found.changed} with the code in between, and that entry has another result"
+                " now. No write is lost.",
+                steps=[
+                    "Check the commands from there on with `raft log --all`, and run `raft"
+                    " accept-results`."
+                ],
+                servers=[own],
             )
         way_back = "restore a backup"
         if found.copy_name and path is not None:
@@ -163,11 +169,16 @@ class ReplayCheck:
                 f" {path.with_name(found.copy_name)}` on {own} with that code, and `raft restore"
                 " earlier.raft`"
             )
-        return (
+        return Finding(
+            Kind.CHANGED_RESULTS,
             f"Since a restart, entry {found.changed} has another result than {own} had"
             " acknowledged: `apply` has changed or is not deterministic, or snapshots lack a part"
-            " of the state. If only results have changed, or the present state is right, run `raft"
-            " accept-results`, and keep durations and host names out of results. To undo a change,"
-            " restart all servers with the earlier code. If this finding stays for the same entry,"
-            f" {way_back}, which drops later writes."
+            " of the state.",
+            steps=[
+                "If only results have changed, or the present state is right, run `raft"
+                " accept-results`, and keep durations and host names out of results.",
+                "To undo a change, restart all servers with the earlier code.",
+                f"If this finding stays for the same entry, {way_back}, which drops later writes.",
+            ],
+            servers=[own],
         )

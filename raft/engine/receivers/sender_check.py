@@ -41,7 +41,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     """Raise `RemoteError` if this node does not accept the request's sender as a leader."""
     sender = request.header.id
     if core.incarnations.is_distrusted(sender):
-        raise RemoteError(" ".join(describe_lost_writes(core)))
+        raise RemoteError(" ".join(map(str, describe_lost_writes(core))))
     if request.term == core.state.term and sender == core.state.leader()[1]:
         return  # keep following the current leader, even if its removal has since been committed
     if not is_trusted_sender(core, sender or _voter_id_by_address(core, request.header.address)):

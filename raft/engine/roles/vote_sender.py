@@ -18,6 +18,7 @@ from raft.messages import (
 from raft.metrics import measure
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, Server
+from raft.util.network_errors import is_unreachable
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ class VoteSender:
             if isinstance(error, ClusterMismatchError):
                 vote = replace(vote, is_foreign=True)
             else:
-                vote = replace(vote, members_index=None)
+                vote = replace(vote, members_index=None, is_unreachable=is_unreachable(error))
         self.core.inbox.post(vote)
 
     def _is_pre_vote(self) -> bool:

@@ -65,6 +65,7 @@ from raft.shared.fsm.run_commands import (
 from raft.shared.fsm.schedules import SCHEDULE_ROW
 from raft.shared.fsm.work_exchange import ExchangeWork
 from raft.types import Log, LogType
+from raft.util.findings import Finding, Kind
 
 # Size limit of the shared state. Every server holds the whole state in memory.
 _MAX_STATE_BYTES = 1 << 30
@@ -227,21 +228,26 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         has_refused = isinstance(self.fsm, _NullFSM) and self.fsm.refused > 0
         return has_refused and self.peer_has_application()
 
-    def describe_missing_application(self) -> str:
+    def _find_missing_application(self) -> Finding | None:
         if not isinstance(self.fsm, _NullFSM) or not self.fsm.refused:
-            return ""
+            return None
         if self.lacks_application_of_peers():
-            return (
+            return Finding(
+                Kind.WRONG_CODE,
                 "This server runs raft.shared alone, but its cluster has an application, so it is"
-                " not ready and takes no snapshot. Name that application in RAFT_APP, and restart."
+                " not ready and takes no snapshot.",
+                steps=["Name that application in RAFT_APP, and restart."],
             )
         if self._has_shared_data:
-            return ""  # the other commands may be stray calls
-        return (
+            return None  # the other commands may be stray calls
+        return Finding(
+            Kind.WRONG_CODE,
             f"This server runs raft.shared alone, but all {self.fsm.refused:,} commands in its log"
-            " are for another state machine, so it takes no snapshot. Name your application in"
-            " RAFT_APP, and restart it. If they were sent by mistake, the first use of raft.shared"
-            " ends this."
+            " are for another state machine, so it takes no snapshot.",
+            steps=[
+                "Name your application in RAFT_APP, and restart it.",
+                "If they were sent by mistake, the first use of raft.shared ends this.",
+            ],
         )
 
     def fault_of(self, command: bytes) -> str:

@@ -140,7 +140,7 @@ TABLE = {
         f"{UP}, but its servers have different data",
         1,
         "bad",
-        [ATTENTION, ATTENTION, "diverged"],
+        ["", "", "diverged"],
         "had one result",
         "ResultsDiffer StatesDiffer",
     ),

@@ -30,6 +30,7 @@ from raft.service.operations import advise_on_socket
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.invariants import Invariants
 from raft.types import ReplicaComparison, ServerSuffrage
+from raft.util.findings import Finding, Kind
 from tests.integration.cluster.helpers import ANSWER, apply_count
 
 
@@ -132,14 +133,14 @@ def test_quiet_commands_print_only_problems(
 ) -> None:
     monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.0)
     monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", ANSWER)
-    troubles: list[str] = []
-    monkeypatch.setattr(RaftClient, "explain", lambda *_, **__: troubles)
+    troubles: list[Finding] = []
+    monkeypatch.setattr("raft.node.find_problems", lambda *_: troubles)
     backup = str(tmp_path / "monday.raft")
 
     for command in (["doctor"], ["status", "--json"], ["snapshot"], ["backup", backup]):
         assert (operator.run(*command, "--quiet"), operator.errors) == ("", "")
 
-    troubles.append("The disk is slow.")
+    troubles.append(Finding(Kind.DISK_SLOW, "The disk is slow."))
     assert "The disk is slow." in operator.run("doctor", "-q", status=admin.EXIT_UNHEALTHY)
     assert "The disk is slow." in operator.run("status", "-q")
     operator.run("backup", "-q", __file__, status=EXIT_FAILED)
@@ -426,10 +427,10 @@ def test_a_watch_prints_an_object_a_line(
 def test_a_watch_shows_each_server_in_a_table(cluster: Cluster, operator: Operator) -> None:
     leader, cut = cluster.leader(), cluster.followers()[0]
     cluster.disconnect(cut)
-    cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
 
     with RaftClient(operator.address) as client:
-        title, numbers, queues, speed, _, head, *rows = format_table(
+        cluster.wait_for(lambda: cut.id in client._request_status("health", False)["silent"])
+        verdict, title, numbers, queues, speed, _, head, *rows = format_table(
             StatusSample.collect(client), None
         )
 
@@ -437,11 +438,11 @@ def test_a_watch_shows_each_server_in_a_table(cluster: Cluster, operator: Operat
     assert " entries committed, 0 a second; a write to the disk of " in numbers
     assert queues == "0 entries wait for a majority, 0 for the state machine"
     assert speed.startswith("a command takes ")
-    assert head.split() == ["server", "address", "role", "lacks", "heard", "round", "trip"]
+    assert verdict.endswith("It has no server to spare.")
+    assert head.split()[-4:] == ["ROUND", "TRIP", "ACTIVITY", "PROBLEM"]
     found = {row.split()[0]: row for row in rows[:3]}
-    assert found[leader.id].split() == [leader.id, leader.address, "leader"]
-    assert " s ago" in found[cut.id]
-    assert found[cut.id].endswith(" missing")
+    assert found[leader.id].split()[:3] == [leader.id, leader.address, "leader"]
+    assert found[cut.id].endswith(" unreachable")
     assert rows[4].startswith(f"{cut.id} ")  # says more about it
 
 

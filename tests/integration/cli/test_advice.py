@@ -13,6 +13,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -47,14 +48,14 @@ SOURCES = """
     engine/roles/leadership/consent.py engine/roles/leadership/upgrades.py bootstrap.py folder.py
     engine/roles/leadership/sql_coordinator.py engine/roles/leadership/result_comparison.py
     engine/fsm/replay_check.py hosting/inspection.py hosting/peer_checks.py
-    service/folder_check.py service/operations.py:advise_on_socket
+    service/folder_check.py service/operations.py:diagnose_socket
     service/operations.py:_advise_on_folder service/peer_probe.py shared/inspection.py
+    util/network_errors.py
 """
 NEVER_PRINTED = Counter(
     {
         "time_write: doctor": 1,  # doctor ignores this error
-        "_apply_probe_results: recover": 1,  # the text is searched for
-        "advise_on_socket: serve": 1,  # the client's advice, which is cut off
+        "diagnose_socket: serve": 1,  # the client's advice, which is cut off
     }
 )
 FOLLOWED = Counter()
@@ -149,7 +150,10 @@ class Message:
 
 def message(hosts, host, words, command="raft doctor"):
     """Repeat a command until a line of its output has `words`, and return it with its steps."""
-    lines = re.sub(r"\n  \d+\. ", " ", hosts.read(host, words, command)).splitlines()
+    output = hosts.read(host, words, command)
+    # The steps follow the last line of a finding's summary.
+    output = re.sub(r"(.+\n)+  1\. ", lambda found: found[0][:-5].replace("\n", " "), output)
+    lines = re.sub(r"\n  \d+\. ", " ", output).splitlines()
     return Message(hosts, host, next(line for line in lines if words in line))
 
 
@@ -270,7 +274,7 @@ def test_a_removed_server_is_added_again(hosts):
     hosts.assert_healthy()
 
 
-@follows(__init__="add", _servers_never_added="add")
+@follows(__init__="add", servers_never_added="add")
 def test_new_servers_in_members_are_added(hosts):
     hosts.form(1)
     hosts.members["n2"] = free_address()
@@ -286,7 +290,7 @@ def test_new_servers_in_members_are_added(hosts):
     hosts.assert_healthy()
 
 
-@follows(_servers_never_removed="remove")
+@follows(servers_never_removed="remove")
 def test_a_server_that_has_left_members_is_removed(hosts):
     hosts.form()
     hosts.stop("n1", "n2", "n3")
@@ -369,7 +373,7 @@ def move(hosts, name):
     hosts.start(name)
 
 
-@follows(_address_problems="move")
+@follows(address_problems="move")
 def test_a_server_with_a_new_address_is_moved(hosts):
     hosts.form()
     move(hosts, "n3")
@@ -390,7 +394,7 @@ def test_a_sole_voter_is_moved_on_its_own_host(hosts):
     hosts.succeed("n1", "raft doctor")
 
 
-@follows(_advise_on_peer="move")
+@follows(advise_on_peer="move")
 def test_the_leader_finds_the_new_address_in_members(hosts):
     hosts.form()
     hosts.stop("n1", "n2", "n3")
@@ -419,7 +423,7 @@ def test_a_server_that_its_leader_does_not_reach_is_moved(hosts):
     hosts.assert_healthy()
 
 
-@follows(_election_problems="move")
+@follows(election_problems="move")
 def test_servers_that_have_all_moved_go_back_and_move_one_by_one(hosts):
     hosts.form()
     hosts.stop("n1", "n2", "n3")
@@ -443,7 +447,7 @@ def test_servers_that_have_all_moved_go_back_and_move_one_by_one(hosts):
 # ---- servers that are down or differ ----
 
 
-@follows(_ADVICE="doctor", advise_on_socket="serve", _advise_on_folder="inspect")
+@follows(_ADVICE="doctor", diagnose_socket="serve", _advise_on_folder="inspect")
 def test_a_stopped_server_is_found_inspected_and_started(hosts):
     # The advice is for host names, and only `localhost` in lower case is known to be none.
     hosts.members = {f"n{i}": free_address().replace("127.0.0.1", "LOCALHOST") for i in (1, 2, 3)}
@@ -459,6 +463,47 @@ def test_a_stopped_server_is_found_inspected_and_started(hosts):
         hosts.succeed("n3", "raft status")
         hosts.succeed("n1", "raft doctor")
     hosts.start("n3")
+
+    hosts.assert_healthy()
+
+
+@follows(_unreachable_leader="transfer")
+def test_a_leader_that_nobody_can_call_hands_over(hosts, monkeypatch):
+    hosts.form()
+    leader, (follower, _) = hosts.leader(), hosts.followers()
+    transport = hosts.nodes[follower]._core.transport
+
+    def call(server_id, *arguments, real=transport._call):
+        if server_id == leader:
+            raise PeerUnreachableError("the port is closed")
+        return real(server_id, *arguments)
+
+    with monkeypatch.context() as firewall:
+        firewall.setattr(transport, "_call", call)
+        message(hosts, follower, "Commands and reads fail").run("transfer")
+        hosts.succeed(follower, "raft ping")
+
+    hosts.assert_healthy()
+
+
+@follows(diagnose_socket="doctor")
+def test_the_other_hosts_name_the_cause_when_the_leader_has_no_descriptors(hosts, monkeypatch):
+    hosts.form()
+    leader, (follower, _) = hosts.leader(), hosts.followers()
+    endpoint = Path(hosts.socket(leader).removeprefix("unix://"))
+
+    with monkeypatch.context() as leak, socket.socket(socket.AF_UNIX) as deaf:
+        leak.setattr(
+            "raft.engine.diagnostics.monitor._lacks_descriptors",
+            lambda: leader in threading.current_thread().name,
+        )
+        leak.setattr(hosts.nodes[leader]._core, "admin_request_handler", None)
+        working = endpoint.rename("working.sock")
+        deaf.bind(str(endpoint))
+        deaf.listen()
+        advice = message(hosts, leader, "on another host")
+        advice.ask("doctor", f"{leader}: This process has no file descriptors", host=follower)
+        working.replace(endpoint)
 
     hosts.assert_healthy()
 
@@ -530,7 +575,7 @@ def test_a_leader_that_commits_nothing_points_to_the_disks_of_the_others(hosts, 
 # ---- lost disks ----
 
 
-@follows(_peer_problems="remove add", _ignored_vote="doctor")
+@follows(peer_problems="remove add", _ignored_vote="doctor")
 def test_a_wiped_voter_that_does_not_ask_for_its_vote_is_rebuilt(hosts, monkeypatch):
     monkeypatch.setattr("raft.engine.receivers.append_entries.wants_vote", lambda _: False)
     hosts.form()
@@ -700,7 +745,7 @@ def rebuild_from(hosts, steps, *others):
         steps.run("add", position=position)
 
 
-@follows(_election_problems="recover", _next_steps="add")
+@follows(election_problems="recover", _next_steps="add")
 @pytest.mark.parametrize("are_others_running", [False, True])
 def test_the_last_server_with_data_is_recovered(hosts, are_others_running):
     hosts.form()

@@ -115,7 +115,7 @@ def test_doctor_names_a_schedule_without_a_worker_until_it_is_removed(worker, sh
 def test_doctor_names_an_overdue_schedule_whose_function_has_workers(worker, shared):
     (finding,) = diagnose_functions(shared._parts, time.time() + 400 * 86400)
 
-    assert f"It was due at {NEXT_YEAR}-01-01 00:00:00 JST" in finding
+    assert f"It was due at {NEXT_YEAR}-01-01 00:00:00 JST" in finding.summary
 
 
 @pytest.mark.slow

@@ -158,7 +158,7 @@ def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
 
     assert status == EXIT_NO_LEADER
     assert said.startswith("The cluster is down, as seen from this host")
-    assert "no command works on this host.\n\nn1 got 1 of 3 votes" in said
+    assert "no command works on this host.\nn1 got 1 of 3 votes" in said
     assert said.count("Nothing listens there: start its service.") == 2
 
 
@@ -341,11 +341,11 @@ def test_nodes_that_contradict_each_other() -> None:
     (clusters,) = compare([view("n1"), view("n2", cluster="d")])
     (timeouts,) = compare([view("n1", timeouts=(1.0, 1.0)), view("n2", timeouts=(0.2, 0.5))])
 
-    assert split.startswith("n2 and n1 both claim to lead. n1 has the later term.")
-    assert link.startswith("n2 runs, but n1 does not reach it at n2:1.")
-    assert clock.startswith("The clock of n1 is 60 s ahead of that of n2.")
-    assert clusters.startswith("n1 and n2 belong to different clusters.")
-    assert "differ (n1: 1 and 1 s; n2: 0.2 and 0.5 s)" in timeouts
+    assert split.summary.startswith("n2 and n1 both claim to lead. n1 has the later term.")
+    assert link.summary.startswith("n2 runs, but n1 does not reach it at n2:1.")
+    assert clock.summary.startswith("The clock of n1 is 60 s ahead of that of n2.")
+    assert clusters.summary.startswith("n1 and n2 belong to different clusters.")
+    assert "differ (n1: 1 and 1 s; n2: 0.2 and 0.5 s)" in timeouts.summary
 
 
 def test_the_sockets_may_stand_before_the_command(

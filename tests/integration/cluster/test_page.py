@@ -144,7 +144,7 @@ def test_the_page_shows_the_application_and_the_commands_that_raised(visitor, cl
     page = " ".join(re.sub("<.*?>", " ", visitor.get("/").text).split())
 
     assert re.search(r"State machine RecordingFSM Commands a second \d\.\d ", page)
-    assert f"Log index KeyError {failed.index()} Servers" in page
+    assert f"Log index see raft log {failed.index()} KeyError {failed.index()} " in page
     assert "a secret" not in page
 
 

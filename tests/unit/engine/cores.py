@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from raft.engine.core import Core
+from raft.engine.diagnostics.explain import find_problems, local_findings
+from raft.engine.diagnostics.peers import join_findings
 from raft.testing.script import ScriptedNode, servers
 from raft.types import Configuration, Peer, RaftState, ServerSuffrage
+from raft.util.findings import problem_texts
 from tests.unit.fake_leadership import FakeLeadership
 
 
@@ -27,3 +30,13 @@ def leader_with(**peers: dict[str, object]) -> Core:
     )
     core.leadership = FakeLeadership(changed)
     return core
+
+
+def explain(core: Core) -> list[str]:
+    """Return what `Raft.explain` would."""
+    return problem_texts(find_problems(core))
+
+
+def describe_local_problems(core: Core) -> str:
+    """Return the text that the server would put into its header."""
+    return join_findings(local_findings(core))

@@ -35,7 +35,7 @@ class Server(SoleServer):
     def deploy(self, source, release="", *commands, **options):
         """Run the code once, and return the node's findings and forecasts."""
         found = self.run(*commands, fsm=self.machine(source), release=release, **options)
-        return found + "".join(forecasts(self.core))
+        return found + "".join(map(str, forecasts(self.core)))
 
 
 @pytest.fixture

@@ -41,4 +41,11 @@ def test_the_last_ten_failures_are_kept_newest_first():
     for index in range(1, 13):
         stats.record([Log(index, 1), COMMAND], [Raised(KeyError()), ValueError()], 100.0)
 
-    assert stats.recent_failures() == [(index, "KeyError") for index in range(12, 2, -1)]
+    assert stats.recent_failures() == [(index, "KeyError", "") for index in range(12, 2, -1)]
+
+
+def test_a_failed_command_of_a_dataclass_is_kept_with_its_name_but_not_its_arguments():
+    stats = CommandStats(RecordingFSM())
+    stats.record([Log(1, 1, data=b'@sell {"card": 1}')], [Raised(KeyError())], 100.0)
+
+    assert stats.recent_failures() == [(1, "KeyError", "sell")]

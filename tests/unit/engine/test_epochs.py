@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.diagnostics.explain import describe_local_problems
 from raft.engine.disk_loss.incarnations import EPOCHS_KEY
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.roles.candidate import Candidate
@@ -12,6 +11,7 @@ from raft.engine.roles.follower import Follower
 from raft.messages import AppendEntriesRequest, Note, RequestPreVoteResponse, RequestVoteResponse
 from raft.testing.script import DEADLINE, Asked, ScriptedNode, entries, header
 from raft.types import RaftState
+from tests.unit.engine.cores import describe_local_problems
 from tests.unit.roles.fixtures import LeaderHarness
 from tests.votes import pre_vote, vote
 

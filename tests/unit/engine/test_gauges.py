@@ -18,7 +18,9 @@ class GaugesHarness:
         self.core, self.runtime = self.node.core, self.node.runtime
         for name, method in methods.items():
             setattr(self.node.store, name, method)
-        self.core.threads.spawn("metrics", Gauges(self.core, self.core.metrics, period).run)
+        gauges = Gauges(self.core, self.core.metrics, period)
+        self.core.threads.spawn("metrics", gauges.run)
+        self.core.threads.spawn("metrics-store", gauges.run_for_store)
 
     def gauges(self):
         return {name: value for i in self.sink.intervals() for (name, _), value in i.gauges.items()}
@@ -163,3 +165,16 @@ def test_role_and_whether_a_leader_is_known_are_seen():
 
     assert harness.gauges()["raft.leaderKnown"] == 1
     assert collect_stats(harness.core)["leader_seconds"] == "10"
+
+
+def test_a_stalled_store_does_not_freeze_the_verdict():
+    harness = GaugesHarness(stats=lambda: harness.runtime.event().wait())
+    harness.core.state.set_leader("n2", "n2:1")
+    harness.core.replication_lag.observe(1)
+    harness.runtime.advance(10)
+    assert (harness.gauges()["raft.ready"], harness.gauges()["raft.faults"]) == (1, 0)
+
+    harness.core.disk._operation_started_at = harness.runtime.monotonic()
+    harness.runtime.advance(20)
+
+    assert (harness.gauges()["raft.ready"], harness.gauges()["raft.faults"]) == (0, 1)

@@ -4,13 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.diagnostics.explain import describe_local_problems, explain
+from raft.compat.findings import parse_report
+from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.growth import forecasts
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.fsm.timings import Timings
 from raft.messages import RPCHeader
 from raft.service.findings import merge_findings
-from tests.unit.engine.cores import leader_with
+from tests.unit.engine.cores import describe_local_problems, explain, leader_with
 
 
 @pytest.mark.parametrize(
@@ -52,7 +53,7 @@ def test_a_forecast_names_the_method_and_is_no_problem(seconds, release, expecte
     core.fsm.timings.seconds |= seconds
     core.features.release.own, core.config.heartbeat_timeout = release, 1.0
 
-    assert all(words in text for words, text in zip(expected, forecasts(core), strict=True))
+    assert all(words in str(text) for words, text in zip(expected, forecasts(core), strict=True))
     assert explain(core) == []
 
 
@@ -63,7 +64,9 @@ def test_the_leader_has_the_forecasts_of_its_peers_apart_from_their_problems():
         replace(peer.header, id="n2", troubles=describe_local_problems(peer))
     ]
 
-    assert assess_health(core)["forecasts"] == [("n2", *forecasts(peer))]
+    assert assess_health(core, find_problems(core))["forecasts"] == [
+        ("n2", *map(str, forecasts(peer)))
+    ]
     assert explain(core) == [f"n2 says: {explain(peer)[0]}".replace("  ", " ")]
 
 
@@ -78,16 +81,18 @@ def test_a_stall_is_blamed_only_on_a_method_that_ran_for_most_of_it():
     assert (timings.blame(1.5), timings.blame(60.0)) == ("digest", "")
 
 
-def test_each_finding_appears_once_with_its_servers_and_steps():
+def test_each_text_of_an_older_node_appears_once_with_its_servers_and_steps():
     reports = [
         ("n1", "This server is stuck for 6 s. Check it. If not, wait. That helps."),
         ("n1", "n2 says: This server is stuck for 7 s.  Entry 7 is lost."),
         ("n1", "n10 is missing, it says: no. Start it."),
     ]
 
-    found = merge_findings(reports, ["n1", "n2", "n10"])
+    found = merge_findings(
+        [i for each in reports for i in parse_report(*each, ["n1", "n2", "n10"])]
+    )
 
-    assert [(each.heading(), each.servers, each.steps) for each in found] == [
+    assert [(*each.lines, each.servers, each.steps) for each in found] == [
         (
             "n1, n2: This server is stuck for 6 s.",
             ["n1", "n2"],
@@ -99,6 +104,6 @@ def test_each_finding_appears_once_with_its_servers_and_steps():
 
 
 def test_the_text_of_an_exception_is_not_split_into_steps():
-    (found,) = merge_findings([("n1", "It raised TypeError('No. Use a list'). Fix it.")], ["n1"])
+    (found,) = parse_report("n1", "It raised TypeError('No. Use a list'). Fix it.", ["n1"])
 
     assert found.steps == ["Fix it."]

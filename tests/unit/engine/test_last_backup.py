@@ -2,8 +2,9 @@
 
 import pytest
 
-from raft.engine.diagnostics.explain import BACKUP_OVERDUE, explain
+from raft.compat.texts import BACKUP_OVERDUE
 from raft.testing.script import ScriptedNode
+from tests.unit.engine.cores import explain
 
 
 def hear_of_backups(node, *ages):

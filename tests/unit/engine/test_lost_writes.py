@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from raft.codec import MAX_TERM_RANGES, decode_message, encode_message, unpack_term_ranges
-from raft.engine.diagnostics.explain import describe_local_problems, explain
 from raft.engine.disk_loss.commit_history import Conflict, find_conflict, merge
 from raft.engine.disk_loss.incarnations import INCARNATION_KEY
 from raft.engine.roles.follower import Follower
@@ -18,6 +17,7 @@ from raft.testing.determinism import persisted
 from raft.testing.fsm import RecordedSnapshot
 from raft.testing.script import Asked, ScriptedNode, entries, header, servers
 from raft.types import EntryID, Log
+from tests.unit.engine.cores import describe_local_problems, explain
 
 CONTENT = persisted(RecordedSnapshot(entries(2, terms=(1, 1))))
 # The committed entries of a leader that has entries 1 to 3 of `old_leader`, and lacks the others.

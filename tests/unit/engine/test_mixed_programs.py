@@ -2,14 +2,13 @@
 
 import pytest
 
-from raft.engine.diagnostics.explain import explain
 from raft.engine.fsm.versions import Versions, VersionTracker
 from raft.messages import ForwardRequest, ForwardResponse
 from raft.sessions import ExactlyOnce
 from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, header
-from tests.unit.engine.cores import leader_with
+from tests.unit.engine.cores import explain, leader_with
 from tests.unit.engine.transports import Capable
 from tests.unit.roles.mixed_versions import program
 

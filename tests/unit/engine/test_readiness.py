@@ -6,12 +6,13 @@ from operator import attrgetter
 import pytest
 
 from raft.encoding import sql_control
-from raft.engine.diagnostics.explain import explain, is_ready, update_advertised_health
+from raft.engine.diagnostics.explain import is_ready, update_advertised_health
 from raft.engine.fsm.releases import OtherReleaseError, Report
 from raft.engine.fsm.versions import Versions
 from raft.errors import TooOldError
 from raft.testing.script import ScriptedNode, header
-from tests.unit.engine.cores import leader_with
+from raft.util.findings import Finding, Kind
+from tests.unit.engine.cores import explain, leader_with
 from tests.unit.fake_node import Fake
 
 STANDBY = {"fsm.restores.failure": OtherReleaseError("other code"), "standby_check.objection": ""}
@@ -150,7 +151,8 @@ def test_a_server_that_should_not_lead_tells_the_leader(facts):
     ],
 )
 def test_the_finding_of_each_component_reaches_the_operator(path):
-    (finding,) = explain(given(leader_with(), {path: "the cause"}))
+    cause = Finding(Kind.OTHER, "the cause") if path.endswith("finding") else "the cause"
+    (finding,) = explain(given(leader_with(), {path: cause}))
     assert "the cause" in finding
 
 

@@ -44,7 +44,7 @@ def run_until_crash(fsm, path, batches):
     for batch in batches:
         machine.apply([Log(index, 1, LogType.COMMAND, b"tea") for index in batch])
     record.close()
-    return replay.describe()
+    return str(replay.describe() or "")
 
 
 @pytest.mark.parametrize("batches", [[[1, 2], [3]], [[1], [2, 3]], [[1, 2, 3]]])

@@ -2,10 +2,11 @@
 
 import pytest
 
-from raft.engine.diagnostics.explain import explain, is_ready
+from raft.engine.diagnostics.explain import is_ready
 from raft.messages import AppendEntriesRequest, Note
 from raft.testing.script import ScriptedNode, header
 from raft.types import Log, LogType
+from tests.unit.engine.cores import explain
 
 
 def send(node, count, leader_commit):

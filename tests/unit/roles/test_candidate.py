@@ -14,12 +14,14 @@ from raft.messages import (
     RequestVoteRequest,
     RequestVoteResponse,
 )
+from raft.metrics import InmemSink
 from raft.testing.script import (
     DEADLINE,
     Asked,
     Pause,
     ScriptedNode,
     ScriptedTransport,
+    entries,
     header,
     servers,
 )
@@ -275,6 +277,23 @@ def test_a_transfer_skips_the_pre_vote_and_says_so():
     node.runtime.run()
 
     assert [r.leadership_transfer for _, r in requests(node, RequestVoteRequest)] == [True, True]
+
+
+@pytest.mark.parametrize("is_transfer", [False, True])
+def test_a_handover_counts_as_no_unplanned_election(is_transfer):
+    sink = InmemSink()
+    node = ScriptedNode(
+        log=entries(2, terms=(1, 1)),
+        hard_state=HardState(TERM),
+        config={"metrics": sink, "pre_vote_disabled": True},
+    )
+    node.core.elections.transfer_candidacy = is_transfer
+
+    node.play(Candidate, answers(node, n2=True))
+
+    counted = {name for each in sink.intervals() for name, _ in each.counters}
+    assert node.core.state.role is RaftState.LEADER
+    assert ("raft.unplannedElections" in counted) is not is_transfer
 
 
 def test_the_privilege_of_a_transfer_lasts_one_round():

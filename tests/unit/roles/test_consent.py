@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from raft.codec import decode_message, dumps, encode_message, loads
-from raft.engine.diagnostics.explain import explain
 from raft.engine.fsm.versions import Versions, parse_version_entry
 from raft.engine.membership.configurations import ChangeKind
 from raft.engine.membership.feature_records import (
@@ -26,6 +25,7 @@ from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import Asked, ScriptedNode, entries, servers
+from tests.unit.engine.cores import explain
 from tests.unit.roles.mixed_versions import (
     FIVE,
     FUNCTIONS,

@@ -96,7 +96,7 @@ def test_the_first_release_opens_once_behind_a_fence_for_older_versions():
 def test_the_first_release_waits_for_every_voter_and_holds_no_command(third):
     cluster = Cluster(PENDING, PENDING, third, label="")
     assert cluster.tick() == []
-    assert "Start n3 with RAFT_RELEASE=old" in cluster.release_finding
+    assert "Start n3 with RAFT_RELEASE=old" in str(cluster.release_finding)
     assert not cluster.policy.delays_commands()
 
 
@@ -107,7 +107,7 @@ def test_a_new_cluster_needs_only_a_majority_for_its_first_release(second, opens
 
 def test_a_leader_without_a_name_opens_nothing():
     cluster = Cluster(Report(), PENDING, PENDING, label="")
-    assert (cluster.tick(), cluster.release_finding) == ([], "")
+    assert (cluster.tick(), cluster.release_finding) == ([], None)
 
 
 @pytest.mark.parametrize(("neutral", "entries"), [("110", [""]), ("100", []), ("011", [])])
@@ -125,13 +125,13 @@ def test_only_a_neutral_leader_of_a_neutral_majority_ends_releases_without_a_sea
 def test_a_release_stays_open_until_a_majority_can_serve_with_another(third):
     cluster = Cluster(OLD, NEW, third)
     assert cluster.tick() == []
-    assert "n2 stands by with release new" in cluster.release_finding
-    assert "n3 stands by with release new" not in cluster.release_finding
+    assert "n2 stands by with release new" in str(cluster.release_finding)
+    assert "n3 stands by with release new" not in str(cluster.release_finding)
 
 
 def test_a_server_that_catches_up_with_the_open_release_is_no_deployment():
     cluster = Cluster(OLD, OLD, Report("old", "standby"))
-    assert (cluster.tick(), cluster.release_finding, cluster.others.kicks) == ([], "", 0)
+    assert (cluster.tick(), cluster.release_finding, cluster.others.kicks) == ([], None, 0)
 
 
 def test_a_wiped_voter_is_no_part_of_a_majority():
@@ -236,7 +236,7 @@ def test_a_member_is_refused_if_it_would_wait_in_vain_for_its_own_result(label, 
 def test_leadership_stays_until_a_majority_has_restored_this_seal(switching, third):
     assert switching.tick(n2=ready("new"), n3=third) == []
     assert switching.transfers.asked == []
-    assert "for n3 to restore" in switching.release_finding
+    assert "for n3 to restore" in str(switching.release_finding)
 
 
 def test_a_server_that_was_ready_and_fell_silent_is_not_counted_as_ready(switching):
@@ -250,7 +250,7 @@ def test_ready_servers_are_asked_to_lead_by_priority_and_once_per_election_timeo
     for _ in range(3):
         assert switching.tick(0.1, n2=ready("new"), n3=ready("new")) == []
     assert switching.transfers.asked == ["n3", "n2"]
-    assert "for a new leader" in switching.release_finding
+    assert "for a new leader" in str(switching.release_finding)
     switching.tick(1)
     assert switching.transfers.asked == ["n3", "n2", "n3"]
 
@@ -277,7 +277,7 @@ def test_a_report_of_an_earlier_seal_reopens_nothing():
     stale = ready("new", sealed="older", progress=3)
     cluster = Cluster(ready("older"), stale, SILENT, label=SEALED)
     assert cluster.tick() == []
-    assert cluster.release_finding.endswith("on 2 voters.")
+    assert str(cluster.release_finding).endswith("on 2 voters.")
 
 
 def test_code_without_a_name_is_not_taken_for_an_unknown_sealed_release():
@@ -313,7 +313,7 @@ def test_a_stalled_switch_is_undone_and_later_retried_with_twice_the_time(switch
     assert switching.tick() == ["old"]
     switching.apply_all()
     assert switching.tick(4 * STALL - 1) == []
-    assert "made no progress" in switching.release_finding
+    assert "made no progress" in str(switching.release_finding)
 
     assert switching.tick(2) == [SEAL]
     switching.apply_all()
@@ -342,7 +342,7 @@ def test_a_failed_snapshot_undoes_a_switch_that_still_needs_it(switching, since)
     if since == "restored":
         switching.hear(n2=ready("new"), n3=ready("new"))
     assert switching.tick() + switching.tick() == ["old"] * (since == "nothing")
-    assert ("for n1 to save" in switching.release_finding) == (since == "retrying")
+    assert ("for n1 to save" in str(switching.release_finding)) == (since == "retrying")
 
 
 def test_a_failed_switch_does_not_delay_the_release_that_fixes_it(switching):
@@ -350,7 +350,7 @@ def test_a_failed_switch_does_not_delay_the_release_that_fixes_it(switching):
     assert switching.tick() + switching.tick() == ["old"]
     switching.apply_all()
     switching.tick(n2=OLD, n3=OLD)
-    assert switching.release_finding == ""
+    assert switching.release_finding is None
     assert switching.tick(n2=Report("fix", "standby"), n3=Report("fix", "standby")) == [SEAL]
 
 

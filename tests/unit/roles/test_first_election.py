@@ -2,7 +2,6 @@
 
 import pytest
 
-from raft.engine.diagnostics.explain import explain
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.errors import ClusterMismatchError, PeerUnreachableError, RemoteError
@@ -14,6 +13,7 @@ from raft.messages import (
 )
 from raft.testing.script import DEADLINE, ScriptedNode, entries, header, servers
 from raft.types import RaftState
+from tests.unit.engine.cores import explain
 from tests.unit.engine.stopped_server import Site
 from tests.unit.roles.elections import answers, requests
 

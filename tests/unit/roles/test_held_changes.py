@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.diagnostics.explain import explain
 from raft.errors import (
     CatchUpError,
     ConfigurationChangedError,
@@ -18,6 +17,7 @@ from raft.errors import (
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse, RequestPreVoteResponse
 from raft.testing.script import header, servers
 from raft.types import ChangeKind, ServerSuffrage
+from tests.unit.engine.cores import explain
 from tests.unit.roles.fixtures import TERM, THREE, LeaderHarness
 
 ADD, ADD_NONVOTER = ChangeKind.ADD_VOTER, ChangeKind.ADD_NONVOTER

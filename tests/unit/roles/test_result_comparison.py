@@ -70,7 +70,7 @@ class Cluster(FakeCore):
 
 def test_equal_results_cost_no_entry():
     cluster = Cluster(result=None)
-    assert (cluster.run(3), cluster.result_finding, cluster.events) == ([], "", [])
+    assert (cluster.run(3), cluster.result_finding, cluster.events) == ([], None, [])
     assert cluster.comparison.deadline == float("inf")
 
 
@@ -78,9 +78,9 @@ def test_equal_results_cost_no_entry():
 def test_a_server_with_another_result_and_no_equal_state_is_reported_once(state):
     cluster = Cluster(state)
     assert cluster.run() == [CHECK, VERDICT]
-    assert "Entry 5 had one result on n1 and n2, another on n3, so" in cluster.result_finding
-    assert "before-switch" not in cluster.result_finding
-    assert (cluster.disputing_servers, cluster.events) == (
+    assert "Entry 5 had one result on n1 and n2, another on n3, so" in str(cluster.result_finding)
+    assert "before-switch" not in str(cluster.result_finding)
+    assert (tuple(cluster.result_finding.servers), cluster.events) == (
         ("n3",),
         [ReplicaDivergedObservation("n3", 5)],
     )
@@ -88,7 +88,7 @@ def test_a_server_with_another_result_and_no_equal_state_is_reported_once(state)
 
 def test_another_result_from_an_equal_state_is_judged_harmless_once():
     cluster = Cluster(SAME)
-    assert (cluster.run(10), cluster.result_finding) == ([CHECK, VERDICT], "")
+    assert (cluster.run(10), cluster.result_finding) == ([CHECK, VERDICT], None)
     assert cluster.third.checks.record.findings.results_vary
 
 
@@ -99,7 +99,7 @@ def test_a_harmless_difference_does_not_hide_a_later_one():
     cluster.third.results[index] = "odd"
     cluster.third.set_state(OTHER)
     cluster.run(3)
-    assert f"Entry {index} " in cluster.result_finding
+    assert f"Entry {index} " in str(cluster.result_finding)
 
 
 def test_a_server_that_was_too_busy_to_hash_is_asked_again():
@@ -108,7 +108,7 @@ def test_a_server_that_was_too_busy_to_hash_is_asked_again():
     assert not cluster.result_finding
     cluster.third.set_state(OTHER)
     cluster.run(5)
-    assert "Entry 5" in cluster.result_finding
+    assert "Entry 5" in str(cluster.result_finding)
 
 
 def test_nothing_is_appended_while_the_gate_is_closed():
@@ -149,7 +149,7 @@ def test_the_next_leader_has_the_finding_without_a_check():
     cluster.run()
     cluster.elect()
     cluster.run(is_refused=True)
-    assert "Entry 5" in cluster.result_finding
+    assert "Entry 5" in str(cluster.result_finding)
 
 
 @pytest.mark.parametrize("release", ["", "old"])
@@ -163,15 +163,17 @@ def test_a_repair_ends_a_finding_unless_a_switch_may_have_caused_it(release, rep
     else:
         cluster.third.set_state(SAME)
     cluster.run(5)
-    assert cluster.disputing_servers == (("n3",) if release else ())
-    assert ("disputed-5.raft" in cluster.result_finding) == bool(release)
+    assert (cluster.result_finding and cluster.result_finding.servers) == (
+        ["n3"] if release else None
+    )
+    assert ("disputed-5.raft" in str(cluster.result_finding)) == bool(release)
 
 
 def test_an_operator_ends_a_finding_for_good():
     cluster = Cluster(release="old")
     cluster.run()
     cluster.dispatch(Apply(LogType.BARRIER, b"", ACCEPT))
-    assert (cluster.run(5), cluster.result_finding) == ([], "")
+    assert (cluster.run(5), cluster.result_finding) == ([], None)
 
 
 def test_the_last_entry_that_was_judged_harmless_is_not_disputed_later():
@@ -183,7 +185,7 @@ def test_the_last_entry_that_was_judged_harmless_is_not_disputed_later():
     cluster.third.results[index] = "odd"
     cluster.third.set_state(OTHER)
     cluster.run(3)
-    assert f"Entry {index} " in cluster.result_finding
+    assert f"Entry {index} " in str(cluster.result_finding)
 
 
 def test_a_server_that_has_missed_the_check_still_stores_the_verdict():
@@ -202,4 +204,4 @@ def test_a_server_that_returns_is_checked_without_the_long_pause():
     cluster.run(20)
     cluster.third.set_state(SAME)
     cluster.others.down.clear()
-    assert (cluster.run(3), cluster.result_finding) == ([CHECK, VERDICT], "")
+    assert (cluster.run(3), cluster.result_finding) == ([CHECK, VERDICT], None)

@@ -37,7 +37,7 @@ class Paused(FakeCore):
 
 def test_a_running_server_that_counts_alike_gets_a_grace_period():
     led = Paused(RUNNING)
-    assert (led.decide(GRACE - 1), led.aborts.finding) == ([], "")
+    assert (led.decide(GRACE - 1), led.aborts.finding) == ([], None)
     assert led.decide(2) == [ABORT]
 
 
@@ -49,7 +49,7 @@ def test_an_absent_server_that_counts_alike_is_not_awaited():
 def test_a_server_with_another_sqlite_is_awaited_and_named(is_down):
     led = Paused(UNLIKE, is_down=is_down)
     assert led.decide() == []
-    assert "waits for n3" in led.aborts.finding
+    assert "waits for n3" in str(led.aborts.finding)
     assert led.control.find_absent(COMMAND) == ["n3"] * is_down
 
 

@@ -124,7 +124,7 @@ def test_a_voter_that_vanishes_ends_the_rehearsal_only_until_it_returns(rehearsi
 def test_the_leader_says_when_it_retries_a_failed_migration(rehearsing):
     rehearsing.restart(upgraded("n3", 1, rehearsed=rehearsing.index, verdict=FAILED))
     (finding,) = rehearsing.core.sql_findings
-    assert re.search(r"version 1 failed on n3\. .* again in \d+ s", finding)
+    assert re.search(r"version 1 failed on n3\. .* again in \d+ s", str(finding))
 
 
 def test_a_held_command_waits_through_a_transfer_that_refuses_new_ones(rehearsing):

@@ -11,6 +11,7 @@ from raft.engine.fsm.versions import Versions, make_version_entry, parse_version
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership import sql_coordinator
 from raft.messages import RPCHeader
+from raft.util.findings import Finding, Kind
 from tests.unit.fake_node import Fake, FakeCore
 
 ALL, PASSED = ("n1", "n2", "n3"), 6
@@ -124,7 +125,7 @@ def test_a_migration_is_retried_when_the_server_at_fault_has_restarted_and_caugh
     led.rehearse("n1", "n2")
     led.rehearse("n3", verdict=verdict)
     assert led.tick() == led.tick() == []
-    assert text in led.sql_findings[0]
+    assert text in str(led.sql_findings[0])
     led.hear("n3", applied=10)
     assert led.tick() == []
     led.hear("n3")
@@ -157,7 +158,7 @@ def test_a_slow_voter_ends_a_rehearsal_and_gets_more_time_in_the_next():
         led.rehearse("n1", "n2")
         assert led.tick() == led.tick(3) == []
         assert led.policy.is_holding() == is_second
-        assert is_second or "too long on n3" in led.sql_findings[0]
+        assert is_second or "too long on n3" in str(led.sql_findings[0])
 
 
 def test_reads_of_a_new_database_wait_for_its_first_migration():
@@ -209,7 +210,7 @@ def test_commands_are_refused_with_the_cause_if_the_first_migration_fails(failur
     led = Database(is_new=True)
     led.tick()
     led.rehearse("n3", verdict=FAILED)
-    led.control.failure = failure
+    led.control.failure = Finding(Kind.MIGRATION_FAILED, failure) if failure else None
     led.tick()
     assert text in led.policy.refusal()
 

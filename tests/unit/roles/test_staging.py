@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from raft.cli import admin
+from raft.compat.texts import BARE_QUORUM
 from raft.encoding.sql_control import Action
-from raft.engine.diagnostics.explain import BARE_QUORUM, explain
 from raft.engine.diagnostics.stats import _describe_versions
 from raft.engine.fsm.versions import Versions
 from raft.errors import RaftError
@@ -15,6 +15,7 @@ from raft.service.dead_servers import _longest_unreachable
 from raft.sessions import ExactlyOnce
 from raft.testing.script import ScriptedNode, entries
 from raft.types import Configuration, Peer, Server, ServerSuffrage
+from tests.unit.engine.cores import explain
 from tests.unit.roles.fake_sql import Machine, appended, upgraded
 from tests.unit.roles.mixed_versions import (
     FUNCTIONS,
@@ -96,7 +97,7 @@ def test_an_abort_that_needs_all_voters_waits_for_a_staging_server():
 
 def test_the_first_release_waits_for_a_staging_server():
     led = lead(running("n2", "a", "pending"), program("n3"), config={"release": "a"})
-    assert "Start n3 with RAFT_RELEASE=a" in led.core.release_finding
+    assert "Start n3 with RAFT_RELEASE=a" in str(led.core.release_finding)
 
     restart(led, running("n3", "a", "pending"))
     assert led.core.features.release.label == "a"

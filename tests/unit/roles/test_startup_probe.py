@@ -2,12 +2,12 @@
 
 import pytest
 
-from raft.engine.diagnostics.explain import explain
 from raft.engine.roles.candidate import Candidate
 from raft.errors import ClusterMismatchError, PeerUnreachableError
 from raft.messages import RequestPreVoteResponse
 from raft.testing.script import ScriptedNode, header, servers
 from raft.types import RaftState
+from tests.unit.engine.cores import explain
 
 OFF = PeerUnreachableError("Connection refused")
 

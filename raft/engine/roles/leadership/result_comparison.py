@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable
 from itertools import combinations
 
@@ -17,6 +16,7 @@ from raft.engine.inbox_messages import Apply
 from raft.metrics import count
 from raft.observer import ReplicaDivergedObservation
 from raft.types import NO_INDEX, LogType, ServerID
+from raft.util.findings import Finding, Kind
 
 _INTERVAL = 0.25  # minimum seconds between looks at the reports
 _POLL_INTERVAL, _POLL_SECONDS = 0.05, 1.0  # a barrier's answers are awaited more eagerly
@@ -40,7 +40,7 @@ class ResultComparison:
         self._pause = _MIN_PAUSE
         self._agreeing: Reports = {}  # each peer's latest report that showed no difference
         self._situation: object = None
-        core.result_finding, core.disputing_servers = "", ()
+        core.result_finding = None
 
     def on_tick(self, now: float, *, is_refused: bool) -> None:
         """Look at the latest report of each server, and append a barrier if one is due."""
@@ -126,10 +126,7 @@ class ResultComparison:
 
     def _publish(self, entry: int, marks: dict[ServerID, int]) -> None:
         core = self._core
-        finding = _describe(entry, marks, core.features.release.is_used) if entry else ""
-        counts = Counter(marks.values())
-        odd = [i for i, mark in marks.items() if 2 * counts[mark] <= len(marks)]
-        core.disputing_servers = tuple(odd or marks)
+        finding = _describe(entry, marks, core.features.release.is_used) if entry else None
         before, core.result_finding = core.result_finding, finding
         if entry and core.result_finding != before:
             core.logger.error("%s", core.result_finding)
@@ -147,7 +144,7 @@ def _find_dispute(reports: Reports, *, is_lasting: bool) -> tuple[int, dict[Serv
     return NO_INDEX, {}
 
 
-def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> str:
+def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> Finding:
     groups: dict[int, list[ServerID]] = {}
     for server_id in sorted(marks):
         groups.setdefault(marks[server_id], []).append(server_id)
@@ -155,14 +152,20 @@ def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> st
     if len(groups) == 1:
         servers += ", another elsewhere"
     after_switch = (
-        " If a deployment has come since, it has given all servers the state of one. Each host then"
+        "If a deployment has come since, it has given all servers the state of one. Each host then"
         f" has its own in before-switch/disputed-{entry}.raft, which lacks the later writes."
     )
-    return (
-        f"Entry {entry} had one result on {servers}, so their states seem to differ. Check"
-        " whether they run different code, or `apply` is not deterministic:"
-        f" `raft log {entry}` shows the command."
-        f" {REPAIR_ADVICE}{after_switch if uses_releases else ''} If only the results differ, as by"
-        " a host name, give the state machine a `digest` method. `raft accept-results` ends this"
-        " finding, and changes no state."
+    odd = [i for group in groups.values() if 2 * len(group) <= len(marks) for i in group]
+    return Finding(
+        Kind.DIVERGED,
+        f"Entry {entry} had one result on {servers}, so their states seem to differ.",
+        steps=[
+            "Check whether they run different code, or `apply` is not deterministic:"
+            f" `raft log {entry}` shows the command.",
+            *REPAIR_ADVICE,
+            *([after_switch] if uses_releases else []),
+            "If only the results differ, as by a host name, give the state machine a `digest`"
+            " method. `raft accept-results` ends this finding, and changes no state.",
+        ],
+        servers=sorted(odd or marks),
     )

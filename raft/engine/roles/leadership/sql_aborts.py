@@ -21,6 +21,7 @@ from raft.engine.roles.leadership.peers import Peers
 from raft.messages import RPCHeader
 from raft.runtime import Throttle
 from raft.types import NO_INDEX, Peer, ServerID
+from raft.util.findings import Finding, Kind
 
 _GRACE_TIMEOUTS = 5  # election timeouts for which a server that would count alike is awaited
 
@@ -36,14 +37,14 @@ class SQLAborts:
         self._decided = self._requested = self._awaited = NO_INDEX
         self._grace, self._grace_ends_at = _GRACE_TIMEOUTS * core.config.election_timeout, 0.0
         self._snapshot_throttle = Throttle(core.runtime, self._grace)
-        self.finding = ""
+        self.finding: Finding | None = None
         control.find_absent = self._find_absent
 
     def on_tick(self, rules: int) -> None:
         """Append the entry that is due under the `rules` at the end of the log."""
         core, own, headers = self._core, self._core.sql_report(), self._headers()
         reports = {p.id: Report.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
-        reports[core.local_id], self.finding = own, ""
+        reports[core.local_id], self.finding = own, None
         if rules < PAUSING_RULES:  # no server waits, so all voters must be stuck
             voters = set(intended_voters(core.membership.latest))
             stuck = {i for i, each in reports.items() if each.stuck == own.stuck > self._decided}
@@ -93,10 +94,15 @@ class SQLAborts:
         if not awaited:
             self._decide(Action.ABORT, index)
         elif is_late:
-            self.finding = (
+            self.finding = Finding(
+                Kind.STUCK,
                 f"Entry {index} has paused, and waits for {', '.join(awaited)}, which may have"
-                " completed and acknowledged it. Start any that is down. Otherwise `raft abort"
-                f" {index} --yes` rolls it back, even if it was acknowledged."
+                " completed and acknowledged it.",
+                steps=[
+                    f"Start any that is down. Otherwise `raft abort {index} --yes` rolls it back,"
+                    " even if it was acknowledged."
+                ],
+                servers=awaited,
             )
 
     def _must_wait(self, own: Report, peer: Peer, report: Report, is_late: bool) -> bool:

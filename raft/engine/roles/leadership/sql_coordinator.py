@@ -30,6 +30,7 @@ from raft.engine.roles.leadership.sql_aborts import SQLAborts
 from raft.messages import RPCHeader
 from raft.types import NO_INDEX, LogType, ServerID
 from raft.util.durations import format_duration
+from raft.util.findings import Finding, Kind
 
 _POLL_INTERVAL = 0.01  # seconds between checks while commands are held back
 # Once a majority has rehearsed, the others get this multiple of its time, plus a grace period.
@@ -100,7 +101,7 @@ class SQLCoordinator:
         """Return why the application's commands are refused, or ""."""
         if not self._is_new_cluster or self.is_holding():
             return ""
-        cause = self._control.failure or self._describe_postponement()
+        cause = self._control.failure or self._describe_postponement() or ""
         return (
             f"the database has no schema yet. {cause} Deploy a correction to all hosts at once,"
             " because none is ready before"
@@ -266,13 +267,13 @@ class SQLCoordinator:
         shortest = _MIN_RETRY_ELECTION_TIMEOUTS * core.config.election_timeout
         rehearsal.retry_at = now + max(shortest, delay)
 
-    def _describe_postponement(self) -> str:
+    def _describe_postponement(self) -> Finding | None:
         if (last := self._rehearsal) is None or last.retry_at is None:
-            return ""
+            return None
         text = f"The rehearsal of version {last.version} {last.problem}."
-        if (seconds := last.retry_at - self._core.runtime.monotonic()) <= 0:
-            return text
-        return (
-            f"{text} The leader tries again in {format_duration(seconds)}. To try now, run"
-            " `raft transfer`, or restart a lone server."
-        )
+        steps = []
+        if (seconds := last.retry_at - self._core.runtime.monotonic()) > 0:
+            text += f" The leader tries again in {format_duration(seconds)}."
+            steps = ["To try now, run `raft transfer`, or restart a lone server."]
+        cause = self._control.failure.summary if self._control.failure else ""
+        return Finding(Kind.MIGRATION_FAILED, text, steps, servers=[], cause=cause)

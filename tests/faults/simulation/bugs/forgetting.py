@@ -49,7 +49,7 @@ BUGS = (
         "only voter does not wait for who starts later",
         "after a power cut nobody listens yet, and that is taken for an answer",
         "VoteSender._run",
-        "replace(vote, members_index=None)",
+        "replace(vote, members_index=None, is_unreachable=is_unreachable(error))",
         "vote",
         caught_by="tests/unit/roles/test_startup_probe.py::test_it_does_not_lead_beside_a_cluster_that_starts_later_nor_after_a_restart",
     ),

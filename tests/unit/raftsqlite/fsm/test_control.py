@@ -140,7 +140,7 @@ def test_a_rehearsal_changes_nothing(machine):
 
 def test_a_failed_rehearsal_names_the_migration_and_its_error(machine):
     assert rehearse(machine, "select 1", "-- a comment\nselect\nmissing") == FAILED
-    assert machine.control.failure.startswith(
+    assert machine.control.failure.summary.startswith(
         "Migration 3 ('select missing') failed with OperationalError('no such column: missing')"
     )
     assert machine.run(insert("a")) == 1

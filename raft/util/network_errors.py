@@ -1,4 +1,4 @@
-"""Adds advice for operators to the OS and OpenSSL errors from connecting to another server.
+"""Classifies errors of connections to peers, and adds advice to those of the OS and TLS.
 
 The library's own errors already include advice as a second sentence, so none is added to them.
 """
@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 
 from raft.compat.texts import NOT_A_VOTER
+from raft.errors import ConnectionLostError, PeerUnreachableError
 
-_UNREACHABLE_PATTERN = (
-    "Connection refused|timed out|timeout|in time|No route|unreachable|reset by peer|no answer"
-)
+SILENCE = (PeerUnreachableError, ConnectionLostError, OSError)
+"""The errors of a request that got no answer. Timeouts are among the `OSError`s."""
+
 _ADVICE = (
     (
         r" (\d+(\.\d+){3}|\[.*\]|localhost):\d+: .*Connection refused",
@@ -48,21 +49,31 @@ _ADVICE = (
         " firewalls in between.",
     ),
     (
-        _UNREACHABLE_PATTERN,  # "Connection refused" never gets here, because it matches above
+        "timed out|timeout|in time|No route|unreachable|reset by peer|no answer",
         "Check that machine, and the network and firewalls in between.",
     ),
 )
 
 
-def is_unreachable(error: str) -> bool:
-    """Return True if the error message means that the peer did not respond at all."""
-    return re.search(_UNREACHABLE_PATTERN, error) is not None
+def is_unreachable(error: BaseException) -> bool:
+    """Return True if a failed request has shown no sign of life from the peer."""
+    # A peer that hangs up during the handshake may be running with other credentials.
+    has_hung_up = isinstance(error, PeerUnreachableError) and isinstance(
+        error.__cause__, ConnectionLostError
+    )
+    return isinstance(error, SILENCE) and not has_hung_up
 
 
 def add_advice(error: str) -> str:
-    """Return the error message as a sentence, followed by advice if a pattern matches."""
+    """Return the error message as a sentence, followed by advice if there is any."""
+    sentence, steps = advise(error)
+    return " ".join([sentence, *steps])
+
+
+def advise(error: str) -> tuple[str, list[str]]:
+    """Return the error message as a sentence, and the steps that may fix its cause."""
     # Drop the list of other possible causes that follows a certificate alert.
     error = re.sub(r"(alert certificate [^)]*\)): .*", r"\1", error)
     has_advice = ". " in error
     found = next((t for pattern, t in _ADVICE if not has_advice and re.search(pattern, error)), "")
-    return f"{error.rstrip('.')}. {found}".rstrip()
+    return f"{error.rstrip('.')}.", [found] if found else []

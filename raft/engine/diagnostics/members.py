@@ -1,0 +1,242 @@
+"""The findings about addresses, membership and elections. See `explain.py` for the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raft.compat.texts import (
+    leader_named_in,
+)
+from raft.engine.core import Core
+from raft.engine.diagnostics.peer_reports import PeerReports
+from raft.engine.diagnostics.stats import describe_peers
+from raft.engine.election_history import DISK_LOSS_REASON
+from raft.engine.state import PublishedState
+from raft.messages import RPCHeader
+from raft.types import Peer, ServerAddress, ServerID
+from raft.util.findings import Finding, Kind
+from raft.util.network_errors import advise
+
+# A candidate that is still running requests votes again within this many election timeouts.
+_CAMPAIGN_WINDOW = 10
+
+
+def own_address(core: Core) -> ServerAddress:
+    """Return the address of this server as its operator has written it."""
+    return core.seed_addresses.get(core.local_id, core.header.address)
+
+
+def explain_address(core: Core) -> Iterator[Finding]:
+    """Yield a finding if this host's name resolves to 127.0.1.1, which peers cannot reach."""
+    own = core.seed_addresses.get(core.local_id, "")
+    if core.header.address.startswith("127.0.1.1:") and not own.startswith("127."):
+        yield Finding(
+            Kind.MEMBERS,
+            f"This host resolves {own} to {core.header.address}, which no other host reaches.",
+            steps=[
+                "Fix the 127.0.1.1 line in /etc/hosts, or give the transport an address:"
+                f' TCPTransport("0.0.0.0:{own.rpartition(":")[2]}", advertise="{own}").'
+            ],
+        )
+
+
+def explain_lone_seed(core: Core) -> Iterator[Finding]:
+    """Yield a finding if the cluster has grown, but `open_node` still lists only this server."""
+    members = core.state.published().configuration
+    if len(core.seed_addresses) == 1 and members.has_other_voter(core.local_id):
+        yield Finding(
+            Kind.MEMBERS,
+            f"MEMBERS lists only {core.local_id}, which would found a second cluster if it lost"
+            " its disk.",
+            steps=[
+                f"Add the other servers to MEMBERS on the host of {core.local_id}, and restart its"
+                " service."
+            ],
+            servers=[core.local_id],
+        )
+
+
+def address_problems(core: Core) -> Iterator[Finding]:
+    """Yield findings about addresses and membership.
+
+    This server's address or its MEMBERS may be outdated, or a server that is not a member may keep
+    requesting votes.
+    """
+    now = core.state.published()
+    own, given = now.configuration.server(core.local_id), core.seed_addresses.get(core.local_id)
+    if own is not None and given and own.address not in (given, core.header.address):
+        voter = "another voter" if now.configuration.has_other_voter(own.id) else own.id
+        yield Finding(
+            Kind.MEMBERS,
+            f"The cluster has {own.id} at {own.address}, and MEMBERS at {given}.",
+            steps=[
+                f"Run `raft move {own.id} {given}` on the host of {voter}, or the others cannot"
+                " reach it."
+            ],
+            servers=[own.id],
+        )
+    yield from explain_lone_seed(core)
+    asker = _recent_outside_candidate(core)
+    if asker and now.leader_id not in ("", asker.id) and now.configuration.server(asker.id) is None:
+        yield Finding(
+            Kind.STRAY_SERVER,
+            f"A machine at {asker.address} asks for votes as {asker.id}, which is not a member any"
+            " more.",
+            steps=[
+                "Add it again if it is to come back. Otherwise stop and disable the service there,"
+                " but keep its data."
+            ],
+            servers=[],
+        )
+
+
+def _recent_outside_candidate(core: Core) -> RPCHeader | None:
+    """Return the header of a recent vote request from a non-member's address, or None."""
+    asker, at = core.elections.non_member_candidate
+    is_recent = core.runtime.monotonic() - at < _CAMPAIGN_WINDOW * core.config.election_timeout
+    return asker if asker.id and is_recent else None
+
+
+def duplicate_ids(core: Core, peers: list[Peer]) -> Iterator[Finding]:
+    """Yield a finding if a second machine requests votes with the id of a healthy member.
+
+    The configuration may list a host name where the server advertises an IP address. The candidate
+    is therefore compared with the address that the responding member advertises.
+    """
+    asker, advertised = (
+        _recent_outside_candidate(core),
+        {each.id: each.address for each in core.peer_headers()},
+    )
+    for peer in peers:
+        if asker is None or peer.id != asker.id or peer.failures:
+            continue
+        if advertised.get(peer.id) not in (None, asker.address):
+            yield Finding(
+                Kind.STRAY_SERVER,
+                f"A machine at {asker.address} claims to be {peer.id}, which responds at"
+                f" {peer.address}.",
+                steps=["Stop and disable the service there, but keep its data."],
+                servers=[],
+            )
+
+
+def servers_never_added(core: Core, now: PublishedState) -> Iterator[Finding]:
+    """Yield a finding for each server that `open_node` lists but the cluster never added."""
+    first = 1  # log index of the bootstrap configuration
+    for server_id, address in core.seed_addresses.items():
+        if now.configuration_index == first and now.configuration.server(server_id) is None:
+            yield Finding(
+                Kind.MEMBERS,
+                f"MEMBERS names {server_id}, which is not a member: run `raft add {server_id}"
+                f" {address}`.",
+                servers=[],
+            )
+
+
+def servers_never_removed(core: Core) -> Iterator[Finding]:
+    """Yield a finding for each silent member that `open_node` does not list."""
+    for peer in describe_peers(core) if core.seed_addresses else ():
+        if (
+            peer.failures
+            and peer.id not in core.seed_addresses
+            and PeerReports(core).is_silent(peer)
+        ):
+            yield Finding(
+                Kind.UNREACHABLE,
+                f"MEMBERS does not list {peer.id}.",
+                steps=[f"If that server will not return, run `raft remove {peer.id}`."],
+                servers=[peer.id],
+                cause=f"failure of {peer.id}",
+            )
+
+
+def advise_on_peer(
+    core: Core, server_id: ServerID, error: str, *, is_silent: bool
+) -> tuple[str, list[str]]:
+    """Return the error of a connection to a member as a sentence, and the steps that may fix it."""
+    server = core.state.published().configuration.server(server_id)
+    given = core.seed_addresses.get(server_id)
+    # MEMBERS was read at the start. An address that has worked since then is the newer fact.
+    has_worked = server in core.status.reached
+    if server is None or given in (None, server.address) or has_worked or not is_silent:
+        return advise(error)
+    step = f"If it has moved there, run `raft move {server_id} {given}`."
+    return f"{error}. MEMBERS has it at {given}.", [step]
+
+
+def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
+    """Yield findings that explain why no leader is known and this server has not been elected."""
+    lost, own = core.elections.last_lost_round, core.local_id
+    yield Finding(
+        Kind.NO_LEADER, "No leader is known here, so no command works on this host.", servers=[own]
+    )
+    if not now.configuration.has_vote(own):
+        voters = ", ".join(server.id for server in now.configuration.voters())
+        yield Finding(
+            Kind.NO_LEADER,
+            f"{own} has no vote and cannot lead.",
+            steps=[f"Ask the voters: {voters}."],
+            servers=[own],
+        )
+    elif unheard := ", ".join(core.elections.unprobed_servers):
+        yield Finding(
+            Kind.NO_LEADER,
+            f"{own} is the only voter, unless its data was rolled back. So it waits up to"
+            f" {_CAMPAIGN_WINDOW * core.config.election_timeout:g} s after a start for {unheard}"
+            " of MEMBERS.",
+            steps=["Start those servers, or remove them from MEMBERS."],
+            servers=[own],
+        )
+    elif now.last_log.index == 1 and (finding := core.first_election.describe()):
+        yield finding
+    elif lost is not None:
+        quorum, reasons = lost.voters // 2 + 1, lost.refusals.values()
+        yield Finding(
+            Kind.NO_LEADER,
+            f"{own} got {lost.votes} of {lost.voters} votes, and needs {quorum}.",
+            servers=[],
+        )
+        for peer, reason in lost.refusals.items():
+            is_silent = peer in lost.unreachable
+            error, steps = advise_on_peer(core, peer, reason, is_silent=is_silent)
+            servers = [peer] if is_silent or reason == DISK_LOSS_REASON else []
+            vote = Finding(
+                Kind.NO_LEADER, f"{peer} has not voted for {own}: {error}", steps, servers
+            )
+            yield replace(vote, steps=[f"For {peer}: {step}" for step in steps], text=str(vote))
+        if leader := next(filter(None, map(leader_named_in, reasons)), ""):
+            yield _describe_unheard_leader(core, now, leader)
+        elif lost.voters - len(lost.unreachable) - [*reasons].count(DISK_LOSS_REASON) < quorum:
+            if any(
+                core.seed_addresses.get(s.id, s.address) != s.address
+                and s not in core.status.reached
+                for s in now.configuration.servers
+            ):
+                yield Finding(
+                    Kind.NO_LEADER,
+                    "`raft move` needs a leader.",
+                    steps=[
+                        "If a majority has moved, start it at the old addresses again, and move"
+                        " one server after the other."
+                    ],
+                    servers=[],
+                )
+            yield Finding(
+                Kind.NO_MAJORITY,
+                "Too few voters are available to elect a leader.",
+                steps=[
+                    "Start those that are down.",
+                    "If a majority has permanently lost its disks or its addresses, stop this"
+                    " service and run `raft recover`, which lists the options.",
+                ],
+                servers=[],
+            )
+
+
+def _describe_unheard_leader(core: Core, now: PublishedState, leader: ServerID) -> Finding:
+    own, address = core.local_id, own_address(core)
+    steps = [f"Run `raft doctor` on the host of {leader}."]
+    if any(each.id == own and each.address != address for each in now.configuration.servers):
+        steps += [f"If {own} has moved, run `raft move {own} {address}` on the host of {leader}."]
+    return Finding(Kind.NO_LEADER, f"So there is a leader that does not reach {own}.", steps, [own])

@@ -1,0 +1,79 @@
+"""The monitor thread, which runs the checks that may block. Consensus uses none of their results.
+
+Open connections outlast a change of a firewall, and followers have no reason to call each other.
+Without a check, a broken link would therefore show only when the next election fails.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+
+from raft.engine.core import Core
+from raft.engine.diagnostics.explain import publish_status
+from raft.errors import RaftError, describe_error
+from raft.interfaces import WithHangups
+from raft.types import Server, sendable_text
+
+_INTERVAL = 1.0  # seconds between rounds, and so between checks of a link that has failed
+_LINK_INTERVAL = 10.0  # seconds between checks of a link that works
+_MIN_DIAL_TIMEOUT = 2.0  # seconds
+
+
+class Monitor:
+    """Keeps `Core.status` current, even while the main thread waits for a stalled disk."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._dialer: WithHangups | None = None
+        # The protocol of hashicorp/raft has no handshake, and could not report the outcome.
+        if isinstance(core.transport, WithHangups) and core.leader_client.supports_forwarding():
+            self._dialer = core.transport
+        self._worked_at: dict[Server, float] = {}  # all times are uptimes
+        self._failed_at: dict[Server, float] = {}
+
+    def run(self) -> None:
+        """Run the checks until the node's main thread exits."""
+        core = self._core
+        while not core.main_exited.wait(_INTERVAL):
+            try:
+                core.status.lacks_descriptors = _lacks_descriptors()
+                self.check_links()
+                publish_status(core)
+            except Exception as error:  # noqa: BLE001 - a diagnosis must never halt the node
+                core.logger.debug("failed to check this server error=%r", error)
+
+    def check_links(self) -> None:
+        """Dial the other voters that are due, and record those that fail twice in a row."""
+        core, status = self._core, self._core.status
+        now = core.state.published()
+        if self._dialer is None or not (
+            now.leader_id and now.configuration.has_vote(core.local_id)
+        ):
+            status.failed_links = {}
+            return
+        failed, timeout = {}, max(_MIN_DIAL_TIMEOUT, core.config.election_timeout)
+        for server in now.configuration.voters():
+            began = status.uptime()
+            is_due = began >= self._worked_at.get(server, -math.inf) + _LINK_INTERVAL
+            if server.id == core.local_id or not is_due:
+                continue
+            try:
+                self._dialer.check_peer(server.id, server.address, timeout)
+            except (RaftError, OSError) as error:
+                if (earlier := self._failed_at.get(server)) is not None:
+                    failed[server.id] = earlier, sendable_text(describe_error(error))
+                self._failed_at[server] = began
+            else:
+                self._worked_at[server] = began
+                self._failed_at.pop(server, None)
+        status.failed_links, status.reached = failed, frozenset(self._worked_at)
+
+
+def _lacks_descriptors() -> bool:
+    try:
+        os.close(os.open(os.devnull, os.O_RDONLY))
+    except OSError as error:
+        return error.errno in (errno.EMFILE, errno.ENFILE)
+    return False

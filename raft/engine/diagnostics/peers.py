@@ -1,0 +1,151 @@
+"""The leader's findings about its peers. See `explain.py` for the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from raft.compat.findings import parse_troubles
+from raft.compat.texts import (
+    BARE_QUORUM,
+    FINDING_SEPARATOR,
+)
+from raft.encoding.health import MAX_CLOCK_SKEW, MAX_LAG_ENTRIES
+from raft.engine.core import Core
+from raft.engine.diagnostics.divergence import REPAIR_ADVICE, find_diverged
+from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
+from raft.engine.diagnostics.peer_reports import PeerReports
+from raft.engine.diagnostics.stats import describe_peers
+from raft.errors import ClusterMismatchError, RemoteError
+from raft.types import Peer, ServerSuffrage, sanitize_for_log
+from raft.util.durations import format_duration
+from raft.util.findings import Finding, Kind
+from raft.util.network_errors import advise
+
+BROKEN_LINKS = "broken links"  # the cause of all findings of the kind `CONNECTION`
+LINK_ADVICE = "Check the firewalls and the names of these hosts, and stop no server meanwhile."
+
+
+def peer_problems(core: Core, common: Finding | None) -> Iterator[Finding]:
+    """Yield the leader's findings about its peers, but not their copies of its own `common` one."""
+    peers, reports = describe_peers(core), PeerReports(core)
+    silent = 0
+    for peer in peers:
+        if peer.failures:
+            silent += peer.suffrage is ServerSuffrage.VOTER
+            yield _describe_failing_peer(core, peer, reports)
+        elif peer.counts is False and peer.suffrage is not ServerSuffrage.NONVOTER:
+            silent += peer.suffrage is ServerSuffrage.VOTER
+            yield Finding(
+                Kind.LOST_DATA,
+                f"{peer.id} has lost some or all of its data, so its vote does not count.",
+                steps=[
+                    "If its disk is just unmounted, stop its service and mount it. An empty disk"
+                    f" counts once it has caught up. Otherwise run `raft remove {peer.id}`, and"
+                    f" then `raft add {peer.id} {peer.address}`, both on the host of"
+                    f" {core.local_id}."
+                ],
+                servers=[peer.id],
+                cause=f"lost data of {peer.id}",
+            )
+        elif (peer.lag or 0) > MAX_LAG_ENTRIES:
+            yield Finding(
+                Kind.LAGGING,
+                f"{peer.id} is {peer.lag:,} entries behind, and catching up ({peer.activity}).",
+                servers=[peer.id],
+                cause=f"lag of {peer.id}",
+            )
+    yield from duplicate_ids(core, peers)
+    has_staging = any(peer.suffrage is ServerSuffrage.STAGING for peer in peers)
+    if (silent or has_staging) and _has_bare_quorum(peers, silent):
+        yield Finding(Kind.NO_SPARE, BARE_QUORUM, servers=[])
+    yield from _relayed_problems(core, reports, common)
+    yield from _broken_links(reports)
+    yield from _wrong_clocks(reports)
+    if disputed := core.result_finding:
+        yield disputed
+    latest, _ = core.header.digest
+    odd, silent_ones = find_diverged(core, latest)
+    if odd and not set(odd) <= set(disputed.affected() if disputed else ()):
+        # True if every server that reported a digest counts as diverged, because no digest is more
+        # common than all others.
+        is_split = len(odd) + len(silent_ones) == len(peers) + 1
+        what = "s of {} differ" if is_split else " of {} differs from that of the others"
+        yield Finding(
+            Kind.DIVERGED,
+            f"The state{what.format(' and '.join(odd))}, as last compared.",
+            steps=["Find the command that is not deterministic.", *REPAIR_ADVICE],
+            servers=odd,
+        )
+
+
+def _has_bare_quorum(peers: list[Peer], silent: int) -> bool:
+    voters = 1 + sum(peer.suffrage is ServerSuffrage.VOTER for peer in peers)
+    return voters - silent == voters // 2 + 1
+
+
+def _describe_failing_peer(core: Core, peer: Peer, reports: PeerReports) -> Finding:
+    """Describe a failing peer: it is in another cluster, rejects entries, or is unreachable."""
+    is_silent, seconds = reports.is_silent(peer), peer.last_contact or 0.0
+    kind = Kind.UNREACHABLE if is_silent else Kind.REFUSING
+    if reports.of(peer.id).error is ClusterMismatchError:
+        kind, what = Kind.SECOND_CLUSTER, "runs in a second cluster"
+    elif seconds < core.config.heartbeat_timeout or reports.of(peer.id).error is RemoteError:
+        what = "does not accept log entries"
+    else:
+        what = f"has been missing for {format_duration(seconds)}"
+    error, steps = advise_on_peer(
+        core, peer.id, peer.last_error or "no answer", is_silent=is_silent
+    )
+    return Finding(kind, f"{peer.id} {what}: {error}", steps, [peer.id], f"failure of {peer.id}")
+
+
+def join_findings(findings: Iterable[Finding]) -> str:
+    """Return findings as the text of `RPCHeader.troubles`."""
+    return FINDING_SEPARATOR.join(" ".join(str(each).split()) for each in findings)
+
+
+def _relayed_problems(
+    core: Core, reports: PeerReports, common: Finding | None
+) -> Iterator[Finding]:
+    """Yield what the peers report: their own findings, or a feature that they lack."""
+    absent = {peer.id for peer in reports.peers if peer.failures}
+    for header in core.peer_headers():
+        peer, status = header.id, reports.statuses.get(header.id)
+        found = parse_troubles(header.troubles) if status is None else status.findings
+        yield from (each.reported_by(peer) for each in found if each.kind == Kind.FORECAST)
+        problems = [each for each in found if each.kind != Kind.FORECAST]
+        if common and [each.summary for each in problems] == [common.sanitized().summary]:
+            continue
+        verb = "said last" if peer in absent else "says"
+        text = f"{peer} {verb}: {sanitize_for_log(join_findings(problems))}"
+        yield from (replace(each, text=text, reporter=peer) for each in problems)
+        if not problems and (lacking := core.features.missing_on_peer(header)):
+            summary = f"{peer} lacks {lacking}, which is in use."
+            yield Finding(Kind.WRONG_CODE, summary, ["Upgrade its application."], [peer])
+
+
+def _broken_links(reports: PeerReports) -> Iterator[Finding]:
+    if links := reports.broken_links():
+        listed = ", and ".join(f"from {source} to {target}" for source, target in links)
+        error, _ = advise(next(iter(links.values())))
+        ends = [set(each) for each in links]
+        servers = sorted(set.intersection(*ends) or set.union(*ends))
+        summary = f"The next election may fail, because no new connection opens {listed}: {error}"
+        yield Finding(Kind.CONNECTION, summary, [LINK_ADVICE], servers, BROKEN_LINKS)
+
+
+def _wrong_clocks(reports: PeerReports) -> Iterator[Finding]:
+    """Yield a finding for each clock that is far from the median. Of two, either may be wrong."""
+    offsets = reports.clock_offsets()
+    middle = sorted(offsets, key=offsets.__getitem__)[len(offsets) // 2]
+    for server_id, offset in offsets.items():
+        if abs(skew := offset - offsets[middle]) > MAX_CLOCK_SKEW:
+            yield Finding(
+                Kind.CLOCK,
+                f"The clock of {server_id} is {format_duration(abs(skew))}"
+                f" {'ahead of' if skew > 0 else 'behind'} that of {middle}.",
+                steps=["Synchronize the clocks, because commands get the time of the leader."],
+                servers=[server_id] if len(offsets) > 2 else list(offsets),
+                cause="clocks",
+            )

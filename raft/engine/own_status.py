@@ -1,0 +1,38 @@
+"""What a node has observed about itself for operators, and the status in its heartbeats."""
+
+from __future__ import annotations
+
+from raft.encoding.health import ServerStatus
+from raft.runtime import Runtime
+from raft.types import Server, ServerID
+
+
+class OwnStatus:
+    """Any thread may read an attribute, because each is replaced as a whole."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._started_at = runtime.monotonic()
+        self.encoded = b""  # the latest `ServerStatus`
+        self.has_findings = False  # whether that has any
+        self.of_leader = b""  # the status in the leader's latest heartbeat
+        self.ready_at = 0.0  # the uptime at which this server was last seen ready
+        self.failed_links: dict[ServerID, tuple[float, str]] = {}  # as in `ServerStatus`
+        self.reached: frozenset[Server] = frozenset()  # those that have accepted a connection
+        self.restored_at = 0.0  # the time of day at which a user's latest restore was committed
+        self.lacks_descriptors = False
+        self.crashes: tuple[float, ...] = ()  # the times of day of the starts after a crash
+
+    def uptime(self) -> float:
+        """Return the seconds since the node has started."""
+        return self._runtime.monotonic() - self._started_at
+
+    def for_leader(self) -> bytes:
+        """Return the status for the response to a heartbeat."""
+        if not (encoded := self.encoded):
+            return b""
+        return ServerStatus.add_times(encoded, self.uptime(), self._runtime.wall_time_ns() / 1e9)
+
+    def for_followers(self) -> bytes:
+        """Return the status for a heartbeat, which is empty while this leader has no findings."""
+        return self.for_leader() if self.has_findings else b""

@@ -1,0 +1,123 @@
+"""Findings: the problems that a server or a tool has detected, as records.
+
+Programs decide by a finding's kind and servers, and never by its wording. `raft/compat/findings.py`
+makes records of the sentences of older nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum, auto
+from typing import Any
+
+from raft.types import ServerID, sendable_text
+
+
+class Kind(StrEnum):
+    """What a finding is about. Scripts rely on these values, which docs/messages.md lists."""
+
+    NO_LEADER = auto()
+    NO_MAJORITY = auto()
+    NO_SPARE = auto()
+    ELECTIONS = auto()
+    SLOW_COMMITS = auto()
+    UNREACHABLE = auto()
+    REFUSING = auto()
+    CONNECTION = auto()
+    LAGGING = auto()
+    NOT_A_MEMBER = auto()
+    MEMBERS = auto()
+    STRAY_SERVER = auto()
+    SECOND_CLUSTER = auto()
+    HELD_CHANGE = auto()
+    LOST_WRITES = auto()
+    LOST_DATA = auto()
+    DISK_FAILED = auto()
+    DISK_FULL = auto()
+    DISK_SLOW = auto()
+    LOG_DAMAGED = auto()
+    BACKUP_OVERDUE = auto()
+    DIVERGED = auto()
+    CHANGED_RESULTS = auto()
+    HALTED = auto()
+    STUCK = auto()
+    BACKLOG = auto()
+    SNAPSHOT_FAILED = auto()
+    RESTORE_FAILED = auto()
+    MIGRATION_FAILED = auto()
+    WRONG_CODE = auto()
+    SWITCH_BLOCKED = auto()
+    FUNCTIONS = auto()
+    STOPPED = auto()
+    CRASH_LOOP = auto()
+    PAUSED = auto()
+    NOT_READY = auto()
+    NO_CLIENTS = auto()
+    NO_DESCRIPTORS = auto()
+    CLOCK = auto()
+    CERTIFICATE = auto()
+    SETTINGS = auto()
+    OTHER = auto()
+    DEPLOYMENT = auto()
+    STANDBY = auto()
+    TRANSFER = auto()
+    FORECAST = auto()
+
+
+_NO_FAULTS = (Kind.DEPLOYMENT, Kind.STANDBY, Kind.TRANSFER, Kind.FORECAST)
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One problem, with the steps that fix it."""
+
+    kind: str  # a `Kind`, unless it comes from a later version
+    summary: str
+    steps: Sequence[str] = ()
+    # The servers that have the problem, which the summary then names. Empty means the cluster as a
+    # whole. None means the reporter, which the summary calls "this server".
+    servers: Sequence[ServerID] | None = None
+    cause: str = ""  # findings with the same cause are shown as one; by default it is the summary
+    text: str = ""  # the item of `Raft.explain`, if that is not the summary followed by the steps
+    reporter: ServerID = ""
+
+    def __str__(self) -> str:
+        return self.text or " ".join([self.summary, *self.steps])
+
+    @property
+    def is_fault(self) -> bool:
+        """False for a forecast, and for the stages of a normal deployment."""
+        return self.kind not in _NO_FAULTS
+
+    def affected(self) -> Sequence[ServerID]:
+        """Return the servers that have the problem."""
+        return [self.reporter] if self.servers is None else self.servers
+
+    def reported_by(self, server_id: ServerID) -> Finding:
+        """Return the finding with its reporter, unless it has one."""
+        return self if self.reporter else replace(self, reporter=server_id)
+
+    def to_fields(self) -> dict[str, Any]:
+        """Return the finding as plain data, for another process."""
+        return vars(self) | {"kind": str(self.kind)}
+
+    @classmethod
+    def from_fields(cls, fields: Mapping[str, Any]) -> Finding:
+        """Reverse `to_fields`, and ignore the fields of later versions."""
+        return cls(**{name: fields[name] for name in cls.__annotations__ if name in fields})
+
+    def sanitized(self) -> Finding:
+        """Return a copy for or from a peer: with bounded, printable texts, and no reporter."""
+
+        def clean(*texts: object) -> list[str]:
+            return [sendable_text(" ".join(str(each).split())) for each in texts]
+
+        kind, summary, cause, text = clean(self.kind, self.summary, self.cause, self.text)
+        servers = None if self.servers is None else clean(*self.servers)
+        return Finding(kind, summary, clean(*self.steps), servers, cause, text)
+
+
+def problem_texts(findings: Iterable[Finding]) -> list[str]:
+    """Return findings as `Raft.explain` does. All those of one peer share a text."""
+    return list(dict.fromkeys(str(each) for each in findings if each.kind != Kind.FORECAST))

@@ -1,0 +1,56 @@
+"""What an operator sees of restores and unreadable figures, and what a non-voter may."""
+
+import json
+from unittest.mock import Mock
+
+import pytest
+
+from raft import NotLeaderError, RaftClient
+from raft.cli.cluster_output import wrap
+from raft.contrib.web import make_page
+
+
+def test_a_restore_shows_in_the_status_and_in_the_history(hosts):
+    hosts.form(1)
+    hosts.succeed("n1", "raft backup old.raft")
+    assert "last_restore" not in json.loads(hosts.succeed("n1", "raft status --json"))
+
+    hosts.succeed("n1", "raft restore old.raft --yes")
+
+    assert "last restore: 20" in hosts.succeed("n1", "raft status")
+    assert hosts.succeed("n1", "raft history").count("a restore has replaced the state") == 1
+
+
+def test_the_page_loads_although_the_store_cannot_be_read(hosts, monkeypatch):
+    hosts.form(1)
+    monkeypatch.setattr(hosts.nodes["n1"], "store_stats", Mock(side_effect=OSError("no disk")))
+
+    with RaftClient(hosts.socket("n1")) as client:
+        response = make_page(client, is_operator=lambda _: True).test_client().get("/")
+
+    assert (response.status_code, "Free disk space" in response.text) == (200, False)
+
+
+@pytest.mark.slow
+def test_a_non_voter_may_ask_the_leader_for_its_status_and_nothing_else(hosts):
+    hosts.form(2)
+    (other,) = hosts.followers()
+    hosts.succeed(hosts.leader(), f"raft demote {other}")
+    hosts.read(other, "The cluster is up and takes writes. It has no", "raft status")
+
+    with RaftClient(hosts.socket(other)) as client:
+        with pytest.raises(NotLeaderError):
+            client.add_voter(other, hosts.members[other])
+        with pytest.raises(NotLeaderError):
+            client._request_status("snapshot", True)
+
+
+def test_a_terminal_gets_whole_words_and_whole_commands(monkeypatch):
+    text = "It is well-known by now.\n  1. Run `raft add n1 n1:1`, then wait."
+    assert wrap(text) == text
+    monkeypatch.setattr("raft.cli.cluster_output._width", lambda: 15)
+
+    assert wrap(text).splitlines() == [
+        *("It is", "well-known by", "now."),
+        *("  1. Run", "     `raft add n1 n1:1`,", "     then wait."),
+    ]
