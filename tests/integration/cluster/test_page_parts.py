@@ -68,15 +68,16 @@ def hold(shared: Shared, part: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_page_says_that_it_is_up_then_what_an_application_has_then_the_servers(
+def test_the_page_says_that_it_is_up_then_the_servers_then_what_an_application_has(
     visitor: FlaskClient, runs: Runs
 ) -> None:
     text = read(visitor, "/")
 
     assert re.search(
-        r"The cluster is up.* 1 run has failed\. .*Locks .* order report \S+ process \d+ .*"
+        r"The cluster is up.* 1 run has failed\. Servers n1 has been leader .*"
+        r"Locks .* order report \S+ process \d+ .*"
         r"Functions .* mail 0 0 1 0 0 1 sell 0 0 3 1 1 1 Queues .* exports 3 1 \d+ s "
-        r"Sizes .* dict/prices 3 .* Servers n1 has been leader",
+        r"Sizes .* dict/prices 3 ",
         text,
     ), text
 
@@ -351,7 +352,7 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
 
     go_on.set()
     assert "The cluster has a leader, but a read takes more than a second." in text
-    assert re.search("The shared state cannot be read: .* Servers n1", text)
+    assert re.search("Servers n1 .* The shared state cannot be read: ", text)
 
 
 @pytest.mark.slow
