@@ -2,12 +2,36 @@
 groups:
   - name: raft
     rules:
-      - alert: RaftNoWrites  # whatever the cause, even if every server is down
-        expr: count by (job) (up{job="raft"}) unless max by (job) (raft_takes_writes) == 1
+      - alert: RaftNoWrites  # whatever the cause, even if every server is down, or every target has vanished
+        expr: (count by (job) (up{job="raft"}) or absent(up{job="raft"})) unless max by (job) (raft_takes_writes) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.job }} takes no writes. `raft doctor` says why."
+
+      # These three read the nodes' own verdict, whatever the cause. The averages catch a fault that comes and goes.
+      - alert: RaftServerNotReady
+        expr: avg_over_time(raft_ready[2m]) <= 0.5
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node_id }} is not ready, so requests may fail there. `raft doctor` on its host says why."
+
+      - alert: RaftNeedsAttention  # one pause of a process is a finding for ten minutes
+        expr: max by (job) (avg_over_time(raft_faults[2m])) >= 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.job }} has a fault. `raft doctor` names it, on a host whose metric raft_faults is not 0."
+
+      - alert: RaftNoSpareServer  # a cluster of one never has one
+        expr: >
+          sum by (job) (avg_over_time(raft_failure_tolerance[2m])) <= 0.5
+          and max by (job) (max_over_time(raft_takes_writes[2m]) * raft_voters) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.job }} may stop if one more server fails. `raft status` says why."
 
       - alert: RaftNoLeader
         expr: max by (job) (raft_leader_known) == 0
@@ -30,8 +54,8 @@ groups:
         annotations:
           summary: "The server at {{ $labels.instance }} is down. Its log says why. Mend it before the next one fails."
 
-      - alert: RaftManyElections  # the term counts them; restarting three servers takes up to three
-        expr: max by (job) (changes(raft_term[15m])) > 3
+      - alert: RaftManyElections  # the handovers of a restart or a deployment do not count
+        expr: sum by (job) (increase(raft_unplanned_elections_total[15m])) > 3.5
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.job }} elects leaders again and again. Look for a slow disk or a bad network."

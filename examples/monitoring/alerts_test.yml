@@ -51,7 +51,7 @@ tests:
       - {series: 'raft_leader_known{job="raft", instance="b", node_id="n2"}', values: 0x20}
       - {series: 'raft_replication_lag{job="raft", instance="a", node_id="n1", peer_id="n2"}', values: 50000x20}
       - {series: 'raft_replication_failed_heartbeats_total{job="raft", instance="a", node_id="n1", peer_id="n3"}', values: 0+9x20}
-      - {series: 'raft_term{job="raft", instance="a", node_id="n1"}', values: 1+1x20}
+      - {series: 'raft_unplanned_elections_total{job="raft", instance="a", node_id="n1"}', values: 0+1x20}
       - {series: 'raft_store_room_bytes{job="raft", instance="a", node_id="n1"}', values: 1088741824-1000000x20}
       - {series: 'raft_store_room_bytes{job="raft", instance="b", node_id="n2"}', values: 52428800x20}
       - {series: 'raft_commit_time_seconds_bucket{job="raft", instance="a", node_id="n1", le="1"}', values: 0+30x20}
@@ -158,3 +158,29 @@ tests:
             exp_annotations: {summary: "Cluster old has had no backup for 26 hours. Check the job that runs `raft backup`."}
           - exp_labels: {severity: warning, job: never}
             exp_annotations: {summary: "Cluster never has had no backup for 26 hours. Check the job that runs `raft backup`."}
+
+  - name: a deployment and its rollback, with one pause; beside it an idle cluster of one
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raft", instance="a"}', values: 1x30}
+      - {series: 'raft_takes_writes{job="raft", instance="a"}', values: 1 1 0 1 1 0 1x24}
+      - {series: 'raft_voters{job="raft", instance="a"}', values: 3x30}
+      - {series: 'raft_ready{job="raft", instance="a"}', values: 1 1 0 1 1 0 1x24}
+      - {series: 'raft_failure_tolerance{job="raft", instance="a"}', values: 1 0x6 1x22}
+      - {series: 'raft_faults{job="raft", instance="a"}', values: 0 1x11 0x17}
+      - {series: 'raft_term{job="raft", instance="a"}', values: 1+1x8 9x21}
+      - {series: 'raft_unplanned_elections_total{job="raft", instance="a"}', values: 1x30}
+      - {series: 'raft_takes_writes{job="one"}', values: 1x30}
+      - {series: 'raft_voters{job="one"}', values: 1x30}
+      - {series: 'raft_failure_tolerance{job="one"}', values: 0x30}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m, exp_samples: []}
+
+  - name: all targets vanish
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raft", instance="a"}', values: 1x3 stale}
+      - {series: 'raft_takes_writes{job="raft", instance="a"}', values: 1x3 stale}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: RaftNoWrites, exp_alerts: []}
+      - {eval_time: 6m, alertname: RaftNoWrites, exp_alerts: *no_writes}

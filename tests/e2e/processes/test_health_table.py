@@ -1,16 +1,21 @@
 """In each incident, all tools on all living hosts agree with each other, and with a real write.
 
-To look at the pages, run pytest with `--basetemp`. Each test leaves them there as HTML files.
+To look at the pages, run pytest with `--basetemp`. Each test leaves them there as HTML files,
+beside the text of `raft status` in a terminal of 80 columns.
 """
 
 import html
 import http.client
 import json
+import os
 import re
+import resource
+import sys
 import tempfile
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 
@@ -22,13 +27,35 @@ from tests.e2e.examples.prometheus import FOLDER, needs_promtool, promtool
 from tests.e2e.processes.hosts import PATIENCE, Host
 
 SHOP = """
-import math, os, threading
+import errno, math, os, socket, threading, zlib
 import raft
-from raft.engine.diagnostics import explain, gauges, growth
+from raft.engine.diagnostics import explain, gauges, growth, monitor
+from raft.runtime import THREADS
+from raft.util.findings import Finding
 
 gauges.Gauges.__init__.__defaults__ = (0.2,)  # seconds between reports
 # A busy test machine is no incident.
 explain._SLOW_WRITE_SECONDS = explain._MIN_PAUSE_SECONDS = growth._WARNING_FRACTION = math.inf
+monitor._INTERVAL, monitor._LINK_INTERVAL = 0.3, 1.0
+
+def connect_through_firewall(self, address, connect=socket.socket.connect_ex):
+    is_blocked = os.path.exists(f"block-{os.environ['HOST']}-{address[1]}")
+    return errno.ECONNREFUSED if is_blocked else connect(self, address)
+
+def misleading(text):
+    start = "Forecast: n1 says: n2 and n3 timed out.  Run `raft recover`."
+    return text if not text or "n2 and n3 timed" in text else f"{start} {zlib.crc32(text.encode())}"
+
+def reword(self, *arguments, init=Finding.__init__, **more):
+    init(self, *arguments, **more)
+    if os.path.exists("reworded"):
+        vars(self).update(summary=misleading(self.summary), text=misleading(self.text))
+        vars(self).update(steps=[*map(misleading, self.steps)])
+
+socket.socket.connect_ex, Finding.__init__ = connect_through_firewall, reword
+if ahead := int(os.environ.get("CLOCK_AHEAD", 0)):
+    read_clock = THREADS.wall_time_ns
+    type(THREADS).wall_time_ns = lambda _: read_clock() + ahead * 10**9
 
 class Shop:
     total = 0
@@ -82,6 +109,51 @@ def break_snapshots(*hosts):
             client.snapshot()
 
 
+def fail_disk(n1, _, n3):
+    if not hasattr(resource, "prlimit"):
+        pytest.skip("needs Linux")
+    resource.prlimit(n3.process.pid, resource.RLIMIT_FSIZE, (0, 0))
+    assert send(n1, b"more")
+
+
+def block(source, target):
+    """Refuse the new connections from one host to another."""
+    port = re.search(rf"{target.name}=[^,]*:(\d+)", target.environment["MEMBERS"])[1]
+    (source.folder / f"block-{source.name}-{port}").touch()
+
+
+def restart(host, **variables):
+    host.kill()
+    host.start(**variables)
+    host.until(lambda client: client.leader_with_id()[1], "a leader")
+
+
+def close_leaders_port(n1, *others):
+    n1.until(lambda client: client.leadership_transfer("n1") == "n1", "its election")
+    for host in others:
+        block(host, n1)
+        restart(host)  # which ends its open connections
+
+
+def separate_followers(_, n2, n3):
+    block(n2, n3)
+    block(n3, n2)
+
+
+def crash_repeatedly(*hosts):
+    for _ in range(3):
+        restart(hosts[2])
+
+
+def demote(n1, _, n3):
+    n1.until(lambda client: client.demote_voter(n3.name), "the demotion")
+
+
+def demote_and_break_snapshots(*hosts):
+    demote(*hosts)
+    break_snapshots(*hosts[:2])
+
+
 class Row(NamedTuple):
     cause: object
     headline: str
@@ -90,18 +162,21 @@ class Row(NamedTuple):
     problems: list[str]  # of n1, n2 and n3
     finding: str  # words that exactly one finding has
     alerts: str
+    unready: str = ""  # the hosts that fail requests, although the cluster takes writes
+    cut_off: str = ""  # those of them that cannot ask the leader
 
 
 UP, NO_WRITES = "The cluster is up and takes writes", "The cluster takes no writes"
 ATTENTION, GONE = "needs attention", "unreachable"
+NO_SPARE = f"{UP}, but {ATTENTION}. It has no server to spare."
 DEAD_FOLLOWER = Row(
     lambda *hosts: kill(hosts[2]),
-    f"{UP}, but {ATTENTION}. It has no server to spare.",
+    NO_SPARE,
     0,
     "poor",
     ["", "", GONE],
     "n3 has been missing",
-    "ServerDown",
+    "ServerDown NeedsAttention NoSpareServer",
 )
 TABLE = {
     "healthy": Row(
@@ -121,7 +196,7 @@ TABLE = {
         "bad",
         [ATTENTION, GONE, GONE],
         "Too few voters",
-        "NoWrites NoLeader ServerDown",
+        "NoWrites NoLeader ServerDown NeedsAttention ServerNotReady",
     ),
     "mid-deployment": Row(
         lambda *hosts: deploy(hosts[2]),
@@ -133,7 +208,13 @@ TABLE = {
         "",
     ),
     "all stand by": Row(
-        deploy, NO_WRITES, 0, "bad", [ATTENTION] * 3, "Run a once more", "NoWrites"
+        deploy,
+        NO_WRITES,
+        0,
+        "bad",
+        [ATTENTION] * 3,
+        "Run a once more",
+        "NoWrites NeedsAttention ServerNotReady",
     ),
     "diverged": Row(
         lambda n1, *_: send(n1, b"diverge"),
@@ -142,7 +223,7 @@ TABLE = {
         "bad",
         ["", "", "diverged"],
         "had one result",
-        "ResultsDiffer StatesDiffer",
+        "ResultsDiffer StatesDiffer NeedsAttention",
     ),
     "halted machine": DEAD_FOLLOWER._replace(cause=halt),
     "hung machines": Row(
@@ -152,7 +233,7 @@ TABLE = {
         "bad",
         [ATTENTION] * 3,
         "has been busy",
-        "NoWrites",
+        "NoWrites NeedsAttention ServerNotReady",
     ),
     "failing snapshot": Row(
         break_snapshots,
@@ -161,7 +242,67 @@ TABLE = {
         "poor",
         [ATTENTION] * 3,
         "a set is not JSON",
-        "SnapshotFailed",
+        "SnapshotFailed NeedsAttention",
+    ),
+    "failed disk": Row(
+        fail_disk,
+        NO_SPARE,
+        0,
+        "poor",
+        ["", "", ATTENTION],
+        "disk has failed",
+        "NeedsAttention NoSpareServer ServerNotReady",
+        unready="n3",
+    ),
+    "closed port of the leader": Row(
+        close_leaders_port,
+        NO_SPARE,
+        0,
+        "poor",
+        [ATTENTION] * 3,
+        "Check the firewalls",
+        "NeedsAttention NoSpareServer ServerNotReady",
+        unready="n2 n3",
+        cut_off="n2 n3",
+    ),
+    "separated followers": Row(
+        separate_followers,
+        NO_SPARE,
+        0,
+        "poor",
+        ["", ATTENTION, ATTENTION],
+        "from n2 to n3, and from n3 to n2",
+        "NeedsAttention NoSpareServer",
+    ),
+    "wrong clock": Row(
+        lambda *hosts: restart(hosts[2], CLOCK_AHEAD="18000"),
+        f"{UP}, but {ATTENTION}. It can",
+        1,
+        "poor",
+        ["", "", ATTENTION],
+        "The clock of n3 is 5 h ahead",
+        "NeedsAttention",
+    ),
+    "crash loop": Row(
+        crash_repeatedly,
+        f"{UP}, but {ATTENTION}. It can",
+        1,
+        "poor",
+        ["", "", ATTENTION],
+        "n3 has crashed or been killed 3 times",
+        "NeedsAttention",
+    ),
+    "non-voter": Row(
+        demote, f"{UP}. It has no server to spare.", 0, "well", [""] * 3, "", "NoSpareServer"
+    ),
+    "non-voter and faults of the voters": Row(
+        demote_and_break_snapshots,
+        NO_SPARE,
+        0,
+        "poor",
+        [ATTENTION, ATTENTION, ""],
+        "a set is not JSON",
+        "SnapshotFailed NeedsAttention NoSpareServer",
     ),
 }
 
@@ -197,8 +338,18 @@ def check_host(host, row, capsys, folder):
         return status, capsys.readouterr().out
 
     takes_writes, has_leader = row.headline.startswith(UP), row.tolerance is not None
+    if is_cut_off := host.name in row.cut_off:
+        problems = [ATTENTION if i in ("n1", host.name) else "unknown" for i in ("n1", "n2", "n3")]
+        row = row._replace(
+            headline="This host takes no writes", tolerance=None, color="bad", problems=problems
+        )
+    elif host.name in row.unready:
+        row = row._replace(headline=f"{UP}, but this host is not ready", color="bad")
     status, text = run("status")
-    (folder / f"{host.name}.txt").write_text(text)
+    with patch.object(sys.stdout, "isatty", lambda: True), patch.dict(os.environ, COLUMNS="80"):
+        narrow = run("status")[1]
+    (folder / f"{host.name}.txt").write_text(narrow)
+    assert all(len(line) <= 80 for line in narrow.splitlines()), narrow
     assert (status, text[: len(row.headline)]) == (0 if has_leader else 3, row.headline)
     header, *lines = text.split("\n\n")[1].splitlines()
     assert [line[header.index("PROBLEM") :].strip("-") for line in lines] == row.problems
@@ -208,10 +359,12 @@ def check_host(host, row, capsys, folder):
     assert diagnosis.splitlines()[0] == text.splitlines()[0]
     data = json.loads(run("status", "--json")[1] or "{}")
     assert (data.get("takes_writes"), data.get("failure_tolerance")) == (
-        takes_writes,
+        None if is_cut_off else takes_writes,
         row.tolerance,
     )
-    assert get(host, "RAFT_HEALTH", "/readyz")[0] == (200 if takes_writes else 503)
+    assert len(data["findings"]) == bool(row.finding), text
+    is_ready = takes_writes and host.name not in row.unready
+    assert get(host, "RAFT_HEALTH", "/readyz")[0] == (200 if is_ready else 503)
 
     with RaftClient(host.address) as client:
         page = make_page(client, is_operator=lambda _: True).test_client().get("/").text
@@ -221,15 +374,51 @@ def check_host(host, row, capsys, folder):
     ]
     for output in (text, diagnosis, page) if row.finding else ():
         assert output.count(row.finding) == 1, output
-    assert ("/do/add" in page) == takes_writes
+    (has_vote,) = (each["has_vote"] for each in data["servers"] if each["id"] == host.name)
+    assert ("/do/add" in page) == (takes_writes and has_vote and not is_cut_off)
+    assert re.findall("<h2>(.*)</h2>", page)[:2] == ["Servers", "Application"]
+    assert not re.search("Locks|Functions|Queues", page)
     assert takes_writes or not re.search('/do/(transfer|remove|demote)|<dd class="well"', page)
     if row.problems[2] in (GONE, "diverged") or row.color == "running":
         assert "Make leader: n3" not in page
 
 
+def keep_failing(hosts, row):
+    """Send requests as users would, because a host is cut off only while they fail."""
+    for host in hosts:
+        if host.name in row.cut_off:
+            assert not send(host, b"probe", 0.2)
+
+
+def read_verdict(host, capsys):
+    """Return all that a script can learn on a host without reading a sentence."""
+    verdict = []
+    for command in "status", "doctor":
+        status = main([command, "--json", "--socket", host.address])
+        data = json.loads(capsys.readouterr().out)
+        rows = [(each["id"], each["problem"]) for each in data.get("servers", ())]
+        findings = [(i["kind"], i["servers"], i["is_fault"]) for i in data["findings"]]
+        verdict += status, data["takes_writes"], data["failure_tolerance"], rows, findings
+    return verdict, [each["summary"] for each in data["findings"]]
+
+
+def check_wording_is_ignored(hosts, host, row, capsys):
+    """Give all findings the words that once meant a forecast, a relayed report and a dead peer."""
+    keep_failing(hosts, row)
+    before, _ = read_verdict(host, capsys)
+    (host.folder / "reworded").touch()
+    try:
+        after, summaries = read_verdict(host, capsys)
+    finally:
+        (host.folder / "reworded").unlink()
+    assert all(each.startswith("Forecast: n1 says") for each in summaries)
+    assert after == before
+
+
 def check_alerts(hosts, row, folder):
-    """Evaluate the example's rules, as if the present metrics had lasted for three minutes."""
+    """Evaluate the example's rules, as if the present metrics had lasted for twenty minutes."""
     series = {}
+    keep_failing(hosts, row)
     for host in hosts:
         target, is_up = f'job="raft",instance="{host.name}"', host.process.poll() is None
         series[f"up{{{target}}}"] = int(is_up)
@@ -243,9 +432,9 @@ def check_alerts(hosts, row, folder):
     }
     test = {
         "interval": "1m",
-        "input_series": [{"series": name, "values": str(i)} for name, i in series.items()],
+        "input_series": [{"series": name, "values": f"{i}x20"} for name, i in series.items()],
         "promql_expr_test": [
-            {"expr": expr, "eval_time": "3m", "exp_samples": i} for expr, i in expected.items()
+            {"expr": expr, "eval_time": "20m", "exp_samples": i} for expr, i in expected.items()
         ],
     }
     path = folder / "alerts_test.yml"
@@ -273,8 +462,12 @@ def test_tools_agree(incident, hosts, capsys, tmp_path):
     row = TABLE[incident]
     row.cause(*hosts)
 
-    for host in [each for each in hosts if each.process.poll() is None]:
+    living = [each for each in hosts if each.process.poll() is None]
+    for host in living:
+        keep_failing(hosts, row)
         eventually(host, check_host, host, row, capsys, tmp_path)
-        takes_writes = row.headline.startswith(UP)
+        takes_writes = row.headline.startswith(UP) and host.name not in row.unready
         assert send(host, b"probe", PATIENCE if takes_writes else 1) == takes_writes
     eventually(hosts[0], check_alerts, hosts, row, tmp_path)
+    for host in living:
+        eventually(host, check_wording_is_ignored, hosts, host, row, capsys)
