@@ -138,13 +138,14 @@ def _broken_links(reports: PeerReports) -> Iterator[Finding]:
 def _wrong_clocks(reports: PeerReports) -> Iterator[Finding]:
     """Yield a finding for each clock that is far from the median. Of two, either may be wrong."""
     offsets = reports.clock_offsets()
-    middle = sorted(offsets, key=offsets.__getitem__)[len(offsets) // 2]
+    median = sorted(offsets.values())[len(offsets) // 2]
+    agreeing = sorted(i for i in offsets if abs(offsets[i] - median) <= MAX_CLOCK_SKEW)
     for server_id, offset in offsets.items():
-        if abs(skew := offset - offsets[middle]) > MAX_CLOCK_SKEW:
+        if abs(skew := offset - median) > MAX_CLOCK_SKEW:
             yield Finding(
                 Kind.CLOCK,
                 f"The clock of {server_id} is {format_duration(abs(skew))}"
-                f" {'ahead of' if skew > 0 else 'behind'} that of {middle}.",
+                f" {'ahead of' if skew > 0 else 'behind'} that of {' and '.join(agreeing)}.",
                 steps=["Synchronize the clocks, because commands get the time of the leader."],
                 servers=[server_id] if len(offsets) > 2 else list(offsets),
                 cause="clocks",

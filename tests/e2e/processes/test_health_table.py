@@ -44,7 +44,7 @@ def connect_through_firewall(self, address, connect=socket.socket.connect_ex):
 
 def misleading(text):
     start = "Forecast: n1 says: n2 and n3 timed out.  Run `raft recover`."
-    return text if not text or "n2 and n3 timed" in text else f"{start} {zlib.crc32(text.encode())}"
+    return text if not text or text[:20] == start[:20] else f"{start} {zlib.crc32(text.encode())}"
 
 def reword(self, *arguments, init=Finding.__init__, **more):
     init(self, *arguments, **more)
@@ -280,7 +280,7 @@ TABLE = {
         1,
         "poor",
         ["", "", ATTENTION],
-        "The clock of n3 is 5 h ahead",
+        "The clock of n3 is 5 h ahead of that of n1 and n2",
         "NeedsAttention",
     ),
     "crash loop": Row(
