@@ -25,19 +25,20 @@ class _Row(NamedTuple):
     last: int
     entries: bytes
 
-    def decode(self) -> list[Log]:
-        """Decode the row's log entries.
 
-        If the row is corrupt, return placeholder entries that fail `Log.is_intact`.
-        """
-        try:
-            logs = unpack_entries(self.entries)
-            if logs and (logs[0].index, logs[-1].index) == (self.first, self.last):
-                return logs
-        except (ProtocolError, TypeError):
-            pass
-        last = min(self.last, self.first + MAX_BATCH_ENTRIES - 1)
-        return [Log(index, NO_TERM) for index in range(self.first, last + 1)]
+def _decode_row(first: int, last: int, entries: bytes) -> list[Log]:
+    """Decode a row's log entries.
+
+    If the row is corrupt, return placeholder entries that fail `Log.is_intact`.
+    """
+    try:
+        logs = unpack_entries(entries)
+        if logs and logs[0].index == first and logs[-1].index == last:
+            return logs
+    except (ProtocolError, TypeError):
+        pass
+    last = min(last, first + MAX_BATCH_ENTRIES - 1)
+    return [Log(index, NO_TERM) for index in range(first, last + 1)]
 
 
 def insert(connection: sqlite3.Connection, batch: Sequence[Log]) -> int:
@@ -77,9 +78,9 @@ def remove(connection: sqlite3.Connection, first: int, last: int) -> None:
     before, after = _find_row(connection, first), _find_row(connection, last)
     if before is not None:
         begin = before.first
-        kept.append([log for log in before.decode() if log.index < first])
+        kept.append([log for log in _decode_row(*before) if log.index < first])
     if after is not None:
-        kept.append([log for log in after.decode() if log.index > last])
+        kept.append([log for log in _decode_row(*after) if log.index > last])
     connection.execute("DELETE FROM batches WHERE first BETWEEN ? AND ?", (begin, last))
     for batch in filter(None, kept):
         insert(connection, batch)
@@ -105,7 +106,7 @@ def read(connection: sqlite3.Connection, first: int, last: int) -> Generator[Log
     )
     try:
         for row in rows:
-            for log in _Row(*row).decode():
+            for log in _decode_row(*row):
                 if first <= log.index <= last:
                     yield log
     finally:

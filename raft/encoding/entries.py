@@ -106,6 +106,8 @@ def unpack_entries(packed: bytes) -> list[Log]:
     checksum. Other corruption either raises `ProtocolError` or shows up when an entry's checksum is
     verified.
     """
+    if (log := _unpack_single(packed)) is not None:  # each lone write is stored as a batch of one
+        return [log]
     if len(packed) < _BATCH_HEADER.size:
         raise ProtocolError(
             f"entry batch is truncated: {len(packed)} bytes are too few for the header"
