@@ -1,7 +1,9 @@
 """Test that `ExactlyOnce` applies a duplicated command only once, identically on every replica."""
 
+import hashlib
 import io
 import pickle
+import random
 import time
 import timeit
 
@@ -457,3 +459,27 @@ def test_expired_operation_ids_do_not_slow_commands_down(is_restored):
         write(key)
 
     assert cost() < 4 * max(before, 0.016)  # one tick of the clock on Windows
+
+
+def hash_random_history(seed):
+    """Apply retries, conflicts, damage and jumps of the clock. Hash all results and snapshots."""
+    chance, replica, digest = random.Random(seed), Replica(lifetime=150), hashlib.sha256()
+    sessions = [replica.open()]
+    for step in range(600):
+        replica.now += chance.choices([0, SECOND, -MINUTE, HOUR], [9, 9, 1, 1])[0]
+        if chance.random() < 0.05:
+            sessions.append(replica.open())
+        replica.session = chance.choice(sessions[-4:])
+        number, needed_from = (step // 8 + chance.randrange(limit) for limit in (5, 2))
+        extensions = replica.operation(number, needed_from, chance.choice(["", "", "a", "b"]))
+        extensions = chance.choices([extensions, extensions[:-2], extensions + b"\xff"], [20, 1, 1])
+        digest.update(repr(replica.apply(chance.choice([b"1", b"2"]), *extensions)).encode())
+        if step % 10 == 0:
+            snapshot = replica.written()
+            digest.update(snapshot[: snapshot.rindex(pickle.dumps(replica.machine.total))])
+            replica.fsm.restore(io.BytesIO(snapshot))
+    return digest.hexdigest()[:16]
+
+
+def test_results_and_snapshots_are_those_of_version_0_5_0():
+    assert hash_random_history(0) == "ef2151a72fcaa895"

@@ -103,7 +103,8 @@ class _SessionTable(ExactlyOnce):
 
     def rewind(self, start: int) -> None:
         """Forget what the entries from `start` on have added, so that they can be replayed."""
-        self._sessions = {n: s for n, s in self._sessions.items() if _opened_at(n) < start}
+        for name in [each for each in self._sessions if _opened_at(each) >= start]:
+            del self._sessions[name]
         for session in self._sessions.values():
             session.used_at, session.needed_from = self._now, 0
             session.results = {n: r for n, r in session.results.items() if r.index < start}

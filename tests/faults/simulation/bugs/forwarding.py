@@ -74,7 +74,7 @@ BUGS = (
         "command whose answer nobody needs is applied again",
         "it is late, its answer was dropped, and so it looks new",
         "ExactlyOnce._track_operation",
-        "        if operation.number < session.needed_from:\n",
+        "        if number < session.needed_from:\n",
         "        if False:\n",
         caught_by="tests/unit/test_sessions.py::test_an_answer_that_is_not_needed_any_more_is_forgotten",
     ),
