@@ -49,7 +49,7 @@ class ReplayCheck:
         self.checks_every_result = False
         self.has_acknowledged = False
         self.suspects: list[int] = []  # the changed entries that have not been judged yet
-        self._has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
+        self.has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
         self._initial_state: int | None = None
 
     def before_first_use(self, start: int) -> None:
@@ -64,7 +64,7 @@ class ReplayCheck:
 
     def compare(self, log: Log, mark: int, acknowledged: int) -> None:
         """Note the replay of an entry that this server has acknowledged."""
-        self.has_acknowledged = self._has_compared = True
+        self.has_acknowledged = self.has_compared = True
         self._is_repeated |= log.index == self._record.findings.changed
         if differ(mark, acknowledged):
             self.suspects.append(log.index)
@@ -111,7 +111,7 @@ class ReplayCheck:
                 self.suspects[0],
             )
             self._excuse([i for i in self.suspects if not self._has_begun_to_raise(i)])
-        if self._has_compared:
+        if self.has_compared:
             found.results_vary = self._has_varied
         has_copy = found.edited_from and found.copy_name  # from before the first edit
         if self.suspects and not (found.changed or has_copy):
@@ -126,7 +126,7 @@ class ReplayCheck:
     def reset(self) -> None:
         """Forget the replay so far."""
         self.suspects = []
-        self._has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
+        self.has_compared = self._has_varied = self._is_confirmed = self._is_repeated = False
 
     def _copy_stores(self) -> str:
         """Keep the snapshots and the log. On this thread, no snapshot can replace them first."""

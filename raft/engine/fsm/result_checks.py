@@ -183,6 +183,8 @@ class ResultChecks:
         """Record the entries that may have been applied before, and return their number."""
         record = self.record
         logs = logs[: max(record.highest, self.startup_index) + 1 - logs[0].index]
+        if logs and self._is_as_recorded(logs, marks[: len(logs)]):
+            return len(logs)
         for log, mark in zip(logs, marks, strict=False):
             self._replay_entry(log, mark)
             if self._is_replaying and log.index == record.findings.stopped:
@@ -191,6 +193,20 @@ class ResultChecks:
                 self.replay.finish(log.index)
                 self._is_replaying = False
         return len(logs)
+
+    def _is_as_recorded(self, logs: Sequence[Log], marks: list[int]) -> bool:
+        """Return True if replaying these entries one by one would have no effect."""
+        found, span = self.record.findings, range(logs[0].index, logs[-1].index + 1)
+        indexes, times, before, acknowledged = self.record.columns(span.start, len(span))
+        replay = self.replay
+        notable = found.changed, found.disputed, found.stopped, self.record.highest
+        return (
+            not any(index in span for index in notable)
+            and (indexes, times, before) == (list(span), [log.appended_at for log in logs], marks)
+            and all(marks)
+            and acknowledged == list(map(mul, marks, map(bool, acknowledged)))
+            and (replay.has_compared or not (any(acknowledged) or replay.checks_every_result))
+        )
 
     def _replay_entry(self, log: Log, mark: int) -> None:
         record = self.record

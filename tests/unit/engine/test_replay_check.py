@@ -1,13 +1,15 @@
-"""Test how a replay is judged when its last entry shares a batch with new commands."""
+"""Test that a replay is judged alike, however its entries fall into batches."""
 
 import logging
+import random
 from types import SimpleNamespace
 
 import pytest
 
+from raft.engine.fsm.marks import mark_of
 from raft.engine.fsm.replay_check import ReplayCheck
 from raft.engine.fsm.result_checks import ResultChecks
-from raft.engine.fsm.result_record import ResultRecord
+from raft.engine.fsm.result_record import WINDOW, ResultRecord
 from raft.engine.fsm.state_hash import StateHasher
 from raft.engine.fsm.state_machine import Applier
 from raft.snapshots import InmemSnapshotStore
@@ -54,3 +56,44 @@ def test_a_new_command_does_not_count_as_a_change_by_the_replay(tmp_path, caplog
 
     assert run_until_crash(fsm, path, batches) == ""
     assert "has changed results, but not the state" in caplog.text
+
+
+def replay_random_history(seed):
+    """Replay 40 entries with a rare difference, and return the state after each batch."""
+    chance, logger = random.Random(seed), logging.getLogger("raft")
+    first = WINDOW - 15 if seed % 20 == 0 else 1
+    logs = [Log(index, 1, appended_at=index) for index in range(first, first + 40)]
+    marks = [mark_of(log.index) for log in logs]
+    share = chance.choice([0, 0.1, 1])
+    acknowledged = [mark * (chance.random() < share) for mark in marks]
+    before, at = list(marks), chance.randrange(len(logs))
+    value = chance.choice([0, mark_of(-1)])
+    for column in chance.sample([marks, before, acknowledged], chance.randrange(4)):
+        column[at] = value
+    record, hasher = ResultRecord(None, "disk", logger), StateHasher(Orders(), InmemSnapshotStore())
+    record.add(logs, before, acknowledged)
+    if chance.random() < 0.1:
+        logs[at] = logs[at]._replace(appended_at=-1)
+    finding = chance.choice(["changed", "disputed", "stopped", "checked"])
+    setattr(record.findings, finding, chance.choice(logs).index)
+    replay = ReplayCheck("n1", record, hasher, logger, keep_copy=str, is_development=False)
+    replay.checks_every_result, states = chance.random() < 0.3, []
+    replay.at_last_stop = lambda: states.append("at the last stop")
+    checks = ResultChecks("n1", record, hasher, replay, lambda: None, lambda index, mark: False)
+    for start in range(0, len(logs), 8):
+        checks.on_applied(logs[start : start + 8], marks[start : start + 8], ())
+        flags = [each for each in vars(replay).values() if isinstance(each, bool | list)]
+        states.append(repr([flags, record.findings, checks.report(), record.columns(first, 40)]))
+    return states
+
+
+def test_comparing_a_whole_batch_has_the_same_effect_as_comparing_each_entry(monkeypatch):
+    check, answers, seeds = ResultChecks._is_as_recorded, [], range(100)
+    monkeypatch.setattr(
+        ResultChecks, "_is_as_recorded", lambda *args: answers.append(check(*args)) or answers[-1]
+    )
+    in_batches = list(map(replay_random_history, seeds))
+    assert sum(answers) > len(answers) / 3
+
+    monkeypatch.setattr(ResultChecks, "_is_as_recorded", lambda *_: False)
+    assert list(map(replay_random_history, seeds)) == in_batches
