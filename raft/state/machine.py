@@ -40,7 +40,7 @@ from raft.state.search import check_storable
 from raft.state.writer import DigestWriter, StateWriter, to_line, write_state
 from raft.types import Log
 from raft.util.findings import Finding, Kind
-from raft.util.machine_status import Code, WithStatus
+from raft.util.machine_status import Code, MachineStatus, WithStatus
 
 if TYPE_CHECKING:
     from raft.client import RaftClient
@@ -362,7 +362,7 @@ _define: Callable[[type], _Definition] = cache(_Definition)
 
 def _run(machine: StateMachine, role: str, request: bytes, time: int | None = None) -> Any:
     """Run a request. One that is malformed raises before it has any effect."""
-    definition = _define(type(machine))
+    definition, status = _define(type(machine)), machine._raft_status
     head, _, body = request.partition(b" ")
     operation = definition.by_head.get(head)
     if operation is None or operation.role != role:
@@ -372,16 +372,14 @@ def _run(machine: StateMachine, role: str, request: bytes, time: int | None = No
     arguments = operation.read_arguments(body)
     token = _running.set((role, time))
     try:
-        if role == _COMMAND and (
-            definition.mistakes.counters or machine._raft_status.is_development
-        ):
+        if role == _COMMAND and (definition.mistakes.counters or status.is_development):
             result = _run_watched_command(definition, machine, operation, arguments)
         else:
             result = operation.function(machine, **arguments)
     finally:
         _running.reset(token)
         if role == _COMMAND:
-            _check_after_command(definition.schema, machine, operation.name, arguments)
+            _check_after_command(definition.schema, machine, status, operation.name, arguments)
     return operation.write_result(result)
 
 
@@ -404,13 +402,12 @@ def _run_watched_command(
 
 
 def _check_after_command(
-    schema: Schema, machine: StateMachine, name: str, arguments: dict[str, Any]
+    schema: Schema, machine: object, status: MachineStatus, name: str, arguments: dict[str, Any]
 ) -> None:
     """Report a value that cannot be saved.
 
     On a node this never changes the result, so a later version can search differently.
     """
-    status = machine._raft_status
     last = 1 if status.has_node else _ITEMS_CHECKED_IN_TESTS
     try:
         check_storable(schema, machine, type(machine).__name__, last, arguments.values())
