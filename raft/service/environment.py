@@ -20,7 +20,6 @@ from raft.engine.lifecycle import interception
 from raft.errors import InvalidConfigError
 from raft.ipc.credentials import BLANK_SECRET_MESSAGE, STRAY_CHARACTER, read_secret_or_tls
 from raft.logs import get_logger
-from raft.service.metrics_port import start_metrics_server
 from raft.transport import TCPTransport, TLSTransport
 from raft.transport.listening import split_address
 from raft.transport.secret import is_blank
@@ -223,6 +222,7 @@ def prepare_metrics(
         from prometheus_client import MetricsHandler
 
         from raft.prometheus import PrometheusSink
+        from raft.service.metrics_port import start_metrics_server  # slow to import
     except ImportError as error:
         raise InvalidConfigError(
             f"RAFT_METRICS is set, but the Prometheus client cannot be imported: {error}."

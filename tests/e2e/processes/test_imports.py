@@ -45,7 +45,8 @@ def test_a_node_loads_no_other_command_and_nothing_while_it_runs(tmp_path):
                 client.save_backup(tmp_path / "backup")
                 client.explain()
 
-                assert not {"raft.shared", "raft.cli.doctor"} & set(at_start)
+                unused = {"raft.shared", "raft.cli.doctor", "raft.service.metrics_port"}
+                assert not unused & set(at_start)
                 assert client.query(b"", 60) == at_start
         finally:
             node.terminate()

@@ -19,7 +19,7 @@ from raft.hosting.application import start_node
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import find_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
-from raft.service import environment
+from raft.service import metrics_port
 from raft.service.dev_node import open_dev_node
 from raft.service.environment import read_server, warn_of_unused_variables
 from raft.shared import SharedMachine, make_node
@@ -116,8 +116,8 @@ def test_a_server_listens_elsewhere_than_it_is_dialed(n2: dict[str, str], addres
 
 @pytest.mark.slow
 def test_metrics_are_served(n2: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    servers, start, at = [], environment.start_metrics_server, free_address()
-    monkeypatch.setattr(environment, "start_metrics_server", lambda *a: servers.append(start(*a)))
+    servers, start, at = [], metrics_port.start_metrics_server, free_address()
+    monkeypatch.setattr(metrics_port, "start_metrics_server", lambda *a: servers.append(start(*a)))
 
     def scrape() -> bytes:
         with closing(HTTPConnection(at, timeout=ANSWER)) as connection:
