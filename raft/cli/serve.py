@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import os
 import signal
 import socket
 import sys
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any
@@ -35,6 +37,8 @@ _POLL_INTERVAL = 0.5  # seconds between checks for a node that has shut itself d
 _GIL_SWITCH_INTERVAL = (
     0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
 )
+# New objects between two garbage collections. No application is likely to choose the same number.
+_RESTART_GC_THRESHOLD = 64_001
 _MAX_IDLE_CONNECTIONS = 256  # limit on dashboard connections with no request in progress
 _MAX_CONNECTIONS = 512  # dashboard connection limit; `select` only handles descriptors below 1,024
 
@@ -131,7 +135,7 @@ def _serve(options: argparse.Namespace) -> CommandResult:
     for number in system.STOP_SIGNALS:
         signal.signal(number, ask)
     with ExitStack() as probes, ExitStack() as running:
-        with systemd.extend_startup_timeout():
+        with systemd.extend_startup_timeout(), _rare_collections():
             node, endpoints, port = start_service(
                 options.node, find_socket, probes, is_reloading=options.reload
             )
@@ -150,7 +154,25 @@ def _serve(options: argparse.Namespace) -> CommandResult:
         systemd.notify("STOPPING=1")
         if node.failure is not None:
             raise RaftError(f"the node stopped because of an error: {node.failure}")
+        with _rare_collections():
+            running.close()
     return CommandResult("")
+
+
+@contextmanager
+def _rare_collections() -> Iterator[None]:
+    """Collect garbage less often, while clients wait for the node to stop or start.
+
+    During `snapshot` and `restore`, the collector would scan the whole state several times. It
+    stays enabled, because the application's code may produce any amount of garbage.
+    """
+    usual = gc.get_threshold()[0]
+    gc.set_threshold(_RESTART_GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        if gc.get_threshold()[0] == _RESTART_GC_THRESHOLD:  # the application may have set its own
+            gc.set_threshold(usual)
 
 
 def configure_logging(*, as_json: bool) -> None:

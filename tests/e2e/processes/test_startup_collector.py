@@ -1,0 +1,40 @@
+"""Test that `raft serve` collects garbage less often during its start than while it serves."""
+
+import gc
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raft import RaftClient
+from raft.testing.cluster import wait_for
+
+pytestmark = pytest.mark.slow
+
+ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(Path(__file__).parents[3])}
+APPLICATION = """
+import gc
+
+at_start = gc.get_threshold()[0]
+
+class Machine:
+    apply = restore = lambda self, _: None
+    snapshot = lambda self: b""
+    query = lambda self, _: [at_start, gc.get_threshold()[0]]
+"""
+
+
+@pytest.mark.parametrize("own", [None, 50_000])
+def test_a_started_node_has_the_usual_threshold_or_that_of_the_application(tmp_path, own):
+    (tmp_path / "app.py").write_text(APPLICATION + (f"gc.set_threshold({own})" if own else ""))
+    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
+    usual = gc.get_threshold()[0]
+    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
+        try:
+            with RaftClient(tmp_path / "s") as client:
+                assert client.query(b"", 60)[0] > 10 * usual
+                wait_for(lambda: client.query(b"", 60)[1] == (own or usual))
+        finally:
+            node.terminate()
