@@ -429,6 +429,26 @@ def test_the_rehearsal_leaves_no_trace_in_the_state():
         site.roll_out("b", kind=lossy)
 
 
+@pytest.mark.parametrize(("name", "is_rehearsed"), [("b", False), ("c", True)])
+def test_the_last_host_does_not_rehearse_the_release_that_has_taken_over(name, is_rehearsed):
+    class Counting(Journal):
+        restores = 0
+
+        def restore(self, reader):
+            Counting.restores += 1
+            super().restore(reader)
+
+    with running() as site:
+        n1, n2, n3 = site
+        site.roll_out("b", [n1, n2])
+        site.await_states("active", "active", "standby")
+
+        site.deploy(n3, name, Counting)
+
+        assert (Counting.restores > 1) == is_rehearsed
+        assert site.write(n3) == "b"
+
+
 def test_the_old_release_reopens_if_restore_fails_only_at_the_switch():
     picky = type("Picky", (Picky,), {"limit": 2})
     with running() as site:
