@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from raft.client import _MAX_RETRY_DELAY
 from raft.engine.fsm.releases import ENTRY_PREFIX, FENCE, SEALED, Report
 from raft.engine.roles.leadership.deployments import Deployments
 from raft.messages import RPCHeader
@@ -12,6 +13,7 @@ from raft.types import EntryID
 from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore, FakeTransfers
 
 STALL = 30  # seconds without progress, after which a switch is given up
+DELAY = 0.6  # seconds between a majority for another release and the seal
 SEAL, SEAL_INDEX = "- old", 11
 OLD, NEW = Report("old", "active"), Report("new", "standby")
 PENDING = Report("old", "pending")
@@ -70,7 +72,7 @@ class Cluster(FakeCore):
 
 def sealed_by(*reports):
     cluster = Cluster(*reports)
-    assert cluster.tick() == [SEAL]
+    assert (cluster.tick() or cluster.tick(DELAY)) == [SEAL]
     cluster.apply_all()
     cluster.release.applied(SEALED, "old", SEAL_INDEX)
     cluster.hear(n1=ready("old", is_stopping=reports[0].is_stopping))
@@ -124,9 +126,29 @@ def test_only_a_neutral_leader_of_a_neutral_majority_ends_releases_without_a_sea
 )
 def test_a_release_stays_open_until_a_majority_can_serve_with_another(third):
     cluster = Cluster(OLD, NEW, third)
-    assert cluster.tick() == []
+    assert cluster.tick() == cluster.tick(DELAY) == []
     assert "n2 stands by with release new" in str(cluster.release_finding)
     assert "n3 stands by with release new" not in str(cluster.release_finding)
+
+
+def test_the_clients_of_a_restarted_host_are_served_before_the_switch():
+    cluster = Cluster(OLD, NEW, NEW)
+    assert cluster.tick() == cluster.tick(_MAX_RETRY_DELAY) == []
+    assert not cluster.policy.delays_commands()
+    assert "not complete" in cluster.policy.reason_not_ready("n3", NEW)
+    assert cluster.tick(DELAY / 2) == [SEAL]
+
+
+def test_the_delay_begins_again_after_another_restart():
+    cluster = Cluster(OLD, NEW, NEW)
+    assert cluster.tick() == cluster.tick(DELAY, n3=stopping(NEW)) == cluster.tick(n3=NEW) == []
+    assert cluster.tick(DELAY) == [SEAL]
+
+
+def test_the_stop_of_the_last_old_host_ends_the_delay():
+    cluster = Cluster(OLD, NEW, NEW, NEW, UNHEARD, configuration=FIVE)
+    assert cluster.tick() == []
+    assert cluster.tick(n1=stopping(OLD)) == [SEAL]
 
 
 def test_a_server_that_catches_up_with_the_open_release_is_no_deployment():
@@ -137,11 +159,12 @@ def test_a_server_that_catches_up_with_the_open_release_is_no_deployment():
 def test_a_wiped_voter_is_no_part_of_a_majority():
     cluster = Cluster(OLD, NEW, NEW)
     cluster.others.voters.excluded.add("n3")
-    assert cluster.tick() == []
+    assert cluster.tick() == cluster.tick(DELAY) == []
 
 
 def test_a_non_voter_is_no_part_of_a_majority():
-    assert Cluster(OLD, NEW, NEW, configuration=servers("n1", "n2", nonvoters=["n3"])).tick() == []
+    cluster = Cluster(OLD, NEW, NEW, configuration=servers("n1", "n2", nonvoters=["n3"]))
+    assert cluster.tick() == cluster.tick(DELAY) == []
 
 
 @pytest.mark.parametrize("cause", ["busy", "replaying", "caretaker"])
@@ -150,7 +173,7 @@ def test_a_leader_decides_only_with_current_state_and_an_open_gate(cause):
     cluster.is_busy = cause == "busy"
     cluster.state.applied_index -= cause == "replaying"
     cluster.fsm.restores.failure = OSError() if cause == "caretaker" else None
-    assert cluster.tick() == []
+    assert cluster.tick() == cluster.tick(DELAY) == []
 
 
 @pytest.mark.parametrize(
@@ -187,6 +210,7 @@ def test_commands_and_restores_wait_until_a_new_leader_knows_how_its_log_ends():
 def test_commands_wait_as_soon_as_the_seal_is_appended():
     cluster = Cluster(OLD, NEW, NEW)
     cluster.tick()
+    cluster.tick(DELAY)
     assert cluster.policy.delays_commands()
     assert "switching" in cluster.policy.rejection(RPCHeader("n2"))
     assert cluster.tick(n2=OLD) == []  # the seal has not been applied yet
@@ -312,10 +336,10 @@ def test_a_stalled_switch_is_undone_and_later_retried_with_twice_the_time(switch
     assert switching.tick() == switching.tick(STALL + 1) == []
     assert switching.tick() == ["old"]
     switching.apply_all()
-    assert switching.tick(4 * STALL - 1) == []
+    assert switching.tick(4 * STALL - 2) == switching.tick(1) == []
     assert "made no progress" in str(switching.release_finding)
 
-    assert switching.tick(2) == [SEAL]
+    assert (switching.tick(2), switching.tick(DELAY)) == ([], [SEAL])
     switching.apply_all()
     assert switching.tick() == switching.tick(2 * STALL - 1) == switching.tick() == []
 
@@ -351,7 +375,8 @@ def test_a_failed_switch_does_not_delay_the_release_that_fixes_it(switching):
     switching.apply_all()
     switching.tick(n2=OLD, n3=OLD)
     assert switching.release_finding is None
-    assert switching.tick(n2=Report("fix", "standby"), n3=Report("fix", "standby")) == [SEAL]
+    assert switching.tick(n2=Report("fix", "standby"), n3=Report("fix", "standby")) == []
+    assert switching.tick(DELAY) == [SEAL]
 
 
 @pytest.mark.parametrize("sealed", ["old", "new"])
@@ -382,6 +407,7 @@ def test_no_snapshot_is_sent_or_taken_before_the_seal_is_applied():
     cluster = Cluster(OLD, NEW, NEW)
     cluster.take_snapshot()
     cluster.tick()
+    cluster.tick(DELAY)
     cluster.tick(n2=NEW._replace(needs=5))
     assert (cluster.others.got_snapshot, cluster.snapshotter.requests) == (set(), [])
 
