@@ -2,23 +2,27 @@
 
 Each of three hosts has a `raft serve` with default settings, gunicorn with two workers, a client
 that writes, a client that reads acknowledged writes back, and the holder of a lock. A deployment
-restarts the nodes with a new release, each as soon as the one before is ready. Gunicorn keeps
-running. A pause is the duration of one request. It counts for the restarting host if it overlaps
-the time from the SIGTERM of its own node until that node is ready again. A read there fails
-if the restart takes longer than its timeout of five seconds, so use an idle machine.
+restarts the nodes with a new release, and waits for `raft ping` after each, as the script in
+docs/install.md does. Gunicorn keeps running. A pause is the duration of one request. It counts for
+the restarting host if it overlaps the time from the SIGTERM of its own node until that ping. A read
+there fails if the restart takes longer than its timeout of five seconds, so use an idle machine.
 
 Before the deployments, all servers take snapshots at once, and a dataclass computes its digests.
 Then `raft doctor` gives its forecasts. The state "json" has texts of 1 KB, and "records" has lists
 of 50 bytes. Both are saved by one `json.dumps`.
 
-Exit status: 1 if a request failed or a lock was lost. The logs are then kept.
+With --checkout, those steps are skipped, and a cluster of each version deploys in turn. The ratio
+of their longest requests is the median of the deployments, with its 95 % confidence interval. For
+fewer than eleven deployments, that is their whole range. Add --timeout 30, because a timeout
+cuts long requests short, and so moves the ratio toward 1.
+
+Exit status: 1 if this checkout failed a request or lost a lock. The logs are then kept.
 """
 
 from __future__ import annotations
 
 import argparse
 import http.client
-import itertools
 import json
 import math
 import os
@@ -29,10 +33,12 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import NamedTuple
 
+from benchmarks.bench_versions import describe_ratios
 from benchmarks.deployments.seats import ADD_MEGABYTE, DataclassSeats
 from benchmarks.harness.command import exit_on_signals
 from benchmarks.harness.processes import (
@@ -40,6 +46,7 @@ from benchmarks.harness.processes import (
     TIMEOUT,
     BenchmarkError,
     Processes,
+    checkout_folder,
     wait_for,
     wait_until_ready,
 )
@@ -68,8 +75,8 @@ class Host:
         self, processes: Processes, name: str, members: str, options: argparse.Namespace
     ) -> None:
         self.name, self._processes, self._web = name, processes, free_address()
-        socket = str(processes.folder / f"{name}.sock")
-        self._variables = {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": socket}
+        self._socket = socket = processes.folder / f"{name}.sock"
+        self._variables = {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": str(socket)}
         self._variables["STATE"] = options.state
         self.client = RaftClient(socket)
         self.ready_at = 0.0  # infinite during a restart
@@ -92,9 +99,14 @@ class Host:
         if status := self._node.wait(TIMEOUT):
             raise BenchmarkError(f"{self.name} exited with status {status}")
         self._start_node(release)
-        wait_until_ready(self._node, self._is_ready, self.name)
+        wait_until_ready(self._node, self._socket.exists, self.name)  # as `systemctl start` does
+        wait_for(self._ping, f"a ping of {self.name}", interval=1)
         self.ready_at = time.monotonic()
         return self.ready_at - begun
+
+    def _ping(self) -> bool:
+        ping = [sys.executable, "-m", "raft", "ping"]
+        return self._processes.spawn(f"{self.name}-ping", ping, self._variables).wait(TIMEOUT) == 0
 
     def _is_ready(self) -> bool:
         with suppress(RaftError, TimeoutError):
@@ -136,10 +148,10 @@ class Clients:
         self.holders: list[str] = []
         self._acknowledged = [("free", "")]
 
-    def visit(self, host: Host, method: str) -> None:
+    def visit(self, host: Host, method: str, done: threading.Event) -> None:
         """Reserve new seats with POST, or check the holders of earlier ones with GET."""
-        chance = random.Random(host.name)
-        while not self.ended.wait(THINK_TIME):
+        chance = random.Random(f"{host.name} {self.release}")
+        while not done.wait(THINK_TIME):
             seat, holder = chance.choice(
                 [self._acknowledged[-1], chance.choice(self._acknowledged)]
             )
@@ -192,39 +204,83 @@ def stall(hosts: list[Host], clients: Clients, kind: str) -> None:
     print(f"{kind}: longest pause {pause:.2f} s, {term() - before} elections", flush=True)
 
 
-def measure(
-    processes: Processes, releases: list[str], options: argparse.Namespace
-) -> tuple[list[Request], int]:
-    """Deploy each release in turn. Return all requests, and the number of lost locks."""
-    members = ",".join(f"{name}={free_address()}" for name in NAMES)
-    hosts, clients = [Host(processes, name, members, options) for name in NAMES], Clients()
-    with ExitStack() as opened:
+class Cluster:
+    """Three hosts that run the code of one checkout, until `stack` is closed."""
+
+    def __init__(self, stack: ExitStack, checkout: str, options: argparse.Namespace) -> None:
+        self.checkout, self.processes = checkout, Processes("deployments-", checkout)
+        stack.callback(self.processes.stop)
+        print(f"logs and stores of {checkout}: {self.processes.folder}", flush=True)
+        members = ",".join(f"{name}={free_address()}" for name in NAMES)
+        self.hosts = hosts = [Host(self.processes, name, members, options) for name in NAMES]
+        self.clients = clients = Clients()
         for host in hosts:
-            opened.enter_context(host.client)
+            stack.enter_context(host.client)
             wait_for(host.is_active, f"the node of {host.name}")
-        is_dataclass = options.state in ("dataclass", "migrations")
-        grow = DataclassSeats.add_megabyte.encode() if is_dataclass else ADD_MEGABYTE
+        self._is_dataclass = options.state in ("dataclass", "migrations")
+        grow = DataclassSeats.add_megabyte.encode() if self._is_dataclass else ADD_MEGABYTE
         for _ in range(options.megabytes):
             hosts[0].client.call(grow, TIMEOUT)
         wait_for(lambda: all(i.request("GET", "free") == (200, "") for i in hosts), "gunicorn")
-        pool = opened.enter_context(ThreadPoolExecutor(3 * len(hosts)))
-        opened.callback(clients.ended.set)
-        locks = [pool.submit(clients.hold_lock, host) for host in hosts]
+        self._pool = stack.enter_context(ThreadPoolExecutor(3 * len(hosts)))
+        stack.callback(clients.ended.set)
+        self.locks = [self._pool.submit(clients.hold_lock, host) for host in hosts]
         wait_for(lambda: len(clients.holders) == len(hosts), "the locks")
-        visits = [pool.submit(clients.visit, i, each) for i in hosts for each in ("POST", "GET")]
-        for kind in ("snapshots", "digests") if is_dataclass else ("snapshots",):
-            stall(hosts, clients, kind)
-        print(*hosts[0].forecasts() or ["doctor has no forecast"], sep="\n", flush=True)
-        orders = itertools.cycle(itertools.permutations(hosts))  # the leader restarts at any step
-        for release in releases:
-            clients.release = release
-            times = [f"{i.name} {i.restart(release):.1f} s" for i in next(orders)]
+
+    @contextmanager
+    def _under_load(self) -> Iterator[None]:
+        done, visit = threading.Event(), self.clients.visit
+        visits = [self._pool.submit(visit, i, m, done) for i in self.hosts for m in ("POST", "GET")]
+        try:
+            self.clients.await_responses()
+            yield
+        finally:
+            done.set()
+        for each in visits:
+            each.result()
+
+    def measure_stalls(self) -> None:
+        """Print the effect of snapshots and digests, and then the forecasts."""
+        with self._under_load():
+            for kind in ("snapshots", "digests") if self._is_dataclass else ("snapshots",):
+                stall(self.hosts, self.clients, kind)
+        print(*self.hosts[0].forecasts() or ["doctor has no forecast"], sep="\n", flush=True)
+
+    def deploy(self, release: str, leader_step: int) -> None:
+        """Restart all nodes with `release`, and the leader after `leader_step` others."""
+        hosts, self.clients.release = self.hosts, release
+        first = NAMES.index(hosts[0].client.wait_for_leader(TIMEOUT)[1]) - leader_step
+        with self._under_load():
+            times = [f"{i.name} {i.restart(release):.1f} s" for i in hosts[first:] + hosts[:first]]
             wait_for(lambda: all(host.is_active() for host in hosts), f"release {release}")
-            clients.await_responses()
-            print(f"deployed {release}; restarts: {', '.join(times)}", flush=True)
-    for visit in visits:
-        visit.result()
-    return clients.requests, sum(not lock.result() for lock in locks)
+            self.clients.await_responses()
+        print(
+            f"{self.checkout}: deployed {release}; restarts: {', '.join(times)};"
+            f" longest request {self.longest_request(release):.1f} s",
+            flush=True,
+        )
+
+    def longest_request(self, release: str) -> float:
+        """Return the seconds of the longest request on any host during one deployment."""
+        return max(each.seconds for each in self.clients.requests if each.release == release)
+
+    def lost_locks(self) -> int:
+        """Return the number of lost locks. Blocks until the cluster has been closed."""
+        return sum(not lock.result() for lock in self.locks)
+
+
+def measure(releases: list[str], options: argparse.Namespace) -> list[Cluster]:
+    """Deploy each release with this checkout and any other in turn. Return the closed clusters."""
+    with ExitStack() as stack:
+        clusters = [Cluster(stack, str(THIS_CHECKOUT), options)]
+        if options.checkout:
+            clusters.append(Cluster(stack, options.checkout, options))
+        else:
+            clusters[0].measure_stalls()
+        for number, release in enumerate(releases):
+            for cluster in reversed(clusters) if number % 2 else clusters:
+                cluster.deploy(release, number % len(NAMES))
+    return clusters
 
 
 def report(requests: list[Request], releases: list[str]) -> None:
@@ -255,25 +311,30 @@ def main() -> int:
         default="json",
         help="default: %(default)s",
     )
+    parser.add_argument(
+        "--checkout", type=checkout_folder, help="another version to compare with; . is a control"
+    )
     options = parser.parse_args()
     if options.deployments < 1 or min(options.megabytes, options.timeout) < 0:
         parser.error("--deployments must be at least 1, and the other options at least 0")
     exit_on_signals()
     releases = [f"r{number + 1}" for number in range(options.deployments)]
-    processes = Processes("deployments-", str(THIS_CHECKOUT))
-    print(f"logs and stores: {processes.folder}", flush=True)
     try:
-        requests, lost_locks = measure(processes, releases, options)
+        own, *others = clusters = measure(releases, options)
     except BenchmarkError as error:
         sys.exit(str(error))
-    finally:
-        processes.stop()
     print(f"state: {options.megabytes} MB, load average: {os.getloadavg()[0]:.1f}")
-    report(requests, releases)
-    print(f"lost locks: {lost_locks} of {len(NAMES)}")
-    if lost_locks or any(each.error for each in requests):
+    for cluster in clusters:
+        print(f"{cluster.checkout}:")
+        report(cluster.clients.requests, releases)
+        print(f"lost locks: {cluster.lost_locks()} of {len(NAMES)}")
+    for other in others:
+        ratios = [own.longest_request(each) / other.longest_request(each) for each in releases]
+        print(f"longest request of a deployment: ratio {describe_ratios(ratios)}")
+        shutil.rmtree(other.processes.folder)
+    if own.lost_locks() or any(each.error for each in own.clients.requests):
         return 1
-    shutil.rmtree(processes.folder)
+    shutil.rmtree(own.processes.folder)
     return 0
 
 
