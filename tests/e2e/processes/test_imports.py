@@ -94,27 +94,3 @@ def test_status_and_ping_do_not_load_the_engine(tmp_path, application):
                 subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True, timeout=60)
         finally:
             node.terminate()
-
-
-COMMAND = """
-import sys
-from raft.cli.main import main
-
-assert main() == 0
-assert not (found := [name for name in sys.modules if name.startswith("raft.engine")]), found
-"""
-
-
-@pytest.mark.parametrize("application", ["app:Machine"])
-def test_status_and_ping_do_not_load_the_engine(tmp_path, application):
-    (tmp_path / "app.py").write_text(APPLICATION)
-    serve = [sys.executable, "-m", "raft", "serve", application, "--socket", "./s"]
-    with subprocess.Popen(serve, cwd=tmp_path, env=ENVIRONMENT) as node:
-        try:
-            with RaftClient(tmp_path / "s") as client:
-                client.wait_for_leader(60)
-            for name in ("ping", "status"):
-                command = [sys.executable, "-c", COMMAND, name, "--socket", "./s"]
-                subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True, timeout=60)
-        finally:
-            node.terminate()
