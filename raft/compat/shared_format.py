@@ -18,6 +18,9 @@ VERSION_ENTRY_DATA = b"\x00raft.shared 1\n\x81gversion"
 Release 0.0.3 treats it as an unknown command of the shared primitives, and halts.
 """
 
+SIZES_QUERY = b"\x00raft.shared 1\n\x81esizes"
+"""The query of `Shared.sizes`, which `raft status` sends without importing `raft.shared`."""
+
 SHARED_COMMAND_PREFIX = b"\0raft.shared "
 """The bytes with which every command of the shared primitives begins, before its version."""
 
