@@ -18,9 +18,9 @@ from raft.engine.election_history import LostRound
 from raft.errors import ConnectionLostError, PeerUnreachableError, ProtocolError, RPCTimeoutError
 from raft.messages import RPCHeader
 from raft.service.crash_record import CrashRecord
-from raft.service.findings import merge_findings
 from raft.testing.script import servers
 from raft.util.findings import Finding, Kind
+from raft.util.merged_findings import merge_findings
 from raft.util.network_errors import is_unreachable
 from tests.unit.engine.cores import leader_with, node_with
 
