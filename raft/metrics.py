@@ -204,7 +204,8 @@ METRICS: Mapping[str, Metric] = {
     "raft.failureTolerance": _gauge("on the leader, how many more servers may fail; otherwise 0"),
     "raft.voters": _gauge("voters in the latest configuration"),
     "raft.ready": _gauge("1 while this node is ready, as for /readyz, otherwise 0"),
-    "raft.faults": _gauge("findings of this node that are faults; the leader has its peers' too"),
+    "raft.faults": _gauge("findings of this node that are faults"),
+    "raft.lostWrites": _gauge("1 while this node reports lost writes, otherwise 0"),
     "raft.leaderKnown": _gauge("1 if this node knows a leader, otherwise 0"),
     "raft.certificate.secondsLeft": _gauge(
         "seconds until this server's certificate or revocation list expires"

@@ -3,7 +3,11 @@ groups:
   - name: raft
     rules:
       - alert: RaftNoWrites  # whatever the cause, even if every server is down, or every target has vanished
-        expr: (count by (job) (up{job="raft"}) or absent(up{job="raft"})) unless max by (job) (raft_takes_writes) == 1
+        # If only the leader cannot be scraped, and a follower is ready, RaftServerDown fires instead.
+        expr: >
+          (count by (job) (up{job="raft"}) or absent(up{job="raft"}))
+          unless max by (job) (raft_takes_writes) == 1
+          unless (min by (job) (up) == 0 and max by (job) (raft_ready) == 1 unless count by (job) (raft_role == 2))
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -101,6 +105,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.peer_id }} differs from another server. `raft doctor` says what to do."
+
+      - alert: RaftWritesLost
+        expr: max by (job) (raft_lost_writes) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Cluster {{ $labels.job }} has lost acknowledged writes. Delete no folder. `raft doctor` says which server has them."
 
       - alert: RaftResultsDiffer
         expr: raft_fsm_results_differ > 0

@@ -184,3 +184,21 @@ tests:
     alert_rule_test:
       - {eval_time: 3m, alertname: RaftNoWrites, exp_alerts: []}
       - {eval_time: 6m, alertname: RaftNoWrites, exp_alerts: *no_writes}
+
+  - name: the leader cannot be scraped, and later its follower knows no leader and has lost writes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raft", instance="a"}', values: 0x10}
+      - {series: 'up{job="raft", instance="b"}', values: 1x10}
+      - {series: 'raft_role{job="raft", instance="b"}', values: 0x10}
+      - {series: 'raft_ready{job="raft", instance="b"}', values: 1x5 0x4}
+      - {series: 'raft_lost_writes{job="raft", instance="b"}', values: 0x5 1x4}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RaftNoWrites, exp_alerts: []}
+      - {eval_time: 5m, alertname: RaftWritesLost, exp_alerts: []}
+      - {eval_time: 8m, alertname: RaftNoWrites, exp_alerts: *no_writes}
+      - eval_time: 6m
+        alertname: RaftWritesLost
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raft}
+            exp_annotations: {summary: "Cluster raft has lost acknowledged writes. Delete no folder. `raft doctor` says which server has them."}

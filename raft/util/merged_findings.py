@@ -12,6 +12,7 @@ from raft.util.findings import Finding, Kind
 _EXPLAINED_BY: dict[str, tuple[Kind, ...]] = {
     Kind.REFUSING: (Kind.DISK_FAILED, Kind.LOST_WRITES),
     Kind.LAGGING: (Kind.DISK_FAILED, Kind.LOST_DATA),
+    Kind.NO_LEADER: (Kind.DISK_FAILED,),
     Kind.BACKLOG: (Kind.STUCK,),
     Kind.CONNECTION: (Kind.NO_DESCRIPTORS,),
     Kind.NOT_READY: (Kind.STUCK, Kind.LAGGING, Kind.DISK_FAILED),
@@ -34,16 +35,15 @@ def merge_findings(findings: Sequence[Finding]) -> list[MergedFinding]:
     """Return one finding for each cause, in the order of their first reports."""
     by_cause: dict[str, list[Finding]] = {}
     for each in findings:
-        if not _is_consequence(each, findings):
-            sent = each.sanitized()  # as a peer's report of the same would read
-            by_cause.setdefault(sent.cause or sent.summary, []).append(each)
-    return [_merge(reports) for reports in by_cause.values()]
+        sent = each.sanitized()  # as a peer's report of the same would read
+        by_cause.setdefault(sent.cause or sent.summary, []).append(each)
+    merged = [_merge(reports) for reports in by_cause.values()]
+    return [each for each in merged if not any(_explains(other, each) for other in merged)]
 
 
-def _is_consequence(finding: Finding, findings: Sequence[Finding]) -> bool:
-    causes = [each for each in findings if each.kind in _EXPLAINED_BY.get(finding.kind, ())]
-    explained = {server for each in causes for server in each.affected()}
-    return not explained.isdisjoint(finding.affected())
+def _explains(cause: MergedFinding, effect: MergedFinding) -> bool:
+    is_possible = cause.kind in _EXPLAINED_BY.get(effect.kind, ())
+    return is_possible and not set(cause.servers).isdisjoint(effect.servers)
 
 
 def _merge(reports: list[Finding]) -> MergedFinding:

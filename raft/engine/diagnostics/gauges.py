@@ -17,7 +17,8 @@ from raft.engine.diagnostics.stats import seconds_until_tls_expiry
 from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
 from raft.types import RaftState, ServerID
-from raft.util.findings import Finding
+from raft.util.findings import Finding, Kind
+from raft.util.merged_findings import merge_findings
 
 # Seconds between two reports. hashicorp/raft reports the log's age at the same interval.
 _REPORT_INTERVAL = 10.0
@@ -90,7 +91,9 @@ class Gauges:
         emit("raft.failureTolerance", health.get("failure_tolerance", 0))
         emit("raft.voters", len(now.configuration.voters()))
         emit("raft.ready", float(is_ready(core) and not core.main_exited.is_set()))
-        emit("raft.faults", self._count_faults())
+        faults = self._kinds_of_faults()
+        emit("raft.faults", len(faults))
+        emit("raft.lostWrites", float(Kind.LOST_WRITES in faults))
         lags = {peer.id: peer.lag for peer in core.peers() if peer.lag is not None}
         for peer, lag in (dict.fromkeys(self._lags, 0) | lags).items():
             emit("raft.replication.lag", lag, (("peer_id", peer),))
@@ -99,12 +102,15 @@ class Gauges:
         finding = (leads and core.result_finding) or core.fsm.checks.record.findings.changed
         emit("raft.fsm.resultsDiffer", float(bool(finding)))
 
-    def _count_faults(self) -> int:
+    def _kinds_of_faults(self) -> list[str]:
         try:
-            return len({each.cause or each.summary for each in self._findings() if each.is_fault})
+            found = merge_findings(
+                [each.reported_by(self._core.local_id) for each in self._findings()]
+            )
         except Exception as error:  # noqa: BLE001 - a user's store or transport may raise anything
             self._core.logger.warning("failed to check this server error=%r", error)
-            return 1
+            return [Kind.OTHER]
+        return [each.kind for each in found if each.is_fault and each.kind != Kind.NO_SPARE]
 
     def _report(self) -> None:
         core, emit = self._core, self._metrics.set_gauge

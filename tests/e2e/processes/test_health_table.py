@@ -429,6 +429,7 @@ def check_alerts(hosts, row, folder):
     expected = {
         'group by (alertname) (ALERTS{alertstate="firing"})': firing,
         "max(raft_failure_tolerance)": [{"labels": "{}", "value": row.tolerance or 0}],
+        "max(raft_faults)": [{"labels": "{}", "value": int("NeedsAttention" in row.alerts)}],
     }
     test = {
         "interval": "1m",
