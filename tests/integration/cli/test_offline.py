@@ -272,7 +272,7 @@ def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
         assert contents(stopped / "n1") == before
 
         with start(stopped, "n1", today) as old:
-            wait_for(lambda: "`raft recover`" in " ".join(Raft.explain(old)), ANSWER)
+            wait_for(lambda: "`raft recover`" in str(Raft._findings(old)), ANSWER)
             wait_for(lambda: "So n1 was removed" in old.explain()[0], ANSWER)
             assert f"`raft add n1 {today['n1']}` on the host of n4" in old.explain()[0]
             assert not re.search("recover|start its service", " ".join(old.explain()))
@@ -289,7 +289,7 @@ def test_a_voter_that_knows_no_other_member_of_today_is_sent_to_one(
     monkeypatch.setattr("raft.folder.probe_peers", lambda *_: heard)
 
     with start(stopped, "n1", members) as old:
-        wait_for(lambda: "`raft recover`" in " ".join(Raft.explain(old)), ANSWER)
+        wait_for(lambda: "`raft recover`" in str(Raft._findings(old)), ANSWER)
         wait_for(lambda: "Run `raft doctor` on the host of n5" in old.explain()[0], ANSWER)
 
         assert "recover" not in " ".join(old.explain())

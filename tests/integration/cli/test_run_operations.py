@@ -182,7 +182,7 @@ def test_a_run_that_waits_for_its_key_names_the_run_that_has_it(shared, node, ra
     assert f'/runs/{first.number}"' in page_of(visitor, second)
     assert ["sell", "ada", str(first.number), "1"] == raft("runs")[1].splitlines()[-1].split()[:4]
     assert list(diagnose_functions(shared._parts, time.time())) == []
-    assert "over an hour" in next(diagnose_functions(shared._parts, time.time() + 4000))
+    assert "over an hour" in next(diagnose_functions(shared._parts, time.time() + 4000)).summary
 
     shared.durable(lambda: 2, name="sell")
     with shared.work(1):

@@ -20,6 +20,7 @@ from raft.shared import Shared, SharedMachine
 from raft.shared.client.connection import SharedConnection
 from raft.shared.fsm.commands import AcquireLease, DeleteKeys, Enqueue, SetKeys, SetTTL
 from raft.testing.cluster import Cluster
+from raft.util.findings import Finding, Kind
 from tests.integration.cli.hosts import Hosts, Ledger
 
 Run = Callable[..., tuple[int, str, str]]
@@ -204,7 +205,7 @@ def test_no_answer_or_error_of_a_node_controls_the_terminal(
     def fail(_: RaftClient) -> None:
         raise RaftError(NASTY)
 
-    monkeypatch.setattr(RaftClient, "explain", lambda *_, **__: [NASTY])
+    monkeypatch.setattr("raft.node.find_problems", lambda *_: [Finding(Kind.OTHER, NASTY)])
     monkeypatch.setattr(RaftClient, "history", fail)
 
     assert r"x\x1b[2J\nall is well" in run("doctor")[1]
