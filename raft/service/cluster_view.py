@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from raft.client import RaftClient
@@ -181,6 +182,8 @@ class ClusterView:
 
     def _row(self, server: Server, has_finding: bool) -> ServerRow:
         peer = self.peers.get(server.id) or Peer(server.id, server.address, server.suffrage)
+        if peer.failures and not peer.match_index:  # this leader has not seen its log yet
+            peer = replace(peer, lag=None)
         is_own, is_leader = server.id == self.own.id, server.id == self.leader
         is_silent = server.id in self.health.get("silent", ())
         is_known = is_own or (self.of_leader is not None and not is_silent)

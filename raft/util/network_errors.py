@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from raft.compat.texts import NOT_A_VOTER
-from raft.errors import ConnectionLostError, PeerUnreachableError
+from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError
 
 SILENCE = (PeerUnreachableError, ConnectionLostError, OSError)
 """The errors of a request that got no answer. Timeouts are among the `OSError`s."""
@@ -53,6 +53,14 @@ _ADVICE = (
         "Check that machine, and the network and firewalls in between.",
     ),
 )
+
+
+class RemoteStorageError(RemoteError):
+    """The peer has refused a request because its disk has failed."""
+
+
+class RemoteConflictError(RemoteError):
+    """The peer has refused a leader that lacks committed entries."""
 
 
 def is_unreachable(error: BaseException) -> bool:

@@ -16,14 +16,20 @@ from raft.engine.diagnostics.divergence import REPAIR_ADVICE, find_diverged
 from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.diagnostics.stats import describe_peers
-from raft.errors import ClusterMismatchError, RemoteError
+from raft.errors import ClusterMismatchError
 from raft.types import Peer, ServerSuffrage, sanitize_for_log
 from raft.util.durations import format_duration
 from raft.util.findings import Finding, Kind
-from raft.util.network_errors import advise
+from raft.util.network_errors import RemoteConflictError, RemoteStorageError, advise
 
 BROKEN_LINKS = "broken links"  # the cause of all findings of the kind `CONNECTION`
 LINK_ADVICE = "Check the firewalls and the names of these hosts, and stop no server meanwhile."
+# A peer that refuses heartbeats can send no status, so its error has to tell the cause.
+_KINDS_OF_REFUSALS: dict[type[BaseException] | None, Kind] = {
+    ClusterMismatchError: Kind.SECOND_CLUSTER,
+    RemoteConflictError: Kind.LOST_WRITES,
+    RemoteStorageError: Kind.DISK_FAILED,
+}
 
 
 def peer_problems(core: Core, common: Finding | None) -> Iterator[Finding]:
@@ -87,17 +93,20 @@ def _has_bare_quorum(peers: list[Peer], silent: int) -> bool:
 def _describe_failing_peer(core: Core, peer: Peer, reports: PeerReports) -> Finding:
     """Describe a failing peer: it is in another cluster, rejects entries, or is unreachable."""
     is_silent, seconds = reports.is_silent(peer), peer.last_contact or 0.0
-    kind = Kind.UNREACHABLE if is_silent else Kind.REFUSING
-    if reports.of(peer.id).error is ClusterMismatchError:
-        kind, what = Kind.SECOND_CLUSTER, "runs in a second cluster"
-    elif seconds < core.config.heartbeat_timeout or reports.of(peer.id).error is RemoteError:
-        what = "does not accept log entries"
-    else:
+    kind = _KINDS_OF_REFUSALS.get(reports.of(peer.id).error, Kind.REFUSING)
+    what = (
+        "runs in a second cluster" if kind is Kind.SECOND_CLUSTER else "does not accept log entries"
+    )
+    if is_silent and seconds >= core.config.heartbeat_timeout:
         what = f"has been missing for {format_duration(seconds)}"
     error, steps = advise_on_peer(
         core, peer.id, peer.last_error or "no answer", is_silent=is_silent
     )
-    return Finding(kind, f"{peer.id} {what}: {error}", steps, [peer.id], f"failure of {peer.id}")
+    found = Finding(kind, f"{peer.id} {what}: {error}", steps, [peer.id], f"failure of {peer.id}")
+    if is_silent:
+        return replace(found, kind=Kind.UNREACHABLE)
+    steps = steps or [f"Run `raft doctor` on the host of {peer.id}."]
+    return replace(found, steps=steps, text=str(found))
 
 
 def join_findings(findings: Iterable[Finding]) -> str:

@@ -16,6 +16,7 @@ from raft.engine.disk_loss.lost_writes import describe_lost_writes
 from raft.errors import NotAppliedError, RemoteError
 from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import EMPTY_CONFIGURATION, ServerID
+from raft.util.network_errors import RemoteConflictError
 
 # A node accepts non-members as leaders or candidates after this many heartbeat timeouts without a
 # leader.
@@ -41,7 +42,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     """Raise `RemoteError` if this node does not accept the request's sender as a leader."""
     sender = request.header.id
     if core.incarnations.is_distrusted(sender):
-        raise RemoteError(" ".join(map(str, describe_lost_writes(core))))
+        raise RemoteConflictError(" ".join(map(str, describe_lost_writes(core))))
     if request.term == core.state.term and sender == core.state.leader()[1]:
         return  # keep following the current leader, even if its removal has since been committed
     if not is_trusted_sender(core, sender or _voter_id_by_address(core, request.header.address)):

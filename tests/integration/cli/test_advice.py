@@ -467,21 +467,18 @@ def test_a_stopped_server_is_found_inspected_and_started(hosts):
     hosts.assert_healthy()
 
 
-@follows(_unreachable_leader="transfer")
-def test_a_leader_that_nobody_can_call_hands_over(hosts, monkeypatch):
+@follows(_describe_failing_peer="doctor")
+def test_a_server_that_refuses_the_leader_is_asked_for_the_reason(hosts, monkeypatch):
     hosts.form()
     leader, (follower, _) = hosts.leader(), hosts.followers()
     transport = hosts.nodes[follower]._core.transport
 
-    def call(server_id, *arguments, real=transport._call):
-        if server_id == leader:
-            raise PeerUnreachableError("the port is closed")
-        return real(server_id, *arguments)
-
-    with monkeypatch.context() as firewall:
-        firewall.setattr(transport, "_call", call)
-        message(hosts, follower, "Commands and reads fail").run("transfer")
-        hosts.succeed(follower, "raft ping")
+    with monkeypatch.context() as fault:
+        for handler in "heartbeat_handler", "put":
+            fault.setattr(
+                transport._delivery, handler, lambda rpc: rpc.respond(None, ValueError("never"))
+            )
+        message(hosts, leader, "log entries: never").ask("doctor", "does not reach")
 
     hosts.assert_healthy()
 

@@ -1,6 +1,8 @@
 """What an operator sees of restores and unreadable figures, and what a non-voter may."""
 
 import json
+import threading
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -8,6 +10,7 @@ import pytest
 from raft import NotLeaderError, RaftClient
 from raft.cli.cluster_output import wrap
 from raft.contrib.web import make_page
+from tests.integration.cli.hosts import PATIENCE
 
 
 def test_a_restore_shows_in_the_status_and_in_the_history(hosts):
@@ -54,3 +57,34 @@ def test_a_terminal_gets_whole_words_and_whole_commands(monkeypatch):
         *("It is", "well-known by", "now."),
         *("  1. Run", "     `raft add n1 n1:1`,", "     then wait."),
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hangs", [False, True])
+def test_the_failed_disk_of_a_former_leader_is_one_finding_on_every_host(hosts, monkeypatch, hangs):
+    hosts.config = replace(hosts.config, disk_stall_timeout=2.0)
+    hosts.form()
+    leader, repaired = hosts.leader(), threading.Event()
+
+    def fail(*_):
+        repaired.wait(PATIENCE if hangs else 0)
+        raise OSError("I/O error")
+
+    def is_told(_, output):
+        data = json.loads(output)
+        (row,) = (each for each in data["servers"] if each["id"] == leader)
+        found = [(each["kind"], each["servers"]) for each in data["findings"]]
+        return (found, row["problem"], row["lag"]) == (
+            [("disk_failed", [leader])],
+            "needs attention",
+            None,
+        )
+
+    for method in "store_logs", "set":
+        monkeypatch.setattr(hosts.nodes[leader]._core.stable, method, fail)
+    hosts.nodes[leader].barrier()
+    try:
+        for name in hosts.nodes:
+            hosts.until(name, "raft status --json", is_told)
+    finally:
+        repaired.set()

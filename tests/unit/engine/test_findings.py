@@ -21,7 +21,7 @@ from raft.service.crash_record import CrashRecord
 from raft.testing.script import servers
 from raft.util.findings import Finding, Kind
 from raft.util.merged_findings import merge_findings
-from raft.util.network_errors import is_unreachable
+from raft.util.network_errors import RemoteConflictError, is_unreachable
 from tests.unit.engine.cores import leader_with, node_with
 
 
@@ -87,7 +87,12 @@ def test_a_peer_that_refuses_or_hangs_up_in_the_handshake_may_be_alive():
 
 @pytest.mark.parametrize(
     ("error", "kind"),
-    [(None, "refusing"), (ProtocolError, "refusing"), (RPCTimeoutError, "unreachable")],
+    [
+        (None, "refusing"),
+        (ProtocolError, "refusing"),
+        (RPCTimeoutError, "unreachable"),
+        (RemoteConflictError, "lost_writes"),
+    ],
 )
 def test_only_silence_is_unreachable(error, kind):
     core = leader_with(n2={}, n3={"failures": 3, "last_error": "timed out"})
