@@ -3,6 +3,7 @@
 import pytest
 
 from raft.engine.inbox_messages import TransferLeadership
+from raft.engine.roles.leadership.deployments import _SWITCH_DELAY
 from raft.errors import PeerUnreachableError, RPCTimeoutError
 from raft.futures import Future
 from raft.messages import AppendEntriesRequest
@@ -30,7 +31,7 @@ def switching():
     led.runtime.advance(0.1)
     for name in "n2", "n3":
         led.restart(running(name, "b", "standby"))
-    led.runtime.advance(0.1)
+    led.runtime.advance(_SWITCH_DELAY + 0.1)
     assert led.leader.gate.must_hold()
     return led
 
