@@ -15,10 +15,12 @@ from raft.engine.diagnostics.explain import find_problems, is_ready, publish_sta
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.monitor import Monitor
 from raft.engine.election_history import LostRound
+from raft.engine.fsm.releases import OtherReleaseError
+from raft.engine.roles.follower import Follower
 from raft.errors import ConnectionLostError, PeerUnreachableError, ProtocolError, RPCTimeoutError
-from raft.messages import RPCHeader
+from raft.messages import AppendEntriesRequest, RPCHeader
 from raft.service.crash_record import CrashRecord
-from raft.testing.script import servers
+from raft.testing.script import Asked, ScriptedNode, header, servers
 from raft.util.findings import Finding, Kind
 from raft.util.merged_findings import merge_findings
 from raft.util.network_errors import RemoteConflictError, is_unreachable
@@ -147,6 +149,17 @@ def test_a_server_that_has_just_started_reports_no_fault_for_catching_up():
     core.replication_lag.is_far_behind = lambda: True
 
     assert publish_status(core) == []
+
+
+def test_a_standby_renews_its_status_as_soon_as_it_knows_a_leader():
+    node = ScriptedNode(config={"release": "b"})
+    node.core.fsm.restores.failure = OtherReleaseError("the state belongs to release a")
+    assert [each.kind for each in publish_status(node.core)] == ["wrong_code"]
+
+    node.play(Follower, Asked(AppendEntriesRequest(header("n2"), 5)))
+
+    sent = ServerStatus.decode(node.core.status.for_leader())
+    assert [each.kind for each in sent.findings] == ["standby"]
 
 
 def test_a_status_with_huge_texts_fits_into_a_response_and_keeps_its_first_finding():
