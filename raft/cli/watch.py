@@ -14,7 +14,7 @@ from contextlib import suppress
 from statistics import median
 from typing import NamedTuple
 
-from raft.cli.admin import CommandResult
+from raft.cli.admin import CommandResult, check_node_reachable
 from raft.cli.cluster_output import format_findings, format_servers, view_as_json, wrap
 from raft.cli.output import dump_json
 from raft.client import RaftClient
@@ -49,6 +49,7 @@ class StatusSample(NamedTuple):
     @classmethod
     def collect(cls, client: RaftClient, before: StatusSample | None = None) -> StatusSample:
         """Sample a node's status and, if there is a leader, time a test write."""
+        check_node_reachable(client)  # or the last picture would outlive a dead node for long
         sight = cls(
             THREADS.monotonic(),
             ClusterView(client, ask_leader(client)),
@@ -167,7 +168,8 @@ def _fit_to_terminal(text: str, *, has_color: bool) -> str:
     lines = [
         part for each in wrap(text).splitlines() for part in textwrap.wrap(each, width) or [""]
     ]
-    lines = lines[: height - 1]
+    if len(lines) >= height:
+        lines[max(1, height - 2) :] = ["... `raft status` shows the rest"]
     if has_color:
         lines[0] = f"{_BOLD}{lines[0]}{_RESET_STYLE}"
         lines = [

@@ -7,8 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft import NotLeaderError, RaftClient
+from raft import EnqueueTimeoutError, NotLeaderError, RaftClient
 from raft.cli.cluster_output import wrap
+from raft.cli.watch import StatusSample, _fit_to_terminal
 from raft.contrib.web import make_page
 from tests.integration.cli.hosts import PATIENCE
 
@@ -88,3 +89,18 @@ def test_the_failed_disk_of_a_former_leader_is_one_finding_on_every_host(hosts, 
             hosts.until(name, "raft status --json", is_told)
     finally:
         repaired.set()
+
+
+@pytest.mark.timeout(9)  # less than a request's own timeout
+def test_a_watch_soon_notices_that_its_node_is_gone(hosts, monkeypatch):
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", 0.05)
+
+    with RaftClient(hosts.socket("n1")) as client, pytest.raises(EnqueueTimeoutError):
+        StatusSample.collect(client)
+
+
+def test_a_watch_marks_the_lines_that_do_not_fit(monkeypatch):
+    monkeypatch.setenv("LINES", "4")
+
+    assert _fit_to_terminal("a\nb\nc", has_color=False) == "a\nb\nc"
+    assert _fit_to_terminal("a\nb\nc\nd", has_color=False).startswith("a\nb\n... ")
