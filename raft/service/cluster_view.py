@@ -114,10 +114,12 @@ class ClusterView:
         """Answer both questions, and name a divergence or a deployment."""
         if not self.leader and self.members.server(self.own.id) is None:
             return "This host takes no writes, because its server is not in a cluster."
+        kinds = {each.kind for each in self.own.findings}
+        if not self.leader and Kind.DISK_FAILED in kinds:  # it could not follow any leader
+            return "This host takes no writes, because its disk has failed. Ask the other hosts."
         if not self.leader:
             return "The cluster is down, as seen from this host: there is no leader to take writes."
-        is_cut_off = any(each.kind == Kind.CONNECTION for each in self.own.findings)
-        if self.takes_writes is None and is_cut_off:
+        if self.takes_writes is None and Kind.CONNECTION in kinds:
             return f"This host takes no writes, because it cannot call the leader {self.leader}."
         if self.takes_writes is None:
             return f"{self.leader} leads, but it is unknown here whether the cluster takes writes."
@@ -168,7 +170,7 @@ class ClusterView:
             each
             for _, each in self._reported(others)
             # The headline or the leader's finding says the same as these.
-            if not (each.kind == Kind.NO_SPARE and self.takes_writes)
+            if not (each.kind == Kind.NO_SPARE and self.takes_writes is not None)
             and not (each.kind == Kind.STANDBY and self.is_deploying)
         ]
         return sorted(merge_findings([*found, *of_tool]), key=lambda each: each.is_forecast)

@@ -15,7 +15,7 @@ _EXPLAINED_BY: dict[str, tuple[Kind, ...]] = {
     Kind.NO_LEADER: (Kind.DISK_FAILED,),
     Kind.BACKLOG: (Kind.STUCK,),
     Kind.CONNECTION: (Kind.NO_DESCRIPTORS,),
-    Kind.NOT_READY: (Kind.STUCK, Kind.LAGGING, Kind.DISK_FAILED),
+    Kind.NOT_READY: (Kind.STUCK, Kind.LAGGING, Kind.DISK_FAILED, Kind.LOST_DATA),
 }
 
 

@@ -87,6 +87,7 @@ def test_the_failed_disk_of_a_former_leader_is_one_finding_on_every_host(hosts, 
     try:
         for name in hosts.nodes:
             hosts.until(name, "raft status --json", is_told)
+        hosts.read(leader, "This host takes no writes, because its disk", "raft status")
     finally:
         repaired.set()
 
