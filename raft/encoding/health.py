@@ -1,4 +1,4 @@
-"""What a server tells the leader about itself, and what a node tells the tools.
+"""The status that a server sends to the leader, and the health report that tools request.
 
 Both records are for operators, and no decision of the cluster may depend on them. Their fields have
 names. A reader ignores unknown ones, and expects missing ones from earlier versions.

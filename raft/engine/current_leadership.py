@@ -13,7 +13,7 @@ from raft.types import Peer, ServerID
 
 
 class HeartbeatReport(NamedTuple):
-    """What the heartbeats to one peer have shown, beyond its `Peer`."""
+    """The outcome of the latest heartbeats to one peer."""
 
     status: bytes = b""  # the `ServerStatus` of the latest response
     received_at: float = 0.0  # the leader's time of day at that response

@@ -1,4 +1,4 @@
-"""What a node has observed about itself for operators, and the status in its heartbeats."""
+"""A node's observations about itself, and the status that its heartbeats carry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an operator sees of restores and unreadable figures, and what a non-voter may."""
+"""Test the operator's views of restores, failed disks, non-voters and narrow terminals."""
 
 import json
 import threading

@@ -512,7 +512,7 @@ def test_the_page_fits_every_window(
     monkeypatch.setattr("socket.gethostname", lambda: "web1")
     folder = os.environ.get("PICTURES")
     with shop(Shared(client, timeout=ANSWER)) as runs:
-        open_page.run("update()")
+        open_page.open(open_page.run("location.href"))  # now with the tabs of the shared parts
         for name, width, height, is_dark in (
             ("page", 1000, 1230, False),
             ("page-dark", 1000, 1230, True),
