@@ -35,10 +35,11 @@ def test_a_release_that_only_a_minority_runs_fails_the_run(monkeypatch):
 
     def open_newest(self, voters):
         self._append(newest_release(self, voters))
-        return ""
 
     monkeypatch.setattr(Deployments, "_majority_release", newest_release)
     monkeypatch.setattr(Deployments, "_end_seal_if_due", open_newest)
+    # During the usual delay, the deployment would give that release its majority after all.
+    monkeypatch.setattr("raft.engine.roles.leadership.deployments._SWITCH_DELAY", 0.0)
 
     with pytest.raises(SeedFailedError, match="minority: entry"):
         deploy_until_a_seed_fails("minority: entry")
