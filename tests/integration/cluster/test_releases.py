@@ -328,6 +328,8 @@ def test_of_servers_that_all_stand_by_the_one_with_the_newest_snapshot_leads():
         wait_for(lambda: all(member.snapshots.list() for member in site))
         site.write(n3)
         n3.node.snapshot().result(ANSWER)
+        # With a longer log than a candidate's, n3 would campaign, and need no handover.
+        wait_for(lambda: len({member.node.last_index() for member in site}) == 1)
         n3.config.heartbeat_timeout = n3.config.election_timeout = 20 * HEARTBEAT
         crash_into(site, "b")
         wait_for(lambda: len({member.snapshots.list()[0].index for member in site}) == 1)
