@@ -111,7 +111,7 @@ def break_snapshots(*hosts):
 
 def fail_disk(n1, _, n3):
     if not hasattr(resource, "prlimit"):
-        pytest.skip("needs Linux")
+        pytest.skip("needs prlimit, which only Linux has")
     resource.prlimit(n3.process.pid, resource.RLIMIT_FSIZE, (0, 0))
     assert send(n1, b"more")
 

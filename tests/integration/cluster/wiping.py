@@ -8,7 +8,7 @@ from tests.integration.cluster.helpers import ANSWER
 
 
 def wipe(cluster: Cluster, member: Member) -> None:
-    """Have a stopped server come back with nothing on its disk."""
+    """Replace the stores of a stopped server with empty ones."""
     store = WatchedStore(member.id, cluster.invariants)
     member.logs = member.stable = store
     member.snapshots = InmemSnapshotStore()

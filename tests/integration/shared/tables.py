@@ -22,7 +22,7 @@ SECOND = 10**9
 
 def packed(table: Any) -> bytes:
     sink = io.BytesIO()
-    take_fsm_snapshot(table).persist(sink)  # type: ignore[arg-type]
+    take_fsm_snapshot(table).persist(sink)
     return sink.getvalue()
 
 
