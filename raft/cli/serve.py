@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from queue import Empty, SimpleQueue
@@ -26,6 +27,7 @@ from raft.hosting.application import ReloadError
 from raft.hosting.serving import start_service
 from raft.ipc.credentials import read_credentials
 from raft.node import Raft
+from raft.runtime import THREADS, Deadline
 from raft.transport.listening import listen_on_each, split_address
 from raft.types import RaftState
 from raft.util import system
@@ -34,6 +36,7 @@ from raft.util.variables import read_variable
 _log = logging.getLogger("raft.serve")
 
 _POLL_INTERVAL = 0.5  # seconds between checks for a node that has shut itself down
+_THREAD_EXIT_TIMEOUT = 1.0  # seconds for the last threads of a stopped node to exit
 _GIL_SWITCH_INTERVAL = (
     0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
 )
@@ -142,7 +145,8 @@ def _serve(options: argparse.Namespace) -> CommandResult:
             running.enter_context(node)
             running.enter_context(endpoints)
         is_started = True
-        _log.info("serving node=%s socket=%s", node.stats()["server_id"], options.sockets[-1])
+        server_id = node.stats()["server_id"]
+        _log.info("serving node=%s socket=%s", server_id, options.sockets[-1])
         systemd.notify("READY=1")
         while node.state() is not RaftState.SHUTDOWN and not (options.reload and is_abandoned()):
             try:
@@ -156,7 +160,20 @@ def _serve(options: argparse.Namespace) -> CommandResult:
             raise RaftError(f"the node stopped because of an error: {node.failure}")
         with _rare_collections():
             running.close()
+    _join_threads(server_id)
     return CommandResult("")
+
+
+def _join_threads(server_id: str) -> None:
+    """Wait for the threads that outlive a node's shutdown, such as the one that reports its end.
+
+    At exit, Python finalizes nothing that a running daemon thread refers to. The state machine's
+    open files would then not be flushed.
+    """
+    deadline = Deadline(THREADS, _THREAD_EXIT_TIMEOUT)
+    for thread in threading.enumerate():
+        if thread.name.startswith(f"raft-{server_id}-") and thread.is_alive():
+            thread.join(deadline.remaining())
 
 
 @contextmanager

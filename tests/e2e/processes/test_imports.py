@@ -55,6 +55,32 @@ def test_a_node_loads_no_other_command_and_nothing_while_it_runs(tmp_path):
     assert (tmp_path / "unflushed").read_text() == "applied"
 
 
+SLOW_SHUTDOWN_THREAD = """
+import time
+from raft.engine.lifecycle.threads import Lifecycle
+
+def run_shutdown(self, run=Lifecycle._run_shutdown):
+    run(self)
+    time.sleep(0.2)
+
+Lifecycle._run_shutdown = run_shutdown
+"""
+
+
+def test_the_machines_files_are_flushed_although_a_thread_of_the_node_exits_late(tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW_SHUTDOWN_THREAD)
+    (tmp_path / "app.py").write_text("import slow" + APPLICATION)
+    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
+    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
+        try:
+            with RaftClient(tmp_path / "s") as client:
+                client.call(b"", 60)
+        finally:
+            node.terminate()
+
+    assert (tmp_path / "unflushed").read_text() == "applied"
+
+
 CLIENT = """
 import sys
 from raft import RaftClient
