@@ -55,6 +55,7 @@ PROGRAMS = {
         ]
     },
     "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup"]},
+    "released/test_repair_script.py": {"backup.md": ["# repair.py"]},
     "integration/contrib/test_pytest.py": {
         "testing.md": ["# conftest.py", "# test_web.py", "# test_determinism.py"],
         "testing-shared.md": [

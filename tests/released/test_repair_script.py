@@ -1,0 +1,35 @@
+"""The tutorial of 0.5.0 cuts its recovery script out of the installed "backup.md"."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raft import FileSnapshotStore
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+COMMANDS = """
+raft help backup | sed -n '/^# repair.py/,/^`/p' | sed '$d' >repair.py
+echo '[{"id": "n1", "address": "127.0.0.1:7001"}]' >peers.json
+HOST=n1 python repair.py --bootstrap peers.json
+HOST=n1 python repair.py "$@"
+"""
+
+
+@pytest.mark.parametrize("arguments", [["peers.json"], []])
+def test_the_script_in_the_help_takes_the_released_arguments(tmp_path, arguments):
+    environment = {
+        "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
+        "PYTHONPATH": str(Path(__file__).parents[2]),
+        "MEMBERS": "n1=127.0.0.1:7001",
+    }
+
+    command = ["sh", "-ec", COMMANDS, "sh", *arguments]
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True)
+
+    (recovered,) = FileSnapshotStore(tmp_path / "data/n1").list()
+    servers = recovered.configuration.servers
+    assert [(each.id, each.address) for each in servers] == [("n1", "127.0.0.1:7001")]
