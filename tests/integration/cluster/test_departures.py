@@ -103,6 +103,7 @@ def test_a_voter_that_was_led_astray_stops_nobody() -> None:
         cluster.disconnect(leader)
         cluster.restart(astray)
         cluster.wait_for(lambda: other.node.stats()["replaced_voters"] == astray.id)
+        cluster.wait_for(lambda: not leader.is_leader())  # a stall postpones its stepping down
         cluster.heal()
 
         cluster.wait_for(lambda: leader.is_leader() or other.is_leader())
