@@ -73,6 +73,9 @@ class Hosts:
         self.start(*self.members)
         self.write()
         self.settle()
+        # Each server takes a snapshot when a release opens. A test's fault must not hit that one.
+        snapshotters = [node._core.snapshotter for node in self.nodes.values()]
+        wait_for(lambda: not any(each.is_busy() for each in snapshotters), PATIENCE)
 
     def check_out(self, commit):
         """Change the name of the code, if the hosts use releases."""
