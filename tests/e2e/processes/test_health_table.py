@@ -390,7 +390,7 @@ def keep_failing(hosts, row):
             assert not send(host, b"probe", 0.2)
 
 
-def read_verdict(host, capsys):
+def read_verdict(host, row, capsys):
     """Return all that a script can learn on a host without reading a sentence."""
     verdict = []
     for command in "status", "doctor":
@@ -398,6 +398,7 @@ def read_verdict(host, capsys):
         data = json.loads(capsys.readouterr().out)
         rows = [(each["id"], each["problem"]) for each in data.get("servers", ())]
         findings = [(i["kind"], i["servers"], i["is_fault"]) for i in data["findings"]]
+        assert len(findings) == bool(row.finding), findings
         verdict += status, data["takes_writes"], data["failure_tolerance"], rows, findings
     return verdict, [each["summary"] for each in data["findings"]]
 
@@ -405,10 +406,12 @@ def read_verdict(host, capsys):
 def check_wording_is_ignored(hosts, host, row, capsys):
     """Give all findings the words that once meant a forecast, a relayed report and a dead peer."""
     keep_failing(hosts, row)
-    before, _ = read_verdict(host, capsys)
+    # Heartbeats may still carry the wording of the previous check, which splits a shared finding.
+    # The attempt then ends here, because rewording again would keep that wording alive.
+    before, _ = read_verdict(host, row, capsys)
     (host.folder / "reworded").touch()
     try:
-        after, summaries = read_verdict(host, capsys)
+        after, summaries = read_verdict(host, row, capsys)
     finally:
         (host.folder / "reworded").unlink()
     assert all(each.startswith("Forecast: n1 says") for each in summaries)
