@@ -53,6 +53,13 @@ class Ledger:
         self.rows = json.loads(reader.read())
 
 
+def awaits_opening_snapshot(node):
+    release, snapshotter = node._core.features.release, node._core.snapshotter
+    if not release.own or release.is_neutral:
+        return False
+    return snapshotter.is_busy() or not (snapshotter.written_bytes or snapshotter.failure)
+
+
 class Hosts:
     """Servers on loopback, each with a folder, a socket and the variables of its service."""
 
@@ -71,11 +78,11 @@ class Hosts:
         """Start a new cluster, and write to it."""
         self.members = {f"n{number}": free_address() for number in range(1, count + 1)}
         self.start(*self.members)
+        # Each server takes a snapshot when a release opens. That one must neither meet a test's
+        # fault nor contain the first write, which tests expect a restart to replay.
+        wait_for(lambda: not any(map(awaits_opening_snapshot, self.nodes.values())), PATIENCE)
         self.write()
         self.settle()
-        # Each server takes a snapshot when a release opens. A test's fault must not hit that one.
-        snapshotters = [node._core.snapshotter for node in self.nodes.values()]
-        wait_for(lambda: not any(each.is_busy() for each in snapshotters), PATIENCE)
 
     def check_out(self, commit):
         """Change the name of the code, if the hosts use releases."""
