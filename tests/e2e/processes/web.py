@@ -108,6 +108,7 @@ def roll(host: Host) -> None:
 def leader(hosts: list[Host]) -> Host:
     """Return the host whose node leads."""
     with RaftClient(hosts[0].socket) as node:
+        node.query(b"", PATIENCE)  # that node may still be starting after the previous kill
         name = wait_for(lambda: node.leader_with_id()[1], PATIENCE, "a leader")
     return next(host for host in hosts if host.name == name)
 
