@@ -55,9 +55,14 @@ class Ledger:
 
 def awaits_opening_snapshot(node):
     release, snapshotter = node._core.features.release, node._core.snapshotter
-    if not release.own or release.is_neutral:
+    if not release.own:
         return False
     return snapshotter.is_busy() or not (snapshotter.written_bytes or snapshotter.failure)
+
+
+def has_stored(node, index):
+    """A leader can commit and apply an entry that so far only its followers have on disk."""
+    return node._core.raft_log.durable_index() >= index
 
 
 class Hosts:
@@ -140,9 +145,10 @@ class Hosts:
         return row
 
     def settle(self):
-        """Wait until all running servers have applied the same entries."""
+        """Wait until all running servers have stored and applied the same entries."""
         last = max(node.applied_index() for node in self.nodes.values())
         wait_for(lambda: all(n.applied_index() >= last for n in self.nodes.values()), PATIENCE)
+        wait_for(lambda: all(has_stored(n, last) for n in self.nodes.values()), PATIENCE)
 
     def log_in(self, name):
         """Give this process the variables of a host's service."""

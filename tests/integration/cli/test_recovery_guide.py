@@ -17,7 +17,7 @@ from raft.engine.roles.leadership.peers import Peers
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteFSM, execute_sql, sql_machine
-from tests.integration.cli.hosts import PATIENCE, Ledger
+from tests.integration.cli.hosts import PATIENCE, Ledger, has_stored
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -95,7 +95,8 @@ class Site:
             row = node.call(row.encode(), PATIENCE)
         self.rows.append(row)
         index = max(each.commit_index() for each in self.hosts.nodes.values())
-        wait_for(lambda: self.hosts.nodes["n1"].commit_index() >= index, PATIENCE)
+        n1 = self.hosts.nodes["n1"]
+        wait_for(lambda: n1.commit_index() >= index and has_stored(n1, index), PATIENCE)
 
     def read(self, name="n1"):
         node = self.hosts.nodes[name]
