@@ -1,7 +1,7 @@
 """Test that no process of the command of `raft lock` outlives the lock, and that terminals work."""
 
 import os
-import select
+import selectors
 import shlex
 import shutil
 import signal
@@ -176,7 +176,9 @@ class Shell:
 
     def expect(self, text):
         while text not in self._unread:
-            assert select.select([self._terminal], [], [], PATIENCE)[0], self._unread
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._terminal, selectors.EVENT_READ)
+                assert selector.select(PATIENCE), self._unread
             self._unread += os.read(self._terminal, 4096).decode()
         self._unread = self._unread.partition(text)[2]
 

@@ -1,11 +1,10 @@
 """Test that a node logs no warning when a client process exits."""
 
-import select
-
 from raft.codec import dumps
 from raft.endpoint import Endpoint
 from raft.ipc.protocol import Address, frame
 from raft.testing.cluster import Cluster, wait_for
+from raft.util import system
 
 
 def test_a_client_that_leaves_an_answer_unread_is_not_logged(tmp_path, caplog):
@@ -14,7 +13,7 @@ def test_a_client_that_leaves_an_answer_unread_is_not_logged(tmp_path, caplog):
     with Cluster(1) as cluster, Endpoint(cluster.leader().node, address) as endpoint:
         stream = Address(address).dial(10)
         stream.send(frame(1, dumps(["is_ready"])), 10)
-        assert select.select([stream.sock], [], [], 10)[0]
+        assert system.wait_for(stream.sock.fileno(), system.POLLIN, 10)
 
         stream.close()
 
