@@ -134,6 +134,7 @@ def test_each_line_of_a_running_cluster_names_its_node_and_term(caplog):
         apply_count(leader, 3)
         cluster.wait_for(lambda: all(peer.lag == 0 for peer in leader.node.peers()))
         leader.node.snapshot().result(ANSWER)
+        cluster.wait_for(lambda: leader.node._core.raft_log.first_index() != 1, what="compaction")
         late = cluster.add()  # it gets the snapshot
         leader.node.add_nonvoter(late.id, late.address).result(ANSWER)
         cluster.wait_for_commands(3)
