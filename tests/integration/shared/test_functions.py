@@ -37,6 +37,7 @@ from raft.shared.durable.worker.schedules import Schedule
 from raft.shared.fsm.commands import ClaimRun, RemoveWorker, RenewWorker
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
+from tests.integration.cluster.helpers import setting
 
 ANSWER = 20.0  # seconds
 
@@ -361,8 +362,18 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
     assert len(acts) == 1
 
 
+@pytest.fixture
+def patient_cluster():
+    """A leader measures silence anew after a stall, which is a delay of a fifth of its lease."""
+    timeouts = setting(heartbeat_timeout=2.0, election_timeout=2.0, leader_lease_timeout=2.0)
+    with Cluster(3, make_fsm=SharedMachine, configure=timeouts) as cluster:
+        cluster.leader()
+        yield cluster
+
+
 @pytest.mark.slow
-def test_the_runs_of_a_silent_host_go_to_others(cluster):
+def test_the_runs_of_a_silent_host_go_to_others(patient_cluster):
+    cluster = patient_cluster
     gate, lost = Gate(), cluster.followers()[0]
     there, here = Shared(lost.node, timeout=1.0), Shared(cluster.leader().node, timeout=ANSWER)
     there.durable(gate.slow, name="sell")
