@@ -207,6 +207,9 @@ class Cursor(sqlite3.Cursor):
         """Record an error of SQLite, and raise it, a function's exception, or a refusal."""
         trace = self._trace
         trace.undid_changes = True
+        if trace.is_running:
+            # The traceback holds this cursor, whose statement would keep the connection open.
+            self.connection.open_cursors.add(self)
         original = self.connection.callbacks.take_original(error)
         if trace.interruption is not None:
             error = trace.interruption

@@ -1,5 +1,6 @@
 """Test the SQL that a `SQLiteFSM` command may use, and the rollback of a failed command."""
 
+import os
 import random
 import resource
 import sqlite3
@@ -204,6 +205,27 @@ def test_db_does_not_work_after_its_command(machine):
     machine.run(kept.append)
     with pytest.raises(sqlite3.ProgrammingError, match="only during the command"):
         insert("late")(kept[0])
+
+
+@pytest.mark.skipif(os.name != "posix", reason="counts the entries of /dev/fd")
+@pytest.mark.parametrize(
+    "command",
+    [
+        "insert or rollback into t (v) values (1)",
+        "insert into t (v) values (1)",
+        lambda db: db.conn.executemany("insert into t (v) values (?)", [(1,)]),
+    ],
+)
+def test_a_failed_statement_keeps_no_replaced_connection_open(start, command):
+    """Beside a virtual table, every failed statement makes the writer replace its connection."""
+    machine = start(SCHEMA, "create virtual table words using fts5(word)")
+    machine.batch("insert into t (v) values (1)", command, command)
+    before = len(os.listdir("/dev/fd"))
+
+    results = machine.batch(*[command] * 20)
+
+    assert all("UNIQUE" in repr(each) for each in results)
+    assert len(os.listdir("/dev/fd")) <= before
 
 
 _OPEN_CURSORS = []
