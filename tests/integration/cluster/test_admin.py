@@ -178,7 +178,7 @@ def test_a_membership_change_without_a_leader_waits_for_the_next_one(
 ) -> None:
     """Operators ask for it just then: a host is down, and is to leave."""
     leader = cluster.leader()
-    leader.node.shutdown().result(ANSWER)
+    leader.node.shutdown()
     leader.is_running = False
 
     assert client.demote_voter(leader.id) > 0
