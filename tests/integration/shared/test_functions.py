@@ -364,7 +364,7 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
 
 @pytest.fixture
 def patient_cluster():
-    """A leader measures silence anew after a stall, which is a delay of a fifth of its lease."""
+    """A stall longer than a fifth of the lease resets the time since a peer was last heard."""
     timeouts = setting(heartbeat_timeout=2.0, election_timeout=2.0, leader_lease_timeout=2.0)
     with Cluster(3, make_fsm=SharedMachine, configure=timeouts) as cluster:
         cluster.leader()
