@@ -59,6 +59,10 @@ class RemoteStorageError(RemoteError):
     """The peer has refused a request because its disk has failed."""
 
 
+class RemoteShutdownError(RemoteError):
+    """The peer did not handle a request, because it is shutting down."""
+
+
 class RemoteConflictError(RemoteError):
     """The peer has refused a leader that lacks committed entries."""
 

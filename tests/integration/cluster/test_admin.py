@@ -187,6 +187,24 @@ def test_a_membership_change_without_a_leader_waits_for_the_next_one(
     assert cluster.leader().node.get_configuration().result().server(leader.id) is None
 
 
+@pytest.mark.slow
+def test_a_membership_change_that_a_stopping_leader_refuses_waits_for_the_next_one(
+    cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = cluster.leader()
+    core = leader.node._core
+
+    def refuse_and_stop(rpc, may_begin):
+        rpc.respond(None, core.inbox.closed_error())
+        leader.node.shutdown()
+        leader.is_running = False
+
+    monkeypatch.setattr(core, "admin_request_handler", refuse_and_stop)
+
+    assert client.demote_voter(leader.id) > 0
+    assert not cluster.leader().node.get_configuration().result().has_vote(leader.id)
+
+
 def test_to_hand_leadership_to_the_leader_is_done_already(cluster: Cluster, tmp_path: Path) -> None:
     leader = cluster.leader()
     address = f"unix://{tmp_path}/leader.sock"
