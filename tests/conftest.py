@@ -35,6 +35,8 @@ _GRACE = 5.0  # seconds to wait for threads to exit and for log records to be fl
 _POLL = 0.01
 _MAX_TMPDIR_BYTES = 11  # leaves room for the name of a socket in `tmp_path`; a Mac's has 56
 _MIN_OPEN_FILES = 1024  # Linux's default; a Mac's is 256
+# Thresholds for a full garbage collection, in collections of the middle generation.
+_GC_THRESHOLD_IN_TESTS, _GC_THRESHOLD_BETWEEN_TESTS = 1_000_000, 50
 
 
 def _threads_of_nodes() -> list[threading.Thread]:
@@ -100,6 +102,16 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
         with suppress(OSError):  # a file system without locks only costs time
             fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+def pytest_runtest_logstart() -> None:
+    """Run full garbage collections between tests, instead of during them.
+
+    One stops all nodes of this process, on a busy machine for longer than their election timeout.
+    """
+    gc.set_threshold(*gc.get_threshold()[:2], _GC_THRESHOLD_IN_TESTS)
+    if gc.get_count()[2] > _GC_THRESHOLD_BETWEEN_TESTS:
+        gc.collect()
 
 
 @pytest.fixture(autouse=True, scope="session")
