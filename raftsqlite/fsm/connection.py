@@ -21,6 +21,7 @@ from weakref import WeakSet
 from raftsqlite.fsm import authorizer
 from raftsqlite.fsm.callbacks import Callbacks
 from raftsqlite.fsm.datetimes import adapt_row
+from raftsqlite.fsm.handles import TrackingConnection
 from raftsqlite.fsm.schema import FOREIGN_KEYS_RULES, OWN_TABLES
 from raftsqlite.fsm.scripts import COMMENTS, parse_pragma, split_script
 
@@ -207,9 +208,6 @@ class Cursor(sqlite3.Cursor):
         """Record an error of SQLite, and raise it, a function's exception, or a refusal."""
         trace = self._trace
         trace.undid_changes = True
-        if trace.is_running:
-            # The traceback holds this cursor, whose statement would keep the connection open.
-            self.connection.open_cursors.add(self)
         original = self.connection.callbacks.take_original(error)
         if trace.interruption is not None:
             error = trace.interruption
@@ -322,7 +320,7 @@ def _until_command_ends(name: str) -> Callable[..., Any]:
     return call
 
 
-class Connection(sqlite3.Connection):
+class Connection(TrackingConnection):
     """`db.conn` of a command. The writer replaces a connection whose settings a command changed."""
 
     rules = 0  # the version of the rules that the state uses
@@ -334,7 +332,8 @@ class Connection(sqlite3.Connection):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        vars(self).update(trace=Trace(), callbacks=Callbacks(), open_cursors=WeakSet(), writes={})
+        vars(self).update(trace=Trace(), callbacks=Callbacks(), writes={})
+        vars(self).update(open_cursors=WeakSet(), all_cursors=WeakSet())
         self.trace.is_running = False
         super().set_authorizer(self._authorize)
 
@@ -419,6 +418,7 @@ class Connection(sqlite3.Connection):
     def cursor(self) -> Cursor:  # type: ignore[override]  # another factory would be unguarded
         cursor = Cursor(self)
         cursor._trace, cursor.row_factory = self.trace, self.row_factory
+        self.all_cursors.add(cursor)
         return cursor
 
     def execute(self, sql: str, parameters: Any = (), /) -> Cursor:

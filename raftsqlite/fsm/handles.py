@@ -15,6 +15,7 @@ import sqlite3
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
+from weakref import WeakSet
 
 from raft.errors import ForkedProcessError
 from raft.runtime import THREADS
@@ -37,6 +38,15 @@ class _OpenFile:
 _lock = threading.RLock()  # guards `_files`
 _files: dict[tuple[int, int], _OpenFile] = {}  # by device and inode
 _forking = threading.local()  # `paused` lists the handles whose locks the forking thread holds
+
+
+class TrackingConnection(sqlite3.Connection):
+    """A connection that records its cursors, so that `Handle.close` can close them first.
+
+    SQLite keeps the files open while any cursor holds a statement, such as one in a traceback.
+    """
+
+    all_cursors: WeakSet[sqlite3.Cursor]
 
 
 class Handle:
@@ -102,6 +112,9 @@ class Handle:
             if self.is_closed:
                 return
             self.cursor.close()
+            if isinstance(self.connection, TrackingConnection):
+                for cursor in list(self.connection.all_cursors):
+                    sqlite3.Cursor.close(cursor)
             sqlite3.Connection.close(self.connection)
             self.is_closed = True
         with _lock:

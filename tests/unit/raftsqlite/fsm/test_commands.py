@@ -228,6 +228,34 @@ def test_a_failed_statement_keeps_no_replaced_connection_open(start, command):
     assert len(os.listdir("/dev/fd")) <= before
 
 
+def fail_after_executemany(db):
+    cursor = db.conn.executemany("insert into t (v) values (?)", [(1,)])
+    raise KeyError(cursor.rowcount)
+
+
+@pytest.mark.skipif(os.name != "posix", reason="counts the entries of /dev/fd")
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        (fail_after_executemany, "KeyError"),
+        (lambda db: db["t"].get(2**64), "OverflowError"),
+        (
+            lambda db: db.conn.executemany("delete from t where v = ?", ([r["v"]] for r in [{}])),
+            "KeyError",
+        ),
+    ],
+)
+def test_a_python_error_keeps_no_replaced_connection_open(start, command, error):
+    machine = start(SCHEMA, "create virtual table words using fts5(word)")
+    machine.batch(command, command)
+    before = len(os.listdir("/dev/fd"))
+
+    results = machine.batch(*[command] * 20)
+
+    assert all(error in repr(each) for each in results)
+    assert len(os.listdir("/dev/fd")) <= before
+
+
 _OPEN_CURSORS = []
 _COMMANDS = [
     "insert into t (v) values (random() % 5)",
