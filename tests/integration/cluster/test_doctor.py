@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -39,6 +40,8 @@ def doctor(
     """Runs `raft doctor` for nodes; returns its status and what it says."""
     monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.05 * SCALE)
     monkeypatch.setattr("raft.cli.doctor._WRITE_TIMEOUT", 0.5 * SCALE)
+    # A pause of the test's process would be a finding for ten minutes, beside the tested one.
+    monkeypatch.setattr("raft.engine.diagnostics.explain._MIN_PAUSE_SECONDS", math.inf)
 
     def run(*nodes: Raft) -> tuple[int, str]:
         arguments = []
