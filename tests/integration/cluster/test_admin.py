@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -202,6 +203,27 @@ def test_a_membership_change_that_a_stopping_leader_refuses_waits_for_the_next_o
     monkeypatch.setattr(core, "admin_request_handler", refuse_and_stop)
 
     assert client.demote_voter(leader.id) > 0
+    assert not cluster.leader().node.get_configuration().result().has_vote(leader.id)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_asked_before", [False, True])
+def test_a_membership_change_waits_for_the_next_leader_once_the_endpoint_has_closed(
+    cluster: Cluster, client: RaftClient, tmp_path: Path, caplog, has_asked_before
+) -> None:
+    """`raft serve` closes its endpoint before its node."""
+    caplog.set_level("DEBUG", "raft")  # the refusal's warning may be throttled
+    leader = cluster.leader()
+    with Endpoint(leader.node, f"unix://{tmp_path}/leader.sock"):
+        if has_asked_before:
+            client.peers(of_leader=True)
+
+    with ThreadPoolExecutor(1) as pool:
+        change = pool.submit(client.demote_voter, leader.id)
+        wait_for(lambda: "does not accept client requests" in caplog.text)
+        cluster.stop(leader)
+
+        assert change.result() > 0
     assert not cluster.leader().node.get_configuration().result().has_vote(leader.id)
 
 
