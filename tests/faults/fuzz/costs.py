@@ -15,6 +15,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
+from raft.testing import manual
+
 LONGEST_STALL = 0.05  # seconds
 MEMORY_FACTOR = 60  # bytes that one byte received may cost, as decoded CBOR
 MEMORY_BASE = 1 << 20  # bytes that a connection may cost whatever comes in
@@ -31,6 +33,8 @@ _OTHERS = (
     "send",
     "do_handshake",
 )
+
+_earlier_tasks: list[manual.ManualTask] = []  # must stay alive, as in `manual._STARTED`
 
 
 class Costs:
@@ -71,6 +75,9 @@ class Costs:
     @contextmanager
     def measuring_memory(self) -> Iterator[None]:
         """Find the most memory that was in use at a time."""
+        # This set holds the tasks of all abandoned nodes, so resizing it can take megabytes.
+        _earlier_tasks.extend(manual._STARTED)
+        manual._STARTED.clear()
         tracemalloc.start()
         try:
             yield

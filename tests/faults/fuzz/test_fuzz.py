@@ -20,7 +20,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
-from tests.faults.fuzz.costs import Costs
+from tests.faults.fuzz.costs import MEMORY_BASE, Costs
 from tests.faults.fuzz.inputs import Inputs, frame
 from tests.faults.fuzz.listener import GREETING, CriticalRecords, Target, ViolationError
 from tests.faults.fuzz.run import NODES, STREAMS, feed_measured, node_batch, stream_batch
@@ -79,6 +79,16 @@ def test_an_input_that_stands_others_still_is_noticed(
 
     with pytest.raises(ViolationError, match="stood all threads still"):
         feed_measured(target.feed, GREETING + frame(0, many), 1, Costs())
+
+
+def test_the_tasks_of_earlier_nodes_do_not_count_as_an_inputs_memory(monkeypatch) -> None:
+    target, costs = Target(random.Random(1)), Costs()
+    # One more task would make this set allocate a table of 2 MiB.
+    monkeypatch.setattr("raft.testing.manual._STARTED", set(range(19_660)))
+
+    feed_measured(target.feed, GREETING, 0, costs)
+
+    assert 0 < costs.peak_memory < MEMORY_BASE
 
 
 def feed_all(target: Target, inputs: list[bytes]) -> None:
