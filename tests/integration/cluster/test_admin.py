@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -209,9 +210,10 @@ def test_a_membership_change_that_a_stopping_leader_refuses_waits_for_the_next_o
 @pytest.mark.slow
 @pytest.mark.parametrize("has_asked_before", [False, True])
 def test_a_membership_change_waits_for_the_next_leader_once_the_endpoint_has_closed(
-    cluster: Cluster, client: RaftClient, tmp_path: Path, caplog, has_asked_before
+    cluster: Cluster, client: RaftClient, tmp_path: Path, caplog, monkeypatch, has_asked_before
 ) -> None:
     """`raft serve` closes its endpoint before its node."""
+    monkeypatch.setattr("raft.ipc.admin._SHUTDOWN_GRACE_PERIOD", 60.0)  # outlasts the test
     caplog.set_level("DEBUG", "raft")  # the refusal's warning may be throttled
     leader = cluster.leader()
     with Endpoint(leader.node, f"unix://{tmp_path}/leader.sock"):
@@ -225,6 +227,22 @@ def test_a_membership_change_waits_for_the_next_leader_once_the_endpoint_has_clo
 
         assert change.result() > 0
     assert not cluster.leader().node.get_configuration().result().has_vote(leader.id)
+
+
+@pytest.mark.slow
+def test_a_leader_that_keeps_leading_without_its_endpoint_refuses_membership_changes(
+    cluster: Cluster, client: RaftClient, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("raft.ipc.admin._LEADER_RETRY_TIMEOUT", 20.0)
+    monkeypatch.setattr("raft.ipc.admin._SHUTDOWN_GRACE_PERIOD", 0.0)
+    leader = cluster.leader()
+    Endpoint(leader.node, f"unix://{tmp_path}/leader.sock").close()
+    started = time.monotonic()
+
+    with pytest.raises(NotLeaderError):
+        client.demote_voter(leader.id)
+
+    assert time.monotonic() - started < 20.0, "the follower waited for another leader"
 
 
 def test_to_hand_leadership_to_the_leader_is_done_already(cluster: Cluster, tmp_path: Path) -> None:
