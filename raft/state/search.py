@@ -45,17 +45,18 @@ def check_storable(
 def _parts(
     schema: Schema, value: Any, last: int | None, keys: Iterable[object]
 ) -> Iterable[tuple[Any, Any]]:
-    """Check one value, and return the values in it, each after its key."""
+    """Check one value, and return the values in it that need a check, each after its key."""
     tag = "dict" if type(value) is dict else schema.tag(value)
     if tag is RECORD:
         return schema.field_values(value).items()
     if isinstance(value, dict):
         parts = []
         for key in keys:  # runs for every command
-            if type(key) in _KEY_TYPES and key in value:
-                parts.append((key, value[key]))  # noqa: PERF401 - a comprehension is a call on 3.11
+            if type(key) in _KEY_TYPES and type(item := value.get(key)) not in JSON_TYPES:
+                parts.append((key, item))  # noqa: PERF401 - a comprehension is a call on 3.11
         for key, item in islice(reversed(value.items()), last):
-            parts += (key, key), (key, item)
+            if type(key) is not str or type(item) not in JSON_TYPES:
+                parts += (key, key), (key, item)
         return parts
     if tag in CONTAINERS or tag == "tuple":
         return zip(count(len(value) - 1, -1), islice(reversed(value), last))
