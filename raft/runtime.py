@@ -22,7 +22,8 @@ import threading
 import weakref
 from collections.abc import Callable
 from datetime import datetime
-from types import TracebackType
+from functools import partial
+from types import MethodType, TracebackType
 from typing import Any, Generic, Protocol, TypeVar
 
 from raft.errors import ForkedProcessError, InvalidConfigError, NoThreadError
@@ -466,16 +467,20 @@ class ThreadGroup:
 # release it in the child. The fork hook is global state, and the first store or node installs it.
 # If a fork bypasses Python's hooks, `ForkGuard` detects it when the child uses an inherited object.
 
-# The methods to call in a forked child, each with the id of the process that registered it.
-_fork_callbacks: list[tuple[int, weakref.WeakMethod[Callable[[], None]]]] = []
+# The methods to call in a forked child. Each is stored as the id of the process that registered it,
+# its object and its function. Every change is one operation on the dict, so it needs no lock.
+_fork_callbacks: dict[object, tuple[int, weakref.ref[Any], Callable[[Any], None]]] = {}
 _hook_installed = False
 
 
 def after_fork_in_child(method: Callable[[], None]) -> None:
     """Register a bound method to be called in each child forked while its object is alive."""
+    assert isinstance(method, MethodType)
     _install_hook()
-    _fork_callbacks[:] = [entry for entry in _fork_callbacks if entry[1]() is not None]
-    _fork_callbacks.append((os.getpid(), weakref.WeakMethod(method)))
+    key = object()
+    # `WeakMethod` would run Python code in its callback, where a `KeyboardInterrupt` is discarded.
+    owner = weakref.ref(method.__self__, partial(_fork_callbacks.pop, key))
+    _fork_callbacks[key] = os.getpid(), owner, method.__func__
 
 
 def _install_hook() -> None:
@@ -487,12 +492,10 @@ def _install_hook() -> None:
 
 def _run_child_hooks() -> None:
     """Call and remove the fork callbacks that were inherited from a parent process."""
-    pid = os.getpid()
-    inherited = [ref for owner, ref in _fork_callbacks if owner != pid]
-    _fork_callbacks[:] = [entry for entry in _fork_callbacks if entry[0] == pid]
-    for ref in inherited:
-        if (method := ref()) is not None:
-            method()
+    for key, (pid, reference, function) in _fork_callbacks.copy().items():
+        owner = reference()
+        if pid != os.getpid() and owner is not None and _fork_callbacks.pop(key, None):
+            function(owner)
 
 
 class ForkGuard:

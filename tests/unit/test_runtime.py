@@ -171,3 +171,33 @@ guard.check()
 
     assert run.stdout.startswith("node n1 was made in process")
     assert "post_fork" in run.stdout
+
+
+@pytest.mark.slow
+def test_fork_callbacks_that_many_threads_register_all_run():
+    script = """
+import os, sys
+from concurrent.futures import ThreadPoolExecutor
+from raft.runtime import after_fork_in_child
+
+sys.setswitchinterval(1e-6)
+closed = []
+
+class Resource:
+    def __init__(self, _):
+        after_fork_in_child(self.close)
+
+    def close(self):
+        closed.append(self)
+
+with ThreadPoolExecutor(8) as pool:
+    kept = list(pool.map(Resource, range(3000)))[:2000]
+if os.fork() == 0:
+    print(len(closed), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+    run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+
+    assert run.stdout == "2000\n"
