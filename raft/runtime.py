@@ -21,6 +21,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
+from contextvars import Context
 from datetime import datetime
 from functools import partial
 from types import MethodType, TracebackType
@@ -138,7 +139,7 @@ class Runtime(Protocol):
     """The source of a node's threads, locks, clocks and randomness. All methods are thread-safe."""
 
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
-        """Run `target` on a new daemon thread called `name`."""
+        """Run `target` on a new daemon thread called `name`, with no context variables set."""
 
     def current(self) -> object:
         """Return an opaque object that identifies the calling thread. Compare it with `is`."""
@@ -178,7 +179,8 @@ class ThreadRuntime:
 
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
         thread = threading.Thread(target=target, name=name, daemon=True)
-        thread.start()
+        # Free-threaded Python passes the caller's context on, and with it the rounding of decimals.
+        Context().run(thread.start)
         return thread
 
     current = staticmethod(threading.current_thread)

@@ -1,6 +1,8 @@
 """Test deadlines and the other primitives of the runtime."""
 
+import contextvars
 import math
+import queue
 import random
 import subprocess
 import sys
@@ -16,6 +18,7 @@ from raft.runtime import (
     ThreadRuntime,
     backoff,
     random_timeout,
+    start_thread,
 )
 from raft.testing.manual import ManualRuntime
 
@@ -201,3 +204,15 @@ os.wait()
     run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
 
     assert run.stdout == "2000\n"
+
+
+@pytest.mark.parametrize("start", [THREADS.spawn, start_thread])
+def test_a_thread_starts_with_an_empty_context(start):
+    """Only free-threaded Python would pass the context on."""
+    variable, seen = contextvars.ContextVar("variable", default="empty"), queue.Queue()
+    context = contextvars.Context()
+    context.run(variable.set, "inherited")
+
+    context.run(start, "reader", lambda: seen.put(variable.get()))
+
+    assert seen.get(timeout=SECONDS) == "empty"
