@@ -74,7 +74,8 @@ class ByteBudget:
 
     def _is_full(self, size: int) -> bool:
         room = self._limit - size
-        is_full = 0 < self._used + sum(self._changes.items) > room or (
+        # Without the GIL, iterating over a deque fails if another thread changes it.
+        is_full = 0 < self._used + sum(self._changes.items.copy()) > room or (
             self._limits_unwritten and 0 < self._unwritten_bytes() > room
         )
         return is_full and not self._closed

@@ -309,6 +309,19 @@ def test_a_budget_is_exact_while_changes_wait_to_be_counted():
     assert [budget.acquire(1, now) for _ in range(51)] == [True] * 50 + [False]
 
 
+def test_a_budget_may_change_while_its_changes_are_summed():
+    budget, now = ByteBudget(THREADS, 100), Deadline(THREADS, 0.0)
+
+    class InterruptingSize(int):
+        def __radd__(self, total):
+            budget.release(1)  # as another thread does without the GIL
+            return total + int(self)
+
+    budget._changes.items.extend([InterruptingSize(1), 1])
+
+    assert budget.acquire(1, now)
+
+
 def test_a_lone_command_always_finds_room(runtime):
     assert ByteBudget(runtime, 10).acquire(11, Deadline(runtime, 0.0))
 
