@@ -38,6 +38,8 @@ QueueFull = queue.Full
 """Raised by `Queue.put` if the queue is still full when the timeout expires."""
 SimpleQueue = queue.SimpleQueue
 """An unbounded queue whose `put` is safe to call from a signal handler."""
+RLock = threading.RLock
+"""A reentrant lock. It is not simulated, so a node's threads must never block on it."""
 
 
 class Lock(Protocol):

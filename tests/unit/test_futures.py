@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import threading
 import time
+import weakref
 from unittest.mock import Mock
 
 import pytest
@@ -226,6 +227,56 @@ def test_a_waiter_added_during_completion_is_woken_without_the_events_thread():
 
     assert waiter.event.wait(SECONDS)
     assert host.callbacks == []
+
+
+@pytest.mark.parametrize("is_from_a_signal_handler", [False, True])
+def test_the_state_that_wait_sees_does_not_change_under_its_lock(is_from_a_signal_handler):
+    """`wait` reads it twice, and would count a future both as done and as pending."""
+    future, before = Future(), set(threading.enumerate())
+
+    with future._condition:
+        if is_from_a_signal_handler:
+            future.respond(1)
+        else:
+            from_thread(lambda: future.respond(1)).join()
+        assert (future.result(0), future._state) == (1, "RUNNING")
+        assert set(threading.enumerate()) <= before
+
+    assert concurrent.futures.wait([future], 0).done == {future}
+
+
+def test_a_future_that_was_waited_for_is_freed_without_the_collector():
+    future = Future()
+    concurrent.futures.wait([future], 0)
+    future.respond(1)
+    reference = weakref.ref(future)
+
+    del future
+
+    assert reference() is None
+
+
+def test_callbacks_keep_their_order_if_a_later_one_reaches_the_host_first():
+    host, seen = Host(), []
+    future = Future(host)
+    future.add_done_callback(lambda _: seen.append("first"))
+    future.respond(1)
+    future.add_done_callback(lambda _: seen.append("second"))
+
+    for callback in reversed(host.callbacks):
+        callback()
+
+    assert seen == ["first", "second"]
+
+
+def test_a_callback_that_raises_does_not_lose_the_next_one():
+    future, seen = Future(), []
+    future.add_done_callback(lambda _: 1 / 0)
+    future.add_done_callback(seen.append)
+
+    future.respond(1)
+
+    assert seen == [future]
 
 
 def test_wait_for_the_first_of_several():
