@@ -498,7 +498,8 @@ def _run_child_hooks() -> None:
     """Call and remove the fork callbacks that were inherited from a parent process."""
     for key, (pid, reference, function) in _fork_callbacks.copy().items():
         owner = reference()
-        if pid != os.getpid() and owner is not None and _fork_callbacks.pop(key, None):
+        if pid != os.getpid() and owner is not None:
+            _fork_callbacks.pop(key, None)
             function(owner)
 
 
