@@ -164,6 +164,9 @@ class Events:
         self._observers: dict[int, Observer] = {}  # keyed by id(observer)
         self._closed = False
         self._has_exited = False
+        self._is_abandoned = False
+        self._current_thread = runtime.current
+        self._thread: object = None
 
     def register(self, observer: Observer) -> None:
         """Add an observer."""
@@ -185,8 +188,9 @@ class Events:
         self._wakeup.open()
 
     def run_callback(self, callback: Callable[[], None]) -> None:
-        """Run a future's callback on the events thread, or on the calling thread after `close`."""
-        if self._closed:
+        """Run a callback on the events thread, or on the caller's once that thread is gone."""
+        # After `close`, a callback that always adds another must not keep the thread alive.
+        if self._is_abandoned or (self._closed and self.is_current_thread()):
             self._run_one(callback)
             return
         self._pending.append(callback)
@@ -199,8 +203,17 @@ class Events:
         self._closed = True
         self._wakeup.open()
 
+    def abandon(self) -> None:
+        """Run later callbacks on the calling thread, because the events thread may be stuck."""
+        self._is_abandoned = True
+
+    def is_current_thread(self) -> bool:
+        """Return True on the events thread, which must not wait for its own exit."""
+        return self._current_thread() is self._thread
+
     def run(self) -> None:
         """Run queued callbacks until `close` is called. This is the events thread's main loop."""
+        self._thread = self._current_thread()
         while not self._closed:
             self._run_all()
             self._wakeup.wait()
