@@ -117,7 +117,7 @@ class InmemSnapshotSink:
         if self._done:
             raise SnapshotError(f"snapshot {self._meta.id} is closed")
         self._data += data
-        return len(data)
+        return memoryview(data).nbytes
 
     def close(self) -> None:
         """Finish the snapshot and hand it to the store, where it replaces an older one."""

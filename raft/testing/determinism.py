@@ -8,6 +8,7 @@ the same commands in two subprocesses with such differences, and compares the ou
 from __future__ import annotations
 
 import io
+import logging
 import multiprocessing
 import os
 import pickle
@@ -19,9 +20,12 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
+from raft._snapshot_file import write_view
 from raft.encoding.results import Raised
 from raft.engine.fsm.faults import is_machine_fault
-from raft.errors import StateMismatchError
+from raft.engine.fsm.state_hash import MemorySink
+from raft.engine.fsm.streams import RestoreReader
+from raft.errors import SnapshotError, StateMismatchError
 from raft.interfaces import (
     FSM,
     ComparableFSM,
@@ -30,8 +34,10 @@ from raft.interfaces import (
     fsm_layers,
     take_fsm_snapshot,
 )
+from raft.logs import Logger
 from raft.persistent import NodeLink, PersistentFSM, Position
-from raft.types import NO_INDEX, NO_TERM, Log
+from raft.runtime import THREADS
+from raft.types import NO_INDEX, NO_TERM, Configuration, Log, SnapshotMeta
 from raft.util.machine_status import WithStatus
 
 Commands = Callable[[random.Random], bytes]
@@ -53,26 +59,6 @@ class NotDeterministicError(AssertionError):
 
     The message names the first command at which they differed.
     """
-
-
-class _MemorySink:
-    """An in-memory snapshot sink."""
-
-    def __init__(self) -> None:
-        self._buffer = io.BytesIO()
-        self.write = self._buffer.write
-        self.flush = self._buffer.flush
-        self.getvalue = self._buffer.getvalue
-
-    def id(self) -> str:
-        """Return a fixed snapshot id."""
-        return "1"
-
-    def close(self) -> None:
-        """Do nothing, so that the written bytes remain readable."""
-
-    def cancel(self) -> None:
-        """Do nothing, so that the written bytes remain readable."""
 
 
 class Failure(NamedTuple):
@@ -148,9 +134,19 @@ def snapshot_bytes(fsm: FSM) -> bytes:
 
 def persisted(view: FSMSnapshot) -> bytes:
     """Persist a snapshot to memory, and return the bytes that it wrote."""
-    sink = _MemorySink()
-    view.persist(sink)
+    sink = MemorySink()
+    write_view(view, sink)
+    if sink.closed:
+        raise SnapshotError("failed to persist snapshot: the FSM cancelled it")
     return sink.getvalue()
+
+
+def restore_bytes(fsm: FSM, data: bytes) -> None:
+    """Restore a snapshot from the same kind of reader that a node passes."""
+    meta = SnapshotMeta("test", NO_INDEX, NO_TERM, Configuration(), NO_INDEX, size=len(data))
+    silent = Logger(logging.Logger(__name__, logging.ERROR))  # noqa: LOG001 - outside the tree
+    with RestoreReader(THREADS, io.BytesIO(data), meta, silent) as reader:
+        fsm.restore(reader)
 
 
 def outcome_of(fsm: Any, log: Log) -> object:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from raft._snapshot_file import write_view
 from raft.encoding.results import IMMUTABLE_TYPES
 from raft.engine.fsm.application_locks import is_locked
 from raft.engine.fsm.timings import Timings
@@ -126,7 +127,7 @@ class StateHasher:
             raise OverflowError("the state is too large to compare")
         view = take_fsm_snapshot(fsm)
         try:
-            view.persist(sink)
+            write_view(view, sink)
         finally:
             view.release()
         return sink.getvalue()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from raft._snapshot_file import write_view
 from raft.engine.fsm.faults import safe_repr
 from raft.errors import SnapshotError
 from raft.interfaces import FSMSnapshot, SnapshotSink, SnapshotStore, WithRoom
@@ -88,7 +89,7 @@ def persist(
     """
     held = _GuardedSink(sink, on_write)
     try:
-        view.persist(held)
+        write_view(view, held)
     except BaseException as error:
         reraise_if_thread_exit(error)
         raise SnapshotError(f"failed to persist snapshot: {safe_repr(error)}") from error

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dis
 import inspect
-import io
 import itertools
 import json
 import re
@@ -23,7 +22,7 @@ from typing import Any
 
 from raft.interfaces import FSM, PartsFSM, fsm_layers
 from raft.sessions import ExactlyOnce
-from raft.testing.determinism import with_newest_rules
+from raft.testing.determinism import restore_bytes, with_newest_rules
 from raft.util.machine_status import status_of
 
 _MAX_DEPTH = 12  # also ends the walk through objects that refer to each other
@@ -42,7 +41,7 @@ def application_of(fsm: FSM) -> FSM:
 def load(fsm: FSM, snapshot: bytes) -> FSM:
     """Restore a snapshot into `fsm`, and return it."""
     status_of(fsm).has_node = True  # so that it refuses what it would refuse on a node
-    fsm.restore(io.BufferedReader(io.BytesIO(snapshot)))
+    restore_bytes(fsm, snapshot)
     return with_newest_rules(fsm)
 
 

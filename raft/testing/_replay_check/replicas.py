@@ -10,14 +10,17 @@ because the test may have changed it directly.
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any, NamedTuple
 
+from raft.engine.fsm.state_hash import when_computed
 from raft.engine.fsm.validation import is_comparable
 from raft.interfaces import FSM
 from raft.persistent import PersistentFSM
-from raft.runtime import THREADS
+from raft.runtime import THREADS, start_thread
 from raft.testing._replay_check.fields import (
     LostFields,
     differing_fields,
@@ -26,12 +29,13 @@ from raft.testing._replay_check.fields import (
     load,
 )
 from raft.testing._replay_check.traces import Trace
-from raft.testing.determinism import Failure, outcome_of, short, snapshot_bytes
+from raft.testing.determinism import Failure, outcome_of, persisted, short, snapshot_bytes
 from raft.types import Log
 from raft.util.machine_status import WithStatus
 
 _TIME_LIMIT = 5.0  # seconds after which no further step is replayed, as with a large state
 _DIGEST_TIMEOUT = 60.0  # seconds
+_PERSIST_DELAY = 0.1  # seconds that `persist` waits for a command, which may wait for `release`
 _CONFIRMATIONS = 3  # further replays that must show a loss too
 
 
@@ -96,6 +100,7 @@ class _Replicas:
         self._is_dataclass = isinstance(self._plain, WithStatus)  # the library writes its snapshots
         is_hand_written = self._restarted is not None and not self._is_dataclass
         self._lost_fields = LostFields(self._plain) if is_hand_written else None
+        self._delays_persist = is_hand_written
         self._lagging: FSM | None = None  # restores each snapshot over the one before
         self._changed: list[str] = []  # the attributes in which the restarted machine differs
 
@@ -105,7 +110,14 @@ class _Replicas:
         digest = self._dataclass_digest()
         is_watched = self._lost_fields is not None and isinstance(request, Log)
         attributes_before = fingerprints(self._restarted) if is_watched else {}
+        finish_snapshot = None
+        if self._delays_persist and isinstance(request, Log):
+            with suppress(Exception):  # `_restart` reports a snapshot that fails
+                finish_snapshot = self._begin_snapshot(self._plain)
+            random.setstate(seed)
         plain = restarted = _answer(self._plain, request)
+        if finish_snapshot is not None:
+            yield from finish_snapshot()
         if self._is_dataclass:
             yield from self._check_dataclass(request, plain, digest)
         if self._restarted is not None:
@@ -132,6 +144,43 @@ class _Replicas:
                 yield from self._restart(attributes_before)
         except Exception as error:  # noqa: BLE001 - the user's code may raise anything
             yield _Finding(f"`snapshot`, `restore` or `digest` raises {short(error)}")
+
+    def _begin_snapshot(self, fsm: FSM) -> Callable[[], Iterator[_Finding]] | None:
+        """Take a view. Return a function that persists it, and yields what has changed in it."""
+        expected, control, view = snapshot_bytes(fsm), snapshot_bytes(fsm), fsm.snapshot()
+        if isinstance(view, bytes):
+            self._delays_persist = False
+            return None
+        applied, written = threading.Event(), Future[bytes]()
+
+        def persist() -> bytes:
+            self._delays_persist = applied.wait(_PERSIST_DELAY)
+            try:
+                return persisted(view)
+            finally:
+                view.release()
+
+        def finish() -> Iterator[_Finding]:
+            applied.set()
+            try:
+                data = written.result(_DIGEST_TIMEOUT)
+                loaded = map(self._load, (expected, data, control))
+                changed = [] if data == expected else differing_fields(*loaded)
+                problems = [f"has changed in `{name}`" for name in changed]
+            except Exception as error:  # noqa: BLE001 - the user's code may raise anything
+                problems = [f"fails with {short(error)}"]
+            for problem in problems:
+                yield _Finding(
+                    f"an earlier snapshot {problem}. `persist` runs on another thread while"
+                    " commands continue, so `snapshot` must copy the state",
+                    "late persist",
+                )
+
+        start_thread(
+            "raft-test-persist",
+            lambda: when_computed(persist, written.set_result, written.set_exception),
+        )
+        return finish
 
     def _dataclass_digest(self) -> object:
         """Return the digest of a `StateMachine`, or the error for a value that it cannot store."""

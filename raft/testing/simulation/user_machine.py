@@ -15,7 +15,6 @@ applied the commands or restored a snapshot.
 
 from __future__ import annotations
 
-import io
 import logging
 import random
 from collections.abc import Callable, Iterable
@@ -34,6 +33,7 @@ from raft.testing.determinism import (
     comparable_bytes,
     new_replica,
     persisted,
+    restore_bytes,
     result_of,
     short,
     snapshot_bytes,
@@ -224,7 +224,7 @@ class MirroringFSM(MarkedFSM):
         def keep(data: bytes) -> None:
             """Check that the snapshot restores to the state at which it was taken, and save it."""
             fresh = self._replicas.make_fsm()
-            fresh.restore(io.BytesIO(data))
+            restore_bytes(fresh, data)
             with_newest_rules(fresh)
             self._report(self._replicas.check_state(place, fresh, "after restoring a snapshot"))
             self._replicas.release(fresh)
@@ -241,7 +241,7 @@ class MirroringFSM(MarkedFSM):
         place = self._position()
         data = self._replicas.snapshots.get(place)
         if data is not None:
-            self._fsm.restore(io.BytesIO(data))
+            restore_bytes(self._fsm, data)
             with_newest_rules(self._fsm)
         else:
             self._replicas.release(self._fsm)

@@ -367,3 +367,56 @@ def test_a_restore_that_calls_a_command_fails_as_it_would_on_a_node():
     bank = checked(lambda _: Paying())
     with pytest.raises(NotDeterministicError, match="a method without @command"), bank as node:
         Bank.connect(node).pay(1)
+
+
+class View:
+    def __init__(self, posts, release=lambda: None):
+        self.posts, self.release = posts, release
+
+    def persist(self, sink):
+        sink.write(gzip.compress(json.dumps(self.posts).encode(), mtime=random.getrandbits(30)))
+
+
+class CopyingBlog(Blog):
+    def snapshot(self):
+        return View(dict(self.posts))
+
+    def restore(self, reader):
+        self.posts = json.loads(gzip.decompress(reader.read()))
+
+
+class SharingBlog(CopyingBlog):
+    def snapshot(self):
+        return View(self.posts)
+
+
+class LockingBlog(CopyingBlog):
+    def apply(self, log):
+        with self.lock:
+            super().apply(log)
+
+    def snapshot(self):
+        self.lock.acquire()
+        return View(self.posts, self.lock.release)
+
+
+class SeekingBlog(Blog):
+    def restore(self, reader):
+        reader.seek(0)
+        super().restore(reader)
+
+
+@pytest.mark.filterwarnings("ignore:RAFT_TEST_REPLAY.*`count`")
+@pytest.mark.parametrize("make", [CopyingBlog, LockingBlog])
+def test_a_view_that_later_commands_cannot_change_passes(make):
+    use(make)
+
+
+def test_a_view_that_shares_the_state_fails():
+    with pytest.raises(NotDeterministicError, match=r"command 1.*earlier snapshot.*`posts`"):
+        use(SharingBlog)
+
+
+def test_a_restore_that_seeks_fails_as_on_a_node():
+    with pytest.raises(NotDeterministicError, match="not seekable"):
+        use(SeekingBlog)
