@@ -11,9 +11,9 @@ import socket
 import threading
 import time
 import weakref
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from contextvars import Context
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
@@ -83,7 +83,7 @@ _LEGACY_CHECK_TTL = 60.0
 # Once a connection has this many open watches, further watches cover a whole namespace instead of a
 # key prefix, so that more threads can share them.
 _MAX_PREFIX_WATCHES = 8
-_MAX_VERSION_READS = 10_000  # size limit of `SharedConnection.version_reads`
+_MAX_VERSION_READS = 10_000  # what an eviction leaves in `SharedConnection.version_reads`
 # Seconds to wait for the leader to activate version 4. The leader holds a command back for as long
 # as a voter objects, so this limits the delay if the node's records of the voters are out of date.
 _ACTIVATION_TIMEOUT = 2.0
@@ -188,7 +188,7 @@ class SharedConnection:
         """The leases of open `with` blocks, keyed by (thread or task, namespace, slot)."""
         self.functions: dict[str, Any] = {}
         """The durable functions defined through this connection, by name."""
-        self.version_reads: OrderedDict[tuple[str, int], float] = OrderedDict()
+        self.version_reads: dict[tuple[str, int], float] = {}
         """For recently read entries, by namespace and version: when the latest read was sent."""
         self.starting_watches: dict[Future[Any], int] = {}
         """The async watches that are reading their start position, each with its process id."""
@@ -513,17 +513,17 @@ class SharedConnection:
                     _RELEASE_RETRY_DELAY, self.release_leases, (owner, part, tries - 1)
                 )
                 retry_timer.daemon = True
-                retry_timer.start()
+                Context().run(retry_timer.start)  # so that it inherits no cancellation
 
     # ---- watching for changes ----
 
     def record_version_read(self, part: str, version: int, sent_at: float) -> None:
         """Record that a key had `version` at the `THREADS.elapsed` time `sent_at`, or later."""
         self.version_reads[part, version] = sent_at
-        with suppress(KeyError):  # another thread has evicted it
-            self.version_reads.move_to_end((part, version))
-            if len(self.version_reads) > _MAX_VERSION_READS:
-                self.version_reads.popitem(last=False)
+        if len(self.version_reads) > 2 * _MAX_VERSION_READS:
+            reads = self.version_reads.copy()  # other threads add and evict meanwhile
+            for key in sorted(reads, key=reads.__getitem__)[:-_MAX_VERSION_READS]:
+                self.version_reads.pop(key, None)
 
     def watch(self, timeout: float, *arguments: Any) -> Any:
         """Long-poll for key changes, and return the result of the `watch` query.

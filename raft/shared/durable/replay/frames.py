@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import dis
 import inspect
+import os
 import sys
 import sysconfig
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import lru_cache
-from traceback import walk_stack
 from types import CodeType, FrameType, FunctionType
 from typing import Any, TypeVar
 
@@ -25,10 +25,17 @@ _LIBRARY_PATHS = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib
 _LIBRARY_FOLDERS = "site-packages", "dist-packages"  # also those of the system and of the user
 _MAX_CHAIN = 100  # exceptions followed along `__context__`, which may form a cycle
 
+_executing: list[int] = []  # the process id for each current attempt; a fork inherits the list
+
 
 def call_user_code(call: Callable[[], T]) -> T:
     """Call a durable function. The checks of this module ignore the frames outside this call."""
-    return call()
+    pid = os.getpid()
+    _executing.append(pid)
+    try:
+        return call()
+    finally:
+        _executing.remove(pid)
 
 
 def executing_code() -> list[tuple[CodeType, dict[str, Any]]]:
@@ -82,8 +89,7 @@ def call_site() -> Hashable:
 
 def is_any_run_executing() -> bool:
     """Return True if a thread of this process is inside an attempt of a run."""
-    stacks = map(walk_stack, sys._current_frames().values())
-    return any(frame.f_code is call_user_code.__code__ for stack in stacks for frame, _ in stack)
+    return os.getpid() in _executing
 
 
 def is_result_discarded() -> bool:
