@@ -19,7 +19,6 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from raft.shared.durable.replay.frames import is_library
-from raft.util import system
 
 _texts: dict[str, list[str]] = {}  # each version of a file, by its path
 _specs: dict[str, object] = {}  # of the modules that were read; a reload replaces the spec
@@ -28,12 +27,10 @@ _packages: set[str] = set()  # those that define a durable function, or use `ste
 _parsing = threading.RLock()
 
 
-def _renew_lock() -> None:
+def renew_parsing_lock() -> None:
+    """Replace the lock in a forked child, where the thread that held it does not exist."""
     global _parsing
-    _parsing = threading.RLock()  # the thread that held it does not exist in a child
-
-
-system.register_at_fork(after_in_child=_renew_lock)
+    _parsing = threading.RLock()
 
 
 def _read(path: str, module: dict[str, Any] | None = None) -> None:

@@ -6,10 +6,10 @@ even if it raises `StepError`, because a pool keeps that error in a future that 
 
 from __future__ import annotations
 
-import gc
 import threading
 from collections.abc import Callable
 from functools import lru_cache, partial
+from operator import methodcaller
 from typing import NoReturn
 
 from raft.logs import flush, get_logger
@@ -25,13 +25,19 @@ _PROCESS_POOLS = "multiprocessing.pool", "concurrent.futures.process"
 observers: list[Callable[[str], object]] = []
 """Called with the advice for each stray call, on the thread of that call."""
 
-# The collector calls each callback with `(phase, info)`, and all of them get the same `info`. Both
-# callbacks are built-in callables. A Python function would run pending signal handlers, and the
-# collector would discard their exceptions, including `KeyboardInterrupt`.
-_latest_call = Exception()  # only a container: its `__init__` stores the arguments in `args`
-_this_thread = threading.local()  # the last `info` of each phase, as the attribute of that name
-# mypy objects to calling `__init__` on an instance.
-gc.callbacks.extend([_latest_call.__init__, partial(setattr, _this_thread)])  # type: ignore[misc]
+
+class _Collector(threading.local):
+    """The collector's state on one thread. Reading `start` or `stop` records that phase."""
+
+    is_running = False
+    start = property(methodcaller("__setattr__", "is_running", True))
+    stop = property(methodcaller("__setattr__", "is_running", False))
+
+
+_collector = _Collector()
+# The collector calls this with `(phase, info)`. It runs only built-in code. A Python function would
+# run pending signal handlers, and the collector would discard their `KeyboardInterrupt`.
+note_collection = partial(getattr, _collector)
 
 
 def is_collecting_garbage() -> bool:
@@ -39,8 +45,7 @@ def is_collecting_garbage() -> bool:
 
     It may close a generator that a suspended run has left behind, in the middle of another run.
     """
-    call = _latest_call.args
-    return bool(call) and call[1] is getattr(_this_thread, "start", None)
+    return _collector.is_running
 
 
 def report_stray_call(error: StepError) -> None:
