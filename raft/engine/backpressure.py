@@ -1,9 +1,10 @@
-"""Backpressure: limits the total size of the commands that are pending on a node."""
+"""Backpressure: limits the size and the number of the commands that are pending on a node."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from raft.runtime import Deadline, Runtime, ThreadRuntime
@@ -12,6 +13,14 @@ from raft.util.lockfree import CombiningQueue, Waiters
 # Changes to the number of pending bytes are queued, and added to the total once more than this many
 # are waiting. Updating the total costs more than summing a short queue.
 _MAX_QUEUED_CHANGES = 32
+# Callers that wait for their result may exceed the byte limit by this fraction. Otherwise a loop of
+# `apply` would take all the space that is freed, before a forwarded command is retried.
+_RESERVE_FRACTION = 1 / 8
+
+_MIN_WINDOW, _MAX_WINDOW = 1024, 8192  # commands
+_WINDOW_SECONDS = 1.0
+_RESIZE_STEP = 128  # while the window has room, only one in this many commands reads the clock
+_COMMAND_OVERHEAD_BYTES = 512  # about the memory of a pending command, without its payload
 
 
 class BudgetHolder(Protocol):
@@ -37,7 +46,7 @@ class ByteBudget:
         """`unwritten_bytes` returns the size of the log entries that are not on disk yet."""
         self._limit = limit
         self._waiters = Waiters(runtime)
-        self._used = 0
+        self._used = self._largest_size = 0
         # Size changes not yet added to `_used`.
         self._changes: CombiningQueue[int] = CombiningQueue(runtime, self._apply_changes)
         # Simulations update the total on every change, to exercise the races around that update.
@@ -54,15 +63,25 @@ class ByteBudget:
         """Wake the callers blocked in `acquire`, because a disk write may have freed capacity."""
         self._waiters.wake_all()
 
-    def acquire(self, size: int, deadline: Deadline, holder: BudgetHolder | None = None) -> bool:
+    def acquire(
+        self,
+        size: int,
+        deadline: Deadline,
+        holder: BudgetHolder | None = None,
+        *,
+        use_reserve: bool = False,
+    ) -> bool:
         """Reserve `size` bytes, blocking until they fit. Return False if the deadline passes.
 
         A command of any size is admitted when nothing else is pending.
         """
-        while self._is_full(size):
+        room = self._limit - size + (self._limit * _RESERVE_FRACTION if use_reserve else 0)
+        while self._is_full(room):
             if deadline.remaining() == 0.0:
                 return False
-            self._waiters.wait(lambda: self._is_full(size), deadline)
+            self._waiters.wait(partial(self._is_full, room), deadline)
+        if size > self._largest_size:
+            self._largest_size = size
         if holder is not None:
             # A signal handler can raise after any call, so make no call between this line and the
             # next. Either both take effect or neither does.
@@ -72,12 +91,11 @@ class ByteBudget:
             self._changes.process()
         return True
 
-    def _is_full(self, size: int) -> bool:
-        room = self._limit - size
-        # Without the GIL, iterating over a deque fails if another thread changes it.
-        is_full = 0 < self._used + sum(self._changes.items.copy()) > room or (
-            self._limits_unwritten and 0 < self._unwritten_bytes() > room
-        )
+    def _is_full(self, room: float) -> bool:
+        used, changes = self._used, self._changes.items
+        if used + len(changes) * self._largest_size > room:  # only then is the sum worth its cost
+            used += sum(changes.copy())  # without the GIL, the deque may change during iteration
+        is_full = 0 < used > room or (self._limits_unwritten and 0 < self._unwritten_bytes() > room)
         return is_full and not self._closed
 
     def release(self, size: int, holder: BudgetHolder | None = None) -> None:
@@ -107,3 +125,69 @@ class ByteBudget:
             # removing it from the queue.
             self._used += changes[0]
             changes.popleft()
+
+
+class ApplyWindow:
+    """Paces `Raft.apply`, so that other callers wait behind about a second of work. Thread-safe.
+
+    As many commands may be pending as completed in the last second. While none completes, the
+    window doubles each second, up to a memory limit. The caller may hold a lock that the state
+    machine needs, and a fixed window would then deadlock.
+
+    Like `ByteBudget`, this is a soft limit without a lock. A race can only misjudge the rate.
+    """
+
+    def __init__(self, runtime: Runtime, max_bytes: int, is_closed: Callable[[], bool]) -> None:
+        self._runtime, self._is_closed = runtime, is_closed
+        self._max_stalled_size = max(_MAX_WINDOW, max_bytes // _COMMAND_OVERHEAD_BYTES)
+        self._waiters = Waiters(runtime)
+        self._pending: set[object] = set()
+        self._size = _MIN_WINDOW
+        self._measured_at = runtime.monotonic()
+        self._completed = 0  # since `_measured_at`
+
+    def acquire(self, command: object, deadline: Deadline) -> bool:
+        """Wait for room, and count `command` as pending. Return False if it is refused."""
+        count = len(self._pending)
+        must_check = count >= self._size or count % _RESIZE_STEP == _RESIZE_STEP - 1
+        if must_check and not self._wait(deadline):
+            return False
+        self._pending.add(command)
+        return True
+
+    def _wait(self, deadline: Deadline) -> bool:
+        while self._is_full():
+            left = deadline.remaining()
+            if left == 0.0:
+                return len(self._pending) < _MAX_WINDOW  # a smaller window only delays commands
+            seconds = min(_WINDOW_SECONDS, left or _WINDOW_SECONDS)
+            if self._waiters.wait(self._is_full, Deadline(self._runtime, seconds)):
+                break  # do not check again, or a thread that never pauses would starve this one
+        return True
+
+    def release(self, command: object) -> None:
+        """Stop counting `command`, if it is pending."""
+        if command in self._pending:
+            self._pending.discard(command)
+            self._completed += 1
+            if len(self._pending) < self._size:
+                self._waiters.wake_all()
+
+    def _is_full(self) -> bool:
+        if len(self._pending) < _MIN_WINDOW:
+            return False
+        self._resize()
+        return len(self._pending) >= self._size and not self._is_closed()
+
+    def _resize(self) -> None:
+        now = self._runtime.monotonic()
+        periods = (now - self._measured_at) / _WINDOW_SECONDS
+        if periods < 1:  # grow at once, so that a batch soon fills a long network
+            if self._size < self._completed:
+                self._size = min(self._completed, _MAX_WINDOW)
+            return
+        if self._completed:
+            self._size = max(_MIN_WINDOW, min(int(self._completed / periods), _MAX_WINDOW))
+        else:
+            self._size = min(2 * self._size, self._max_stalled_size)
+        self._measured_at, self._completed = now, 0

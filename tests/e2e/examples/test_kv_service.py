@@ -177,7 +177,7 @@ def test_an_unknown_outcome_is_answered_504_and_says_so(
     service: Service, monkeypatch: pytest.MonkeyPatch, future: ApplyFuture
 ) -> None:
     monkeypatch.setattr("examples.kv.service.ANSWER_SECONDS", 0.05)
-    monkeypatch.setattr(Raft, "_submit_apply", lambda self, *_: future)
+    monkeypatch.setattr(Raft, "_submit_apply", lambda self, *_, **__: future)
 
     answer = service.client.put("/kv/a", data="1")
 

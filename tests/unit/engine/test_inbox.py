@@ -317,6 +317,7 @@ def test_a_budget_may_change_while_its_changes_are_summed():
             budget.release(1)  # as another thread does without the GIL
             return total + int(self)
 
+    assert budget.acquire(60, now)
     budget._changes.items.extend([InterruptingSize(1), 1])
 
     assert budget.acquire(1, now)
