@@ -209,8 +209,6 @@ _LAZY_MODULES = _ENGINE_MODULES | {
     "open_node": "raft.folder",
     "open_stores": "raft.hosting.stores",
 }
-# Programs for 0.3.0 could use these after `import raft` alone; `shared` only under `raft serve`.
-_LAZY_SUBMODULES = ("bootstrap", "engine", "node", "sessions", "shared", "snapshots")
 
 # Hooks run in reverse order, so this one waits before `logging` takes a lock that imports need.
 _register_at_fork(before=_wait_for_imports)
@@ -234,8 +232,13 @@ if not TYPE_CHECKING:  # type checkers would otherwise accept any name
     def __getattr__(name: str) -> object:
         if name in _LAZY_MODULES:
             return getattr(import_module(_LAZY_MODULES[name]), name)
-        if name in _LAZY_SUBMODULES:
-            return import_module(f"raft.{name}")
+        # Programs use submodules that an earlier version happened to import for them.
+        if name.isidentifier() and not name.startswith("_"):
+            try:
+                return import_module(f"raft.{name}")
+            except ModuleNotFoundError as error:
+                if error.name != f"raft.{name}":  # `hasattr` must survive a missing extra
+                    raise AttributeError(f"cannot import raft.{name}: {error}") from error
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:
