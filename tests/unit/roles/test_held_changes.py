@@ -155,6 +155,46 @@ def test_a_later_change_of_the_same_server_replaces_the_held_one(kind, address):
         held.result(0)
 
 
+def count_attempts(leader, address):
+    """Return how often the leader dials a refusing `address` in one second."""
+    respond, calls = leader.transport.respond, []
+    leader.transport.respond = lambda call: calls.append(call.address) or respond(call)
+    leader.runtime.advance(1.0)
+    leader.transport.respond = respond
+    return calls.count(address)
+
+
+@pytest.mark.parametrize("timeouts", [(30, 30, 30), (0.5, 30, 30), (30, 30, 0.5), (0.5, 0.5, 0.5)])
+def test_equal_held_changes_share_their_attempts_and_keep_their_own_deadlines(timeouts):
+    leader = alone()
+    respond = leader.transport.respond
+    answer_at(leader, "n2:1", PeerUnreachableError("refused"))
+
+    futures = [leader.change(ADD, "n2", "n2:1", timeout=each) for each in timeouts]
+    assert " ".join(explain(leader.core)).count("held back") == 1
+    leader.runtime.advance(0.6)
+
+    assert count_attempts(leader, "n2:1") == pytest.approx(50 if 30 in timeouts else 0, abs=1)
+    leader.transport.respond = respond
+    leader.beating.add("n2")
+    leader.runtime.advance(0.3)
+    expected = [type(None) if each == 30 else EnqueueTimeoutError for each in timeouts]
+    assert [type(each.exception(0)) for each in futures] == expected
+
+
+def test_a_repeated_change_asks_anew_and_the_answer_counts_for_the_held_one():
+    leader = alone()
+    answer_at(leader, "n2:1", PeerUnreachableError("refused"))
+    first = leader.change(ADD, "n2", "n2:1")
+
+    answer_at(leader, "n2:1", WrongServerError("this is n7"))
+    second = leader.change(ADD, "n2", "n2:1")
+
+    for future in first, second:
+        with pytest.raises(NotAppliedError, match="this is n7"):
+            future.result(0)
+
+
 def test_the_previous_index_is_checked_before_and_after_the_hold():
     leader = alone()
     stale, held = (leader.change(ADD, "n2", "n2:1", prev_index=each) for each in (7, 1))

@@ -66,6 +66,8 @@ class HeldChanges:
         self._core = core
         self._peers = peers
         self.probes: list[VoterProbe] = []
+        # The one probe that asks for all held changes of a server. It may outlive its own change.
+        self._asking: dict[ServerID, VoterProbe] = {}
         self._reported: dict[VoterProbe, str] = {}  # why each change is held, once that is logged
         self._unverified: dict[ServerID, ChangeConfiguration] = {}  # of voters that were down
 
@@ -82,17 +84,30 @@ class HeldChanges:
         return server is not None and message.address not in ("", server.address)
 
     def hold(self, message: ChangeConfiguration) -> None:
-        """Start asking the server of a change."""
+        """Start asking the server of a change. Call `supersede` first.
+
+        A repeated change takes over the asking from the equal ones that are held. It cannot rely on
+        their attempts instead, because those began before it, and so may predate a wipe.
+        """
         seconds = message.deadline.remaining() or _DEFAULT_HOLD_SECONDS
         if message.catch_up or message.server_id in self._peers.voters.excluded:
             seconds = min(seconds, CATCH_UP_SILENCE_TIMEOUTS * self._core.config.election_timeout)
         probe = VoterProbe(self._core, message, Deadline(self._core.runtime, seconds))
         try:
-            probe.start()
+            probe.start(earlier=self._probes_of(message.server_id))
         except NoThreadError as error:
             message.fail(NotAppliedError(f"cannot ask {message.server_id} now: {error}"))
         else:
+            self._stop_asking(message.server_id)
+            self._asking[message.server_id] = probe
             self.probes.append(probe)
+
+    def _probes_of(self, server_id: ServerID) -> list[VoterProbe]:
+        return [probe for probe in self.probes if probe.message.server_id == server_id]
+
+    def _stop_asking(self, server_id: ServerID) -> None:
+        if server_id in self._asking:
+            self._asking.pop(server_id).stop()
 
     def is_asking(self) -> bool:
         """Return True during a first attempt. Later changes wait for that, to keep their order."""
@@ -168,7 +183,7 @@ class HeldChanges:
     def _report(self, probe: VoterProbe) -> None:
         if probe not in self._reported:
             self._reported[probe] = text = _describe_silence(probe)
-            self._core.held_changes = tuple(self._reported.values())
+            self._core.held_changes = tuple(dict.fromkeys(self._reported.values()))
             self._core.logger.warning("holding a membership change reason=%s", text)
 
     def pop_repeats(self) -> list[ChangeConfiguration]:
@@ -267,5 +282,7 @@ class HeldChanges:
     def _remove(self, probe: VoterProbe) -> None:
         self.probes.remove(probe)
         self._reported.pop(probe, None)
-        self._core.held_changes = tuple(self._reported.values())
-        probe.stop()
+        self._core.held_changes = tuple(dict.fromkeys(self._reported.values()))
+        server_id = probe.message.server_id
+        if not any(each.message.server_id == server_id for each in self.probes):
+            self._stop_asking(server_id)

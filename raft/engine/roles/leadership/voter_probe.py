@@ -33,17 +33,23 @@ class VoterProbe:
         self.since = core.runtime.monotonic()  # when the server responded, or else the probe began
         self.error: Exception | None = None  # why the latest attempt has failed
         self._stopped = core.runtime.event()
+        self._earlier: list[VoterProbe] = []
         # With its record, a voter notices that it was rolled back, and reports a new incarnation.
         records = core.incarnations.records_for_rollback_check(message.server_id)
         self._request = AppendEntriesRequest(core.header, core.state.term, notes=records)
 
-    def start(self) -> None:
-        """Start the probe's thread. Raises `NoThreadError`."""
+    def start(self, earlier: list[VoterProbe]) -> None:
+        """Start the probe's thread. Raises `NoThreadError`.
+
+        The `earlier` probes, of the same server and address, get this one's results too.
+        """
+        self._earlier = earlier
         self._core.threads.spawn(f"probe-{self.message.server_id}", self._run)
 
     def stop(self) -> None:
         """Signal the probe's thread to exit, without waiting for it."""
         self._stopped.set()
+        self._earlier = []
 
     def has_result(self) -> bool:
         """Return True once the first attempt has ended."""
@@ -66,7 +72,7 @@ class VoterProbe:
                 result = partial(self._on_failure, error)
             else:
                 result = partial(self._on_response, header)
-                self.stop()
+                self._stopped.set()
             core.inbox.post(LeaderCallback(self._request.term, result))
             self._stopped.wait(timeout / _ATTEMPTS_PER_HEARTBEAT_TIMEOUT)
 
@@ -78,9 +84,14 @@ class VoterProbe:
         request = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
         return cast(WithPreVote, core.transport).request_pre_vote(*target, request, timeout).header
 
+    def _unanswered(self) -> list[VoterProbe]:
+        return [probe for probe in (*self._earlier, self) if probe.incarnation is None]
+
     def _on_failure(self, error: Exception) -> None:
-        self.error = error
+        for probe in self._unanswered():
+            probe.error = error
 
     def _on_response(self, header: RPCHeader) -> None:
-        self.incarnation, self._advertised_address = header.incarnation, header.address
-        self.since, self.error = self._core.runtime.monotonic(), None
+        for probe in self._unanswered():
+            probe.incarnation, probe._advertised_address = header.incarnation, header.address
+            probe.since, probe.error = self._core.runtime.monotonic(), None
