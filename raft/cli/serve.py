@@ -74,6 +74,8 @@ def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     token = read_variable(os.environ, "RAFT_WEB_TOKEN")
     if 0 < len(token) < MIN_TOKEN_LENGTH:  # 0.1.0 counted the quotes as part of the token
         token = os.environ["RAFT_WEB_TOKEN"].strip()
+    if not token:
+        raise RaftError("RAFT_WEB_TOKEN is not set. Generate a token with `openssl rand -hex 16`")
     if token != token.encode(errors="replace").decode():
         raise RaftError("RAFT_WEB_TOKEN is not UTF-8. Generate one with `openssl rand -hex 16`")
     system.raise_open_file_limit()

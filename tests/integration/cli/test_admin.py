@@ -600,7 +600,7 @@ def test_a_removed_server_says_that_its_backup_may_be_old(
 @pytest.mark.parametrize(
     ("token", "listen", "told"),
     [
-        ("", "127.0.0.1:0", "RAFT_WEB_TOKEN has 0 characters"),
+        ("", "127.0.0.1:0", "RAFT_WEB_TOKEN is not set"),
         ("short", "127.0.0.1:0", "RAFT_WEB_TOKEN has 5 characters"),
         ("long enough for it", "127.0.0.1:port", "cannot listen at 127.0.0.1:port: "),
     ],
