@@ -110,6 +110,8 @@ def _rehearse_dataclass(fsm: FSM, options: argparse.Namespace) -> CommandResult:
         migrated = program.status.migrated
         if rehearsal.needs_rehearsal(program):
             rehearsal.rehearse(program, meta, THREADS)
+    except MemoryError:
+        raise  # this process's limit is no verdict on the code
     except Exception as error:  # the user's `restore` may raise anything
         reason = str(error) if isinstance(error, ValueError | RaftError) else safe_repr(error)
         raise RaftError(f"the first host would refuse this code: {reason}") from error

@@ -23,13 +23,17 @@ from raft.cli.admin import CommandResult, UsageError
 from raft.cli.output import dump_json, escape_formulas
 from raft.cli.progress import StatusLine
 from raft.client import RaftClient
+from raft.config import MAX_COMMAND_BYTES, MIB
 from raft.errors import CommandTooLargeError, NotLeaderError, RaftError, StoreError
 from raft.types import one_line
+from raft.util.files import read_limited
 from raftsqlite.dumps import LineEnds
 from raftsqlite.fsm.authorizer import is_ignored
 from raftsqlite.fsm.scripts import parse_pragma, split_script
 from raftsqlite.plain import Statement, Value, execute_sql, find_verb, parse_statements
 
+_MAX_INPUT_BYTES = 2 * MAX_COMMAND_BYTES  # UTF-16 takes up to twice the bytes of its command
+_SIZE_ADVICE = "Split the SQL, or import a dump with `raft restore`"
 _SAMPLE_ROWS = 200  # the first rows of a table, which determine the widths of its columns
 _MAX_COLUMN_WIDTH = 60  # a longer value is printed in full, and shifts the rest of its row
 _STEPS_BETWEEN_SIGNAL_CHECKS = 100_000
@@ -90,18 +94,21 @@ def sql(client: RaftClient | None, options: argparse.Namespace) -> CommandResult
     except sqlite3.Error as error:
         raise RaftError(f"the SQL failed, and nothing was changed: {error}") from None
     except CommandTooLargeError as error:
-        raise RaftError(f"{error}. Split the SQL, or import a dump with `raft restore`") from None
+        raise RaftError(f"{error}. {_SIZE_ADVICE}") from None
 
 
 def _read_script(options: argparse.Namespace) -> str:
     if options.sql not in (None, "-"):
         return str(options.sql)
     if options.file not in (None, "-"):
-        data = Path(options.file).read_bytes()
+        with Path(options.file).open("rb") as file:
+            data = read_limited(file, _MAX_INPUT_BYTES)
     elif sys.stdin is None or (sys.stdin.isatty() and "-" not in (options.sql, options.file)):
         raise UsageError("give the SQL as an argument, with --file, or on standard input")
     else:
-        data = sys.stdin.buffer.read()
+        data = read_limited(sys.stdin.buffer, _MAX_INPUT_BYTES)
+    if data is None:
+        raise RaftError(f"the input is larger than {_MAX_INPUT_BYTES // MIB} MiB. {_SIZE_ADVICE}")
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell writes
     if data.startswith(b"SQLite format 3\0"):
         raise RaftError("the input is a database, not SQL. Import it with `raft restore FILE`")

@@ -9,16 +9,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypedDict
 
+from raft.config import MIB
 from raft.errors import InvalidConfigError
 from raft.logs import get_logger
 from raft.transport.certificates import MutualTLS
 from raft.transport.secret import check_secrets, is_blank
 from raft.types import ServerID
-from raft.util.files import warn_if_secret_exposed
+from raft.util.files import read_limited, warn_if_secret_exposed
 from raft.util.variables import read_variable, split_list
 
 _log = get_logger(__name__)
 
+_MAX_SECRET_BYTES = 16 * MIB
 STRAY_CHARACTER = re.compile(r"""[\s;,="']""")  # left by a wrong separator, or by quoting
 BLANK_SECRET_MESSAGE = (
     "SECRET_FILE names a file that is blank, or nearly so, and protects nothing. Create a secret"
@@ -115,7 +117,14 @@ def _read_secrets(listed: str) -> list[bytes]:
     secrets = []
     try:
         for path in [listed] if os.path.exists(listed) else split_list(listed):
-            secrets.append(Path(path).read_bytes())
+            with Path(path).open("rb") as file:
+                secret = read_limited(file, _MAX_SECRET_BYTES)
+            if secret is None:
+                raise InvalidConfigError(
+                    f"a secret must be at most {_MAX_SECRET_BYTES // MIB} MiB. Correct the path, or"
+                    " create a secret with `openssl rand -hex 32`"
+                )
+            secrets.append(secret)
             warn_if_secret_exposed(path, "secret")
         check_secrets(secrets)
     except OSError as error:

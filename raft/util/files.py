@@ -13,6 +13,8 @@ import os
 import shlex
 import shutil
 import stat
+from contextlib import suppress
+from typing import BinaryIO
 
 from raft.errors import StoreError
 from raft.logs import get_logger
@@ -21,6 +23,7 @@ from raft.util.system import sync, sync_directory
 
 _log = get_logger(__name__)
 
+_BLOCK_BYTES = 64 * 1024
 _DIRECTORY_MODE = 0o700
 _OTHERS_MAY_WRITE = stat.S_IWOTH
 _OTHERS_MAY_READ = stat.S_IRGRP | stat.S_IROTH
@@ -210,3 +213,17 @@ def warn_if_secret_exposed(path: _Path, what: str) -> None:
 def _has_trusted_owner(status: os.stat_result) -> bool:
     """Return True if the file is owned by the current user or by root."""
     return status.st_uid in (system.user_id(), 0)
+
+
+def read_limited(file: BinaryIO, limit: int) -> bytes | None:
+    """Read a buffered file or pipe to its end. Return None as soon as it exceeds `limit` bytes."""
+    with suppress(OSError):  # it may have no descriptor
+        if os.fstat(file.fileno()).st_size - file.tell() > limit:
+            return None
+    data = bytearray()
+    while len(data) <= limit:
+        block = file.read(_BLOCK_BYTES)  # `read(limit)` would allocate that much for any input
+        data += block
+        if len(block) < _BLOCK_BYTES:  # a terminal reports its end only once
+            break
+    return bytes(data) if len(data) <= limit else None
