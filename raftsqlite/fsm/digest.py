@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import hashlib
 import re
-import threading
 from concurrent.futures import Future
 from contextlib import closing
 from pathlib import Path
 
 from raft.encoding.values import dump_value
 from raft.errors import RaftShutdownError
+from raft.runtime import THREADS
 from raftsqlite.fsm.checks import has_rowid
 from raftsqlite.fsm.handles import open_view
 from raftsqlite.fsm.schema import OWN_TABLES, RULES, quote, read_value
@@ -35,9 +35,8 @@ class DigestJob:
         self.future.set_running_or_notify_cancel()
         self._is_stopping = False
         self._view = open_view(path)
-        self._thread = threading.Thread(target=self._run, name="raft-sqlite-digest", daemon=True)
         try:
-            self._thread.start()
+            self._thread = THREADS.spawn("raft-sqlite-digest", self._run)
         except RuntimeError:
             self._view.close()
             raise
@@ -45,7 +44,7 @@ class DigestJob:
     def stop(self) -> None:
         """End the thread. An incomplete `future` fails with `RaftShutdownError`."""
         self._is_stopping = True
-        if self._thread is not threading.current_thread():
+        if self._thread is not THREADS.current():
             self._thread.join(_STOP_TIMEOUT)
 
     def _run(self) -> None:
