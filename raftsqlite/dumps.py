@@ -112,7 +112,7 @@ def load_dump(file: BinaryIO, path: Path, progress: Callable[[int, int], None]) 
     """
     line_ends, encoding = _check_dump(file), _encoding(system.pread(file.fileno(), 2, 0))
     size, may_be_garbled = file.seek(0, os.SEEK_END), False
-    with closing(sqlite3.connect(path, isolation_level=None, cached_statements=0)) as db:
+    with closing(sqlite3.Connection(path, isolation_level=None, cached_statements=0)) as db:
         db.executescript("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA foreign_keys=OFF")
         db.set_progress_handler(lambda: None, 100_000)  # lets signal handlers run
         db.create_function("fts3_tokenizer", 2, None)  # it takes a memory address

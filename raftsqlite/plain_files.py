@@ -75,7 +75,7 @@ def make_state(
             database = stack.enter_context(_open_unchanged(source))
             warnings += _check_schema(database.cursor(), settings)
             if database.execute("SELECT 1 FROM sqlite_master WHERE sql LIKE '%check%'").fetchall():
-                writable = stack.enter_context(closing(sqlite3.connect(staged)))
+                writable = stack.enter_context(closing(sqlite3.Connection(staged)))
                 if source != staged:
                     database.backup(writable, progress=lambda *_: None)  # lets signal handlers run
                 database = writable  # which `copy_compactly` needs
@@ -114,7 +114,7 @@ def _open_unchanged(path: Path) -> Iterator[sqlite3.Connection]:
     # An ordinary reader would create a write-ahead log, and could not remove it again.
     is_idle = is_wal_mode and not Path(f"{path}-wal").exists()
     modified_at, uri = path.stat().st_mtime_ns, f"{path.as_uri()}?mode=ro&immutable={is_idle:d}"
-    database = sqlite3.connect(uri, timeout=BUSY_TIMEOUT, isolation_level=None, uri=True)
+    database = sqlite3.Connection(uri, timeout=BUSY_TIMEOUT, isolation_level=None, uri=True)
     with closing(database):
         try:
             yield database

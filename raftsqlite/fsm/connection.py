@@ -275,7 +275,7 @@ def _refused(name: str) -> Callable[..., NoReturn]:
 
 @cache
 def _built_in_functions() -> frozenset[str]:
-    with closing(sqlite3.connect(":memory:")) as connection:
+    with closing(sqlite3.Connection(":memory:")) as connection:
         return frozenset(row[0] for row in connection.execute("PRAGMA function_list"))
 
 

@@ -63,7 +63,7 @@ class Database(StateDatabase):
     supports_on_conflict = True
 
     def __init__(self) -> None:
-        with closing(sqlite3.connect(":memory:")) as placeholder:
+        with closing(sqlite3.Connection(":memory:")) as placeholder:
             super().__init__(placeholder, recursive_triggers=False, execute_plugins=False)
         self._initial = dict(vars(self))
 

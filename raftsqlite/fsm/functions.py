@@ -26,7 +26,7 @@ class EntryFunctions:
     def __init__(self, connection: Connection, db: Database) -> None:
         self._connection, self._db = connection, db
         # Evaluates the built-in functions, which the replacements hide on `connection`.
-        self._builtins = sqlite3.connect(":memory:", check_same_thread=False)
+        self._builtins = sqlite3.Connection(":memory:", check_same_thread=False)
         define = partial(sqlite3.Connection.create_function, connection)
         define("random", 0, self._random)
         define("randomblob", 1, self._random_blob)

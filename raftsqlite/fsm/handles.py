@@ -78,12 +78,12 @@ class Handle:
                     " lock that file here. Fork outside of commands and of reading() blocks, or"
                     " start the process with the spawn method"
                 )
-            self.connection = sqlite3.connect(
+            # Not `sqlite3.connect`, which returns a proxy under a tracing agent.
+            self.connection = factory(
                 f"{path.as_uri()}?mode={'rw' if writable else 'ro'}",
                 timeout=BUSY_TIMEOUT,
                 isolation_level=None,
                 check_same_thread=False,
-                factory=factory,
                 cached_statements=CACHED_STATEMENTS,
                 uri=True,
             )
