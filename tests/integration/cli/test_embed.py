@@ -78,6 +78,44 @@ def test_a_development_node_warns_and_leaves_logging_and_signal_handlers_alone(m
     assert [i.levelname for i in caplog.records if "development node" in i.message] == ["WARNING"]
 
 
+def as_under_ddtrace(old_signal, flush):
+    """Return a handler with the names of ddtrace's. It does not really kill the process."""
+
+    def _raise_default(*_):
+        pass
+
+    def wrap_signals(*arguments):
+        flush()
+        old_signal(*arguments)
+
+    if old_signal is signal.SIG_DFL:
+        old_signal = _raise_default
+    wrap_signals.__module__ = _raise_default.__module__ = "ddtrace.internal.utils.signals"
+    return wrap_signals
+
+
+def test_the_node_stops_before_a_tracing_agent_flushes_and_kills_the_process():
+    states, handler = [], signal.SIG_DFL
+    for _ in "tracer", "profiler":
+        handler = as_under_ddtrace(handler, lambda: states.append(node.state()))
+    signal.signal(signal.SIGTERM, handler)
+
+    with raft.embed() as node, pytest.raises(SystemExit):
+        signal.raise_signal(signal.SIGTERM)
+
+    assert states == [raft.RaftState.SHUTDOWN] * 2
+
+
+def test_the_node_serves_on_if_a_tracing_agent_has_wrapped_the_handler_of_a_web_server():
+    signal.signal(signal.SIGTERM, as_under_ddtrace(lambda *_: None, lambda: None))
+
+    with raft.embed() as node:
+        signal.raise_signal(signal.SIGTERM)
+
+        node.call(b"the last request", PATIENCE)
+        assert node.query(b"") == ["the last request"]
+
+
 @pytest.mark.parametrize(
     ("name", "value"), [("RAFT_SOCKET", "tcp://127.0.0.1:1"), ("MEMBERS", "n1=localhost")]
 )
