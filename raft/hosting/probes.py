@@ -12,6 +12,7 @@ from http import HTTPStatus
 
 from raft.errors import InvalidConfigError
 from raft.runtime import THREADS, Deadline
+from raft.transport import forks
 from raft.transport.listening import listen
 
 _PORT_RELEASE_TIMEOUT = (
@@ -30,9 +31,9 @@ def serve_probes(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
     """
     with _listen(address) as listening:
         waker, woken = socket.socketpair()
+        forks.close_in_children(listening, waker, woken)
         probes = _ProbeServer(listening, woken, is_ready)
-        thread = threading.Thread(target=probes.run, name="raft-probes", daemon=True)
-        thread.start()
+        thread = THREADS.spawn("raft-probes", probes.run)
         try:
             yield
         finally:
@@ -87,7 +88,7 @@ class _ProbeServer:
         if len(self._requests) >= _MAX_CONNECTIONS:
             self._close(next(iter(self._requests)))
         try:
-            connection, _ = self._listening.accept()
+            connection, _ = forks.accept(self._listening)
         except OSError:  # the client disconnected, or the process is out of file descriptors
             threading.Event().wait(_RETRY_DELAY)
             return

@@ -20,6 +20,7 @@ from typing import Protocol
 from raft.errors import ConnectionLostError
 from raft.logs import get_logger
 from raft.runtime import THREADS, LazyThread, can_run_signal_handlers, reraise_if_thread_exit
+from raft.transport import forks
 from raft.transport.stream import SocketStream
 from raft.util.lockfree import drain
 
@@ -78,6 +79,7 @@ class IOLoop:
         self._selector = selectors.DefaultSelector()
         # Wakes the I/O thread from select().
         self._wakeup_writer, self._wakeup_reader = socket.socketpair()
+        forks.close_in_children(self._wakeup_writer, self._wakeup_reader)
         self._wakeup_reader.setblocking(False)
         self._selector.register(self._wakeup_reader, EVENT_READ)
         # The I/O lock. The I/O thread holds it at all times, except while it waits in select().

@@ -13,6 +13,7 @@ from typing import Any
 from raft.errors import PeerUnreachableError
 from raft.logs import get_logger
 from raft.runtime import Deadline, Runtime, Throttle
+from raft.transport import forks
 from raft.transport.stream import SocketStream
 from raft.util import system
 
@@ -143,7 +144,9 @@ def connect(
     `wrap` makes the stream before the socket connects, so that closing it cancels the attempt.
     """
     family, kind, protocol, _, name = target
-    sock = socket.socket(family, kind, protocol)
+    with system.FORK_LOCK:
+        sock = socket.socket(family, kind, protocol)
+        forks.close_in_children(sock)
     try:
         set_socket_options(sock)
         stream = wrap(sock)

@@ -13,6 +13,7 @@ from raft.errors import InvalidConfigError, PeerUnreachableError, TransportError
 from raft.interfaces import ServerAddressProvider
 from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline, Runtime, Throttle
+from raft.transport import forks
 from raft.transport.dialing import Resolver, connect, set_socket_options
 from raft.transport.listening import join_address, listen_with_retry, split_address
 from raft.transport.network import (
@@ -111,7 +112,7 @@ class TCPStreamLayer:
         if not self._listener.wait_readable(timeout):
             return None
         try:
-            sock, name = self._listener.sock.accept()
+            sock, name = forks.accept(self._listener.sock)
         except OSError as exc:
             if exc.errno in _TRANSIENT_ACCEPT_ERRORS:
                 return None

@@ -105,6 +105,16 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
         os.register_at_fork(**hooks)
 
 
+FORK_LOCK = threading.RLock()
+"""Delays forks between opening a socket and recording it. Never block while holding it."""
+register_at_fork(
+    before=FORK_LOCK.acquire,
+    after_in_parent=FORK_LOCK.release,
+    # Not `release`, because uWSGI can call this hook without the other two.
+    after_in_child=lambda: FORK_LOCK._at_fork_reinit(),  # type: ignore[attr-defined]
+)
+
+
 def set_blocked_signals(numbers: Iterable[int], *, add: bool = False) -> Iterable[int]:
     """Replace or extend the signals that this thread blocks, and return the previous ones."""
     if sys.platform == "win32":
