@@ -144,7 +144,7 @@ class ApplyWindow:
         self._pending: set[object] = set()
         self._size = _MIN_WINDOW
         self._measured_at = runtime.monotonic()
-        self._completed = 0  # since `_measured_at`
+        self._completed = 1  # since `_measured_at`; with 0, an idle start would look like a stall
 
     def acquire(self, command: object, deadline: Deadline) -> bool:
         """Wait for room, and count `command` as pending. Return False if it is refused."""

@@ -13,9 +13,10 @@ MEMORY_LIMIT = 20_000  # commands
 class Import:
     """A thread that submits commands until the window is closed."""
 
-    def __init__(self, runtime):
+    def __init__(self, runtime, idle_seconds=0):
         self.runtime, self.pending, self.is_closed = runtime, deque(), False
         self.window = ApplyWindow(runtime, MEMORY_LIMIT * 512, lambda: self.is_closed)
+        runtime.advance(idle_seconds)
         runtime.spawn("import", self.run)
         runtime.advance(0.01)
 
@@ -54,6 +55,10 @@ def test_the_backlog_shrinks_when_commands_become_slow(rows):
     rows.complete(900, 12)
 
     assert len(rows.pending) == 1024
+
+
+def test_time_before_the_first_command_is_not_a_stall(runtime):
+    assert len(Import(runtime, idle_seconds=5).pending) == 1024
 
 
 def test_a_stalled_window_grows_up_to_the_memory_limit(rows, runtime):
