@@ -616,7 +616,7 @@ class InmemSink:
                 _copy_aggregates(each.counters),
                 _copy_aggregates(each.samples),
             )
-            for each in list(self._intervals)
+            for each in self._intervals.copy()
         ]
 
 

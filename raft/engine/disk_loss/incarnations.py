@@ -158,6 +158,8 @@ class Incarnations:
         self._latest_records: dict[ServerID, Note] = {}
         self._report_throttles: dict[tuple[ServerID, str], Throttle] = {}
         self.records: tuple[Note, ...] = ()  # the durable records; replaced atomically
+        # Keeps the main thread, while it edits `records`, from undoing the disk thread's update.
+        self._records_lock = context.runtime.lock()
         self.admission = Admission()  # this server's own record, which is not among `records`
         self.last_change = NO_INDEX, b""  # index and extensions of the latest configuration entry
 
@@ -348,7 +350,8 @@ class Incarnations:
             older = partial(_cap_record_index, first - 1)
             self._latest_records = {i: older(record) for i, record in self._latest_records.items()}
             # Do not copy from `_latest_records`: a record must not count before it is durable.
-            self.records = tuple(map(older, self.records))
+            with self._records_lock:
+                self.records = tuple(map(older, self.records))
             self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
     def clear_distrust(self) -> None:
@@ -366,7 +369,8 @@ class Incarnations:
         for record in gone:
             del self._latest_records[record.server_id]
         if gone:
-            self.records = tuple(record for record in self.records if record not in gone)
+            with self._records_lock:
+                self.records = tuple(record for record in self.records if record not in gone)
             self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
     def _is_newer(self, record: Note) -> bool:
@@ -424,7 +428,8 @@ class Incarnations:
 
         def action() -> None:
             self._stable.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records(stored)))
-            self.records = records
+            with self._records_lock:
+                self.records = records
 
         return action
 

@@ -186,7 +186,8 @@ def test_a_long_wait_for_restore_logs_where_it_stands(start, caplog, monkeypatch
 
     monkeypatch.setattr("raft.engine.fsm.thread._FIRST_WARNING_DELAY", 0.01)
     with start(Stuck()):
-        assert "in restore\n    wait_for(lambda" in caplog.text
+        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+        assert ("in restore\n    wait_for(lambda" if has_gil else "no stack") in caplog.text
 
 
 def test_ctrl_c_in_a_recovery_script_is_never_the_result_of_a_command(start):
