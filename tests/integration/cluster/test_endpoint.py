@@ -243,6 +243,17 @@ def test_many_threads_share_a_client(
     assert sorted(totals) == list(range(1, 161))
 
 
+def test_threads_that_pass_the_in_flight_limit_together_are_all_served(client, monkeypatch):
+    """The client takes no lock, so several threads can see the same free place."""
+    monkeypatch.setattr("raft.endpoint.MAX_IN_FLIGHT_REQUESTS", 20)
+    monkeypatch.setattr("raft.ipc.connection.MAX_IN_FLIGHT_REQUESTS", 20 + 8)
+    client.call(b"0")
+
+    barriers = [client.read_barrier() for _ in range(100)]
+
+    assert [each.exception(ANSWER) for each in barriers] == [None] * 100
+
+
 def test_a_call_times_out_at_the_in_flight_limit(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
