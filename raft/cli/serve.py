@@ -196,11 +196,14 @@ def _rare_collections() -> Iterator[None]:
 
 def configure_logging(*, as_json: bool) -> None:
     """Log to stderr, unless the application (Django, for example) has configured logging."""
-    if not logging.getLogger().handlers:
+    root = logging.getLogger()
+    # A tracing agent adds a handler that exports the records, and prints none.
+    if all(type(each).__module__.startswith("opentelemetry.") for each in root.handlers):
         handler = logging.StreamHandler()
         for_people = PrintableFormatter("%(asctime)s %(levelname)s %(message)s")
         handler.setFormatter(JSONFormatter() if as_json else for_people)
-        logging.basicConfig(level=logging.INFO, handlers=[handler])
+        root.addHandler(handler)
+        root.setLevel(logging.INFO)
     elif as_json:
         raise UsageError("--json has no effect: the application configures its own logging")
 
