@@ -33,13 +33,13 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow test-newest coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 ##@ Development
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s:\n", gap, substr($$0, 5); gap = "\n" } \
-	    /^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	    /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: $(VENV)/.installed-dev  ## make .venv with everything, as `test` and `lint` do by themselves
 
@@ -126,6 +126,9 @@ outages: $(VENV)/.installed-dev  ## vanishing hosts and DNS outages: how long do
 
 test-newest:  ## run the quick and medium tests on the newest Python and packages; our deprecation warnings fail
 	.ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
+
+test-free-threaded:  ## run the mixed load and the tests of threads on Python without the GIL
+	.ci/free-threaded $(ARGS)
 
 interop: $(VENV)/.installed-dev  ## clusters of Go and Python servers, with hashicorp/raft (needs Go)
 	$(RUN) -m tests.e2e.interop.run $(ARGS)
