@@ -123,7 +123,7 @@ class TCPStreamLayer:
     def dial(self, address: ServerAddress, timeout: float) -> SocketStream:
         """Connect to an address, trying each IP address that its host name resolves to."""
         deadline = Deadline(self._runtime, timeout)
-        reason: object = "it has no address"
+        reason: Exception = OSError("it has no address")
         wrap = partial(self._register_socket, peer=address, inbound=False)
         try:
             candidates = self._resolver.resolve(*split_address(address), deadline)
@@ -135,7 +135,7 @@ class TCPStreamLayer:
                     reason = exc
         except (OSError, ValueError, TransportError) as exc:
             reason = exc
-        raise PeerUnreachableError(f"failed to connect to peer: {address}: {reason}")
+        raise PeerUnreachableError(f"failed to connect to peer: {address}: {reason}") from reason
 
     def close(self) -> None:
         """Stop listening, cancel dials in progress and close every stream. Idempotent."""

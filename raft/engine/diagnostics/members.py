@@ -188,7 +188,7 @@ def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
             steps=["Start those servers, or remove them from MEMBERS."],
             servers=[own],
         )
-    elif now.last_log.index == 1 and (finding := core.first_election.describe()):
+    elif finding := core.first_election.describe(now.last_log):
         yield finding
     elif lost is not None:
         quorum, reasons = lost.voters // 2 + 1, lost.refusals.values()

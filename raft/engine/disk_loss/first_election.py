@@ -6,6 +6,9 @@ really new, such a voter either grants a later request, or has a longer log and 
 
 Likewise, two survivors may be recovered with different logs, and an empty third would elect the
 older one. So in the first election after a recovery, a refusal for a longer log counts too.
+
+The voter with the data is the slowest to start, and cannot refuse until it has restored its state.
+So the candidate also waits for a silent voter whose port accepts connections.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from raft.engine.election_history import DISK_LOSS_REASON
 from raft.engine.inbox_messages import VoteReceived
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.membership.configurations import Membership
+from raft.interfaces import Transport
 from raft.runtime import Deadline
 from raft.types import EntryID, ServerID
 from raft.util.findings import Finding, Kind
@@ -25,6 +29,9 @@ from raft.util.findings import Finding, Kind
 _LONGER_LOG = "log ends earlier than ours"
 # These voters show no data, and may be unable to lead. Entry 2 is the first leader's no-op.
 _HARMLESS_REFUSAL = re.compile(rf"disk is not fit|{_LONGER_LOG} at term \d+ index 2")
+# The longest wait for starting voters, in election timeouts. It must end, because a proxy may
+# accept connections for a member that does not exist.
+_START_TIMEOUTS = 60
 
 
 def _proves_other_history(vote: VoteReceived) -> bool:
@@ -51,6 +58,9 @@ class FirstElection:
         self._context, self._raft_log, self._membership = context, raft_log, membership
         self._refusals: dict[ServerID, VoteReceived] = {}
         self._deadline: Deadline | None = None  # of the wait for silent voters
+        self._start_deadline: Deadline | None = None  # of the wait for starting voters
+        self._responsive = {context.config.local_id}  # the voters that answered the latest request
+        self._awaited: list[ServerID] = []  # the starting voters that have been reported
 
     def is_pending(self) -> bool:
         """Return True if this server has only its bootstrap entry, or only its recovered state."""
@@ -64,6 +74,11 @@ class FirstElection:
         voter = vote.server_id
         if not self.is_pending() or not self._membership.latest.has_vote(voter):
             return
+        if vote.members_index is None:
+            self._responsive.discard(voter)
+        else:
+            self._responsive.add(voter)
+            self._awaited = [each for each in self._awaited if each != voter]
         earlier = self._refusals.get(voter)
         if not self._is_empty():
             self._refusals.pop(voter, None)
@@ -78,9 +93,9 @@ class FirstElection:
         else:
             self._refusals[voter] = vote
             if _shows_data(vote) and not (earlier is not None and _shows_data(earlier)):
-                self._context.logger.warning("%s", self.describe())
+                self._context.logger.warning("%s", self._describe_refusals())
 
-    def accepts_majority(self, *, has_all_responses: bool) -> bool:
+    def accepts_majority(self, transport: Transport, *, has_all_responses: bool) -> bool:
         """Return True if the candidate may win with the majority that it has now.
 
         A survivor may respond later than the empty servers. The wait for it happens only once,
@@ -90,9 +105,52 @@ class FirstElection:
             return False
         if self._deadline is None:
             self._deadline = Deadline(self._context.runtime, self._context.config.election_timeout)
-        return has_all_responses or self._deadline.is_over()
+        has_waited = has_all_responses or self._deadline.is_over()
+        return has_waited and not self._waits_for_start(transport)
 
-    def describe(self) -> Finding | None:
+    def _waits_for_start(self, transport: Transport) -> bool:
+        """Return True if a silent voter accepts connections and has time left. Log each change."""
+        # Silence alone is no evidence, because other transports show an absent member that way.
+        is_listening = getattr(transport, "_is_listening", lambda _: False)
+        silent = {each.id for each in self._membership.latest.voters()} - self._responsive
+        starting = sorted(filter(is_listening, silent))
+        if not starting:
+            self._start_deadline = None
+        elif self._start_deadline is None:
+            self._start_deadline = Deadline(self._context.runtime, self._start_timeout())
+        elif self._start_deadline.is_over():
+            self._context.logger.warning(
+                "no longer waiting for silent voters, which may have newer data voters=%s",
+                ",".join(starting),
+            )
+            starting = []
+        reported, self._awaited = self._awaited, starting
+        if starting and starting != reported:
+            self._context.logger.warning("%s", self._describe_wait())
+        return bool(starting)
+
+    def _start_timeout(self) -> float:
+        return _START_TIMEOUTS * self._context.config.election_timeout
+
+    def describe(self, last: EntryID) -> Finding | None:
+        """Return what holds back the first election, if anything. `last` is the end of the log."""
+        if last.index == 1:
+            return self._describe_refusals() or self._describe_wait()
+        return self._describe_wait() if last == self._recovered else None
+
+    def _describe_wait(self) -> Finding | None:
+        own, awaited = self._context.config.local_id, " and ".join(self._awaited)
+        if not awaited:
+            return None
+        return Finding(
+            Kind.NO_LEADER,
+            f"{own} delays the first election by up to {self._start_timeout():g} s for {awaited},"
+            " which may be starting with newer data: connections are accepted, but not answered.",
+            steps=[f"If that start takes longer, stop {own} until it has finished."],
+            servers=[own],
+        )
+
+    def _describe_refusals(self) -> Finding | None:
         """Return the finding about voters that have data, or None if none is known."""
         voters = sorted(i for i, vote in self._refusals.copy().items() if _shows_data(vote))
         if not voters:

@@ -4,7 +4,7 @@ import pytest
 
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
-from raft.errors import ClusterMismatchError, PeerUnreachableError, RemoteError
+from raft.errors import ClusterMismatchError, PeerUnreachableError, RemoteError, RPCTimeoutError
 from raft.messages import (
     RequestPreVoteRequest,
     RequestPreVoteResponse,
@@ -147,3 +147,43 @@ def test_an_empty_voter_does_not_elect_the_older_of_two_recovered_servers(result
     node.play(Candidate, *round_with(node, result))
 
     assert has_won(node) == wins
+
+
+def silent_rounds(node, count):
+    """The steps of rounds in which n3 accepts connections, but does not respond."""
+    node.core.transport._is_listening = lambda _: True
+    return (*round_with(node, RPCTimeoutError("no progress")), DEADLINE) * count
+
+
+def test_a_starting_voter_is_awaited_and_named(node, caplog):
+    node.play(Candidate, *silent_rounds(node, 10))
+
+    assert not has_won(node)
+    (finding,) = [each for each in explain(node.core) if "for n3, which may be starting" in each]
+    assert caplog.text.count(finding) == 1
+
+
+def test_a_recovered_server_awaits_a_starting_voter_too():
+    site = Site()
+    site.recover(servers("n1", "n2", "n3"))
+    node = site.node()
+
+    node.play(Candidate, *silent_rounds(node, 3))
+
+    assert not has_won(node)
+    assert "for n3, which may be starting" in str(explain(node.core))
+
+
+@pytest.mark.parametrize("result", [True, RemoteError("stopping")])
+def test_the_wait_for_a_starting_voter_ends_with_its_response(node, result):
+    node.play(Candidate, *silent_rounds(node, 3), *round_with(node, result))
+
+    assert has_won(node)
+    assert "may be starting" not in str(explain(node.core))
+
+
+def test_a_port_that_never_responds_is_given_up_with_a_warning(node, caplog):
+    node.play(Candidate, *silent_rounds(node, 2), *[DEADLINE] * 60, says(node, "n2", True))
+
+    assert has_won(node)
+    assert "may have newer data voters=n3" in caplog.text

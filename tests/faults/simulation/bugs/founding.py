@@ -29,4 +29,12 @@ BUGS = (
         "",
         caught_by="tests/unit/roles/test_first_election.py::test_a_silent_member_delays_a_new_cluster_only_once",
     ),
+    bug(
+        "empty servers do not wait for a survivor that is starting",
+        "0.6.0: two empty hosts elected each other while the survivor restored its snapshot",
+        "FirstElection.accepts_majority",
+        " and not self._waits_for_start(transport)",
+        "",
+        caught_by="tests/unit/roles/test_first_election.py::test_a_starting_voter_is_awaited_and_named",
+    ),
 )
