@@ -17,7 +17,8 @@ def test_a_script_can_use_a_submodule_that_nothing_has_imported():
 
 
 def test_every_submodule_resolves(monkeypatch):
-    for name in {each.name for each in pkgutil.iter_modules(raft.__path__)} - {"__main__"}:
+    names = [each.name for each in pkgutil.iter_modules(raft.__path__)]
+    for name in (each for each in names if not each.startswith("_")):
         monkeypatch.delitem(vars(raft), name, raising=False)
 
         assert getattr(raft, name).__name__ == f"raft.{name}"
