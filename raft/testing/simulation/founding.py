@@ -77,14 +77,17 @@ class FoundingTrials(ClientTrials):
         cluster.bootstrap(founders, cluster_id, members=voters)
         for server in survivors:
             cluster.network.links.lag[server.address] = rng.random() * _MAX_SURVIVOR_LAG
-        for server in voters:
-            server.start()
-            scheduler.sleep(scheduler.pick(2) * rng.random())
+        self._start_in_turn(voters)
         scheduler.sleep(_ELECTION_SECONDS)
         cluster.wait_for(
             lambda: any(map(_advises_recovery, founders)), RECOVERY_TIMEOUT, "advice on recovery"
         )
         return True
+
+    def _start_in_turn(self, voters: list[SimServer]) -> None:
+        for server in voters:
+            server.start()
+            self._scheduler.sleep(self._scheduler.pick(2) * self._scheduler.rng.random())
 
     def _check_nobody_leads(self, wiped: Sequence[SimServer]) -> None:
         for server in wiped:

@@ -111,6 +111,7 @@ class MarkedFSM(RecordingFSM):
         self.errors: dict[str, Exception] = {}  # what "snapshot" and "persist" raise
         self.delay = 0.0  # seconds per apply, snapshot and restore; infinity makes them hang
         self.sleep: Callable[[float], None] = lambda _: None
+        self.stall: Callable[[str], None] = lambda _: None  # takes "snapshot" or "restore"
 
     def _sleep_for_delay(self) -> None:
         taken = 0.0
@@ -160,6 +161,7 @@ class MarkedFSM(RecordingFSM):
     def snapshot(self) -> FSMSnapshot:
         """Return a snapshot of the current state."""
         self._sleep_for_delay()
+        self.stall("snapshot")
         if error := self.errors.get("snapshot"):
             raise error
         snapshot = MarkedSnapshot(self.mark, list(self._logs), self.padding_bytes)
@@ -172,6 +174,7 @@ class MarkedFSM(RecordingFSM):
         pieces = []
         while piece := reader.read(_READ_BYTES):
             pieces.append(piece)
+        self.stall("restore")
         try:
             mark, logs = unpack_state(b"".join(pieces))
         except (ValueError, RaftError):

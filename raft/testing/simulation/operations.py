@@ -335,6 +335,7 @@ class Operations(FaultGroup):
 def start_foreign_cluster(cluster: SimCluster) -> SimServer:
     """Start a separate single-server cluster on the same network, with a much higher term."""
     other = SimCluster(cluster.scheduler, cluster.configure, "stranger", cluster.network)
+    other.make_transport = cluster.make_transport
     foreign = other.add()
     cluster.network.foreign_servers[foreign.id] = None
     other.bootstrap([foreign], "another cluster")

@@ -428,6 +428,8 @@ class SimRuntime:
         self.paused_tasks: list[
             SimTask
         ] = []  # runnable tasks held back while the process is paused
+        self.is_stalled = False
+        self._is_stopped = False  # by `pause`, which may overlap a stall
         self.random_bytes = scheduler.rng.randbytes
 
     # ---- Runtime interface ----
@@ -490,12 +492,29 @@ class SimRuntime:
 
     def pause(self) -> None:
         """Stop scheduling this process's tasks until `resume` is called."""
+        self._is_stopped = True
         if self.state is ProcessState.RUNNING:
             self.state = ProcessState.PAUSED
 
     def resume(self) -> None:
         """Resume a paused process. Timeouts that expired during the pause take effect now."""
-        if self.state is ProcessState.PAUSED:
+        self._is_stopped = False
+        self._continue()
+
+    def stall(self, seconds: float) -> None:
+        """Stop the whole process from one of its tasks, like a long call that holds the GIL."""
+
+        def end() -> None:
+            self.is_stalled = False
+            self._continue()
+
+        if self.state is ProcessState.RUNNING:
+            self.state, self.is_stalled = ProcessState.PAUSED, True
+            self.scheduler.call_later(seconds, end)
+        self.scheduler.sleep(seconds)
+
+    def _continue(self) -> None:
+        if self.state is ProcessState.PAUSED and not (self._is_stopped or self.is_stalled):
             self.state = ProcessState.RUNNING
             self.scheduler.make_ready(self.paused_tasks)
             self.paused_tasks = []

@@ -11,8 +11,16 @@ from raft.testing.simulation.fault_limits import can_tolerate_loss_of, would_det
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.releases import ReleaseTrials
+from raft.testing.simulation.runtime import SimulationError
+from tests.faults.simulation.combined.slow_hosts import (
+    SLOW_TIMEOUT,
+    no_periodic_snapshots,
+    slow_hosts,
+)
 
 _MAX_STEP_SECONDS = 1.0  # between two steps of the operator, and between two random faults
+# A host may restore a snapshot that was on its way before the seal, and one more after an election.
+_MAX_RESTORES_PER_SWITCH = 3
 
 
 class Deployments(ReleaseTrials):
@@ -95,6 +103,42 @@ class Deployments(ReleaseTrials):
                 if self._installed[server.id] != self._target:
                     self._restart(server, self._target)
         self._finish()
+
+    def roll_out_slowly_amid_faults(self) -> None:
+        """Restart slow hosts one by one, without regard for the faults."""
+        servers = self._begin()
+        with self._random_faults(), slow_hosts(self._cluster):
+            for server in servers:
+                self._restart(server, self._target)
+        self._finish()
+
+    def switch_slowly(self) -> bool:
+        """Upgrade a bare majority of slow hosts. It must take over, although the old code runs."""
+        servers, self._stage = self._begin(), ""
+        voters = [server for server in servers if server in self._voters()]
+        upgraded = voters[: len(voters) // 2 + 1]
+        is_switch = bool(self._previous.release and self._target.release)
+        if is_switch:
+            self._expect(self._serves, "service before a slow switch")
+            with no_periodic_snapshots(self._cluster), slow_hosts(self._cluster):
+                for server in upgraded:
+                    self._stop(server)
+                    self._install(server, self._target)
+                    self._cluster.wait_for(self._serves, SLOW_TIMEOUT, "service by slow hosts")
+                self._await_switch(upgraded)
+        self._finish()
+        return is_switch
+
+    def _await_switch(self, upgraded: list[SimServer]) -> None:
+        before = {server: server.fsm.restores for server in upgraded}
+
+        def has_switched() -> bool:
+            for server in upgraded:
+                if (count := server.fsm.restores - before[server]) > _MAX_RESTORES_PER_SWITCH:
+                    raise SimulationError(f"a slow switch repeats: {count} restores on {server}")
+            return all(each.node._core.release_report().state == "active" for each in upgraded)
+
+        self._cluster.wait_for(has_switched, SLOW_TIMEOUT, "a slow switch")
 
     def roll_out_on_new_disks(self) -> None:
         """Replace each host along with its disk, and wait only until it is ready."""

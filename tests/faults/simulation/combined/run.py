@@ -12,10 +12,11 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 from raft.testing.simulation.campaign import _log_to_stdout, summary
 from raft.testing.simulation.scenario import Result, SeedFailedError
-from tests.faults.simulation.combined.scenario import COMMAND, draw_topics, run_seed
+from tests.faults.simulation.combined.scenario import COMMAND, draw_topics, replay_command, run_seed
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -26,13 +27,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
+    parser.add_argument("--slow", action="store_true", help="give every seed slow hosts")
     parser.add_argument("--verbose", action="store_true", help="print the log, with one job")
     options = parser.parse_args(arguments)
     _log_to_stdout(options.verbose)
     seeds = range(options.first, options.first + options.count)
     began, results, failed = time.monotonic(), [], []
-    for seed, outcome in zip(seeds, _run_seeds(seeds, options.jobs), strict=True):
-        topics = "+".join(draw_topics(seed))
+    outcomes = _run_seeds(seeds, options.jobs, is_slow=options.slow)
+    for seed, outcome in zip(seeds, outcomes, strict=True):
+        topics = "+".join(draw_topics(seed, is_slow=options.slow))
         if isinstance(outcome, Result):
             results.append(outcome)
             print(f"{outcome.line()} topics={topics}", flush=True)
@@ -41,22 +44,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"FAILED seed={seed} topics={topics}\n{outcome}", flush=True)
     print(summary(results, len(failed), time.monotonic() - began))
     for seed in failed:
-        print(f"failed: {COMMAND} --first {seed}")
+        print(f"failed: {replay_command(seed, is_slow=options.slow)}")
     return 1 if failed else 0
 
 
-def _run_seeds(seeds: range, jobs: int) -> Iterator[Result | str]:
+def _run_seeds(seeds: range, jobs: int, *, is_slow: bool) -> Iterator[Result | str]:
+    try_seed = partial(_try_seed, is_slow=is_slow)
     if jobs == 1:
-        yield from map(_try_seed, seeds)
+        yield from map(try_seed, seeds)
         return
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, context, _log_to_stdout, (False,)) as pool:
-        yield from pool.map(_try_seed, seeds)
+        yield from pool.map(try_seed, seeds)
 
 
-def _try_seed(seed: int) -> Result | str:
+def _try_seed(seed: int, *, is_slow: bool) -> Result | str:
     try:
-        return run_seed(seed)
+        return run_seed(seed, is_slow=is_slow)
     except SeedFailedError as error:
         return str(error)
 

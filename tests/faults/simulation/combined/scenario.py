@@ -1,11 +1,12 @@
 """One run that combines several topics of the simulation, which the seed draws.
 
 A run is short: it has one trial or a few faults of each topic, in random order, with random faults
-in between. Besides the topics of `raft.testing.simulation`, there are three more:
+in between. Besides the topics of `raft.testing.simulation`, there are four more:
 
 - "leaving": servers without application code are upgraded, and leave releases.
 - "named": all servers have the same release, and nothing is deployed.
 - "readmit": no operator rebuilds a wiped voter.
+- "slow": hosts start slowly and stall, and connections fail as those of TCP do.
 """
 
 from __future__ import annotations
@@ -34,9 +35,11 @@ from raft.testing.simulation.scenario import Result, Scenario, WrongEndError, ru
 from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
 from raft.testing.simulation.state_faults import StateFaults
 from tests.faults.simulation.combined.deployments import Deployments
+from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.combined.leaving import LeavingTrial
 from tests.faults.simulation.combined.readmission import UnattendedDisks
 from tests.faults.simulation.combined.release_checks import ReleaseChecks
+from tests.faults.simulation.combined.slow_hosts import SlowFounding, SlowTrials
 from tests.faults.simulation.combined.snapshot_errors import SnapshotErrors
 
 COMMAND = "python -m tests.faults.simulation.combined.run"
@@ -62,19 +65,24 @@ _MAX_FAULT_INTERVAL = 0.5  # seconds
 _READINESS_SECONDS = 10.0
 
 
-def draw_topics(seed: int) -> list[str]:
-    """Return the topics of a seed, which are at least two."""
+def draw_topics(seed: int, *, is_slow: bool = False) -> list[str]:
+    """Return the topics of a seed, which are at least two. `is_slow` forces "slow"."""
     rng, topics = random.Random(f"topics {seed}"), []
     while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
         topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
-    return topics
+    return [*topics, "slow"] if is_slow else topics
 
 
-def run_seed(seed: int) -> Result:
+def run_seed(seed: int, *, is_slow: bool = False) -> Result:
     """Run one seed and return its statistics, or raise `SeedFailedError`."""
-    topics = draw_topics(seed)
+    topics = draw_topics(seed, is_slow=is_slow)
     with fewer_heartbeats(), scaled_byte_limits() if "service" in topics else nullcontext():
-        return run_scenario(CombinedScenario(seed, topics), f"{COMMAND} --first {seed}")
+        return run_scenario(CombinedScenario(seed, topics), replay_command(seed, is_slow=is_slow))
+
+
+def replay_command(seed: int, *, is_slow: bool) -> str:
+    """Return the shell command that repeats a run."""
+    return f"{COMMAND} --first {seed}{' --slow' if is_slow else ''}"
 
 
 def _deck(groups: Iterable[FaultGroup]) -> list[Fault]:
@@ -107,6 +115,8 @@ class CombinedNemesis(Nemesis):
                 self._add_deployments()
             elif topic == "leaving":
                 self._groups += (LeavingTrial(cluster, self._inject_plain_fault),)
+            elif topic == "slow":
+                self._add_slow_hosts()
             elif topic == "named":
                 self._name_programs()
             else:
@@ -120,8 +130,20 @@ class CombinedNemesis(Nemesis):
         )
         if "readmit" in self._topics:
             deployments.weighted_faults.append((8, deployments.roll_out_on_new_disks))
+        if "slow" in self._topics:
+            deployments.weighted_faults += [
+                (40, deployments.switch_slowly),
+                (20, deployments.roll_out_slowly_amid_faults),
+            ]
         self._groups += (deployments,)
         ReleaseChecks(self._cluster)
+
+    def _add_slow_hosts(self) -> None:
+        cluster, operations = self._cluster, self._operations
+        cluster.make_transport = DialingTransport
+        self._groups += (SlowTrials(cluster, operations, self.end, self._inject_plain_fault),)
+        if "losing" not in self._topics:  # each of these two trials must be the last of its run
+            self._founding = SlowFounding(cluster, operations, self.repair)
 
     def _name_programs(self) -> None:
         choose = self._cluster.choose_program

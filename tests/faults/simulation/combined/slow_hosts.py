@@ -1,0 +1,130 @@
+"""Hosts that start slowly, and whose `snapshot` and `restore` stop the whole process.
+
+The deadlines of the other topics assume quick hosts, so hosts are slow only during these trials.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from raft.testing.simulation.cluster import Durations, SimCluster, SimServer
+from raft.testing.simulation.data_loss import TrialSetup
+from raft.testing.simulation.faults import FaultGroup
+from raft.testing.simulation.founding import FoundingTrials
+from raft.testing.simulation.machine import pack_state
+from raft.testing.simulation.operations import Operations, reset_settings
+from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.scenario import _NO_THRESHOLD, TIMEOUT
+from raft.types import Configuration, SnapshotMeta
+
+# The durations that a host can draw, in election timeouts.
+_STARTS = 0, 3, 8, 15
+_SNAPSHOTS = 0, 0, 0.3, 1, 3
+_RESTORES = 0.3, 1, 3, 3, 8
+_FAULTS = 4  # in one turn
+_CALM_SECONDS = 1.0
+SLOW_TIMEOUT = 100 * TIMEOUT  # for a restore or a switch, which takes several stalls in a row
+
+
+@contextmanager
+def slow_hosts(cluster: SimCluster) -> Iterator[None]:
+    """Let each host draw its durations for the block. In one case of four, all are equal."""
+    scheduler, servers = cluster.scheduler, list(cluster.servers.values())
+
+    def draw() -> Durations:
+        rng, choices = scheduler.rng, (_STARTS, _SNAPSHOTS, _RESTORES)
+        return Durations(*(TIMEOUT * rng.choice(i) * rng.uniform(0.8, 1.2) for i in choices))
+
+    common = None if scheduler.pick(4) else draw()
+    for server in servers:
+        server.durations = common or draw()
+        scheduler.note(f"slow {server} {server.durations}")
+    yield
+    for server in servers:
+        server.durations = Durations()
+    cluster.wait_for(
+        lambda: not any(each.process and each.process.is_stalled for each in servers),
+        SLOW_TIMEOUT,
+        "the last stall to end",
+    )
+
+
+@contextmanager
+def no_periodic_snapshots(cluster: SimCluster) -> Iterator[None]:
+    """Suspend the snapshots that a run takes every few seconds, to keep their stalls apart."""
+    thresholds = {each: each.config.snapshot_threshold for each in cluster.servers.values()}
+    for server in thresholds:
+        server.config.snapshot_threshold = _NO_THRESHOLD
+        reset_settings(server)
+    yield
+    for server, threshold in thresholds.items():
+        server.config.snapshot_threshold = threshold
+        reset_settings(server)
+
+
+class SlowTrials(FaultGroup):
+    """Restores backups and injects random faults while the hosts are slow."""
+
+    def __init__(
+        self,
+        cluster: SimCluster,
+        operations: Operations,
+        heal: Callable[[], None],
+        inject_fault: Callable[[], None],
+    ) -> None:
+        super().__init__(cluster)
+        self._setup = TrialSetup(cluster, operations, heal)
+        self._operations, self._heal, self._inject_fault = operations, heal, inject_fault
+        self.weighted_faults = [(1, self.restore_slowly), (1, self.disturb_slow_hosts)]
+
+    def disturb_slow_hosts(self) -> None:
+        """Inject random faults, often during a restore. Only safety is checked meanwhile."""
+        with slow_hosts(self._cluster):
+            if self._scheduler.pick(2):
+                self._operations.restore()
+            for _ in range(_FAULTS):
+                self._scheduler.sleep(_CALM_SECONDS * self._scheduler.rng.random())
+                self._inject_fault()
+
+    def restore_slowly(self) -> bool:
+        """Restore a backup in a healthy cluster. One request must bring it to all voters."""
+        cluster = self._cluster
+        self._heal()
+        with no_periodic_snapshots(cluster):
+            if leader := self._setup.wait_until_stable(_CALM_SECONDS):
+                with slow_hosts(cluster):
+                    self._restore(leader)
+        return leader is not None
+
+    def _restore(self, leader: SimServer) -> None:
+        cluster, voters = self._cluster, self._targets.voters(leader)
+        mark = b"slow-%d" % leader.node.last_index()
+        data = pack_state(mark, [])
+        meta = SnapshotMeta("by-user", 1, 1, Configuration(), 0, len(data))
+        outcome = leader.call(lambda node: node.restore(meta, io.BytesIO(data)), SLOW_TIMEOUT)
+        if outcome != (True, None):
+            raise SimulationError(f"a slow restore ended with {outcome}: {cluster.describe()}")
+        cluster.oracle.restored(mark)
+        for server in voters:
+            has_backup = partial(_has_mark, server, mark)
+            cluster.wait_for(has_backup, SLOW_TIMEOUT, f"a slow restore on {server}")
+
+
+def _has_mark(server: SimServer, mark: bytes) -> bool:
+    return server.fsm.mark == mark
+
+
+class SlowFounding(FoundingTrials):
+    """Starts the empty servers as soon as the survivors have opened their ports."""
+
+    def _start_in_turn(self, voters: list[SimServer]) -> None:
+        with slow_hosts(self._cluster):
+            starts = []
+            for server in voters:
+                starts.append(self._driver_process.spawn("start", server.start))
+                self._scheduler.sleep(TIMEOUT * self._scheduler.rng.random())
+            for start in starts:
+                start.join()
