@@ -36,10 +36,11 @@ from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
 from raft.testing.simulation.state_faults import StateFaults
 from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.dialing import DialingTransport
+from tests.faults.simulation.combined.first_elections import SlowFounding
 from tests.faults.simulation.combined.leaving import LeavingTrial
 from tests.faults.simulation.combined.readmission import UnattendedDisks
 from tests.faults.simulation.combined.release_checks import ReleaseChecks
-from tests.faults.simulation.combined.slow_hosts import SlowFounding, SlowTrials
+from tests.faults.simulation.combined.slow_hosts import SlowTrials
 from tests.faults.simulation.combined.snapshot_errors import SnapshotErrors
 
 COMMAND = "python -m tests.faults.simulation.combined.run"
@@ -142,15 +143,25 @@ class CombinedNemesis(Nemesis):
         cluster, operations = self._cluster, self._operations
         cluster.make_transport = DialingTransport
         self._groups += (SlowTrials(cluster, operations, self.end, self._inject_plain_fault),)
-        if "losing" not in self._topics:  # each of these two trials must be the last of its run
-            self._founding = SlowFounding(cluster, operations, self.repair)
+        self._founding = SlowFounding(cluster, operations, self.repair)
 
     def _name_programs(self) -> None:
         choose = self._cluster.choose_program
         self._cluster.choose_program = lambda server: choose(server)._replace(release="r1")
 
     def run_required_trials(self) -> None:
-        """Run nothing, because all trials of a topic would take too long for one seed."""
+        """Only start slow hosts, because all trials of a topic would take too long for one seed."""
+        if self._founding is not None and self._scheduler.pick(2):
+            self._founding.form_slowly()
+
+    def wipe_majority(self) -> None:
+        """End a run that has slow hosts with a bootstrap or a recovery, unless "losing" ends it."""
+        if self._founding is None or "losing" in self._topics:
+            return
+        if self._scheduler.pick(2):
+            super().wipe_majority()
+        else:
+            self.counts["recover_survivors"] = int(self._founding.recover_unequal_survivors())
 
     def run(self, until: float) -> None:
         """Give each topic its turns, however long they take."""

@@ -13,7 +13,6 @@ from functools import partial
 from raft.testing.simulation.cluster import Durations, SimCluster, SimServer
 from raft.testing.simulation.data_loss import TrialSetup
 from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.founding import FoundingTrials
 from raft.testing.simulation.machine import pack_state
 from raft.testing.simulation.operations import Operations, reset_settings
 from raft.testing.simulation.runtime import SimulationError
@@ -115,16 +114,3 @@ class SlowTrials(FaultGroup):
 
 def _has_mark(server: SimServer, mark: bytes) -> bool:
     return server.fsm.mark == mark
-
-
-class SlowFounding(FoundingTrials):
-    """Starts the empty servers as soon as the survivors have opened their ports."""
-
-    def _start_in_turn(self, voters: list[SimServer]) -> None:
-        with slow_hosts(self._cluster):
-            starts = []
-            for server in voters:
-                starts.append(self._driver_process.spawn("start", server.start))
-                self._scheduler.sleep(TIMEOUT * self._scheduler.rng.random())
-            for start in starts:
-                start.join()
