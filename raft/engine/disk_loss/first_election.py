@@ -64,7 +64,11 @@ class FirstElection:
 
     def is_pending(self) -> bool:
         """Return True if this server has only its bootstrap entry, or only its recovered state."""
-        return self._is_empty() or self._raft_log.last() == self._recovered
+        return self._is_empty() or self.is_recovered_end(self._raft_log.last())
+
+    def is_recovered_end(self, last: EntryID) -> bool:
+        """Return True if a log that ends at `last` has nothing since its recovery. Thread-safe."""
+        return last == self._recovered
 
     def _is_empty(self) -> bool:
         return self._raft_log.last_index() == 1
@@ -136,7 +140,7 @@ class FirstElection:
         """Return what holds back the first election, if anything. `last` is the end of the log."""
         if last.index == 1:
             return self._describe_refusals() or self._describe_wait()
-        return self._describe_wait() if last == self._recovered else None
+        return self._describe_wait() if self.is_recovered_end(last) else None
 
     def _describe_wait(self) -> Finding | None:
         own, awaited = self._context.config.local_id, " and ".join(self._awaited)

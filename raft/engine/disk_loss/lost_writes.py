@@ -115,11 +115,23 @@ def reject_leader(
     # so it cannot be trusted either.
     core.commit_floor.clear(core.write)
     core.incarnations.report_excluded_voter(leader, request.header.incarnation)
-    _save(core, conflict, max(index, core.known_committed_index(), _last_committed_in_log(core)))
+    if _has_only_recovered_state(core):  # a snapshot, so there are no entries to save
+        core.logger.error("leader lacks part of the recovered state index=%d", index)
+    else:
+        last_committed = max(index, core.known_committed_index(), _last_committed_in_log(core))
+        _save(core, conflict, last_committed)
     raise CommittedConflictError(
         f"entry {index} is committed on {core.local_id}, but leader {leader} lacks it."
         f" {' '.join(map(str, describe_lost_writes(core)))}"
     )
+
+
+def _has_only_recovered_state(core: Core) -> bool:
+    """Return True if this server has received no entry since its recovery. Thread-safe.
+
+    A recovery treats the whole log as committed, so a conflict with it does not prove a loss.
+    """
+    return core.first_election.is_recovered_end(core.state.published().last_log)
 
 
 def _last_committed_in_log(core: Core) -> int:
@@ -229,10 +241,15 @@ def describe_lost_writes(core: Core) -> Iterator[Finding]:
             cause=f"lost writes of {own}",
         )
     if rejected:
+        reason = f"whose log conflicts with entries committed on {own}"
+        if _has_only_recovered_state(core):
+            reason = (
+                f"whose log lacks part of the recovered state of {own}. That part may or may not"
+                " include acknowledged writes"
+            )
         yield Finding(
             Kind.LOST_WRITES,
-            f"{own} does not follow {' or '.join(rejected)}, whose log conflicts with entries"
-            f" committed on {own}.",
+            f"{own} does not follow {' or '.join(rejected)}, {reason}.",
             steps=[
                 f"Keep the data directory of {own}, which may hold the only copy of acknowledged"
                 " writes.",

@@ -18,6 +18,7 @@ from raft.testing.fsm import RecordedSnapshot
 from raft.testing.script import Asked, ScriptedNode, entries, header, servers
 from raft.types import EntryID, Log
 from tests.unit.engine.cores import describe_local_problems, explain
+from tests.unit.engine.stopped_server import Site
 
 CONTENT = persisted(RecordedSnapshot(entries(2, terms=(1, 1))))
 # The committed entries of a leader that has entries 1 to 3 of `old_leader`, and lacks the others.
@@ -371,3 +372,34 @@ def test_term_ranges_survive_encoding(request_):
 def test_invalid_term_ranges_are_rejected(value):
     with pytest.raises(ProtocolError):
         unpack_term_ranges(value, "term_ranges")
+
+
+# ---- a recovery treats entries as committed that may never have been acknowledged ----
+
+
+@pytest.fixture
+def recovered(tmp_path):
+    """A node whose recovered state ends with entry 6 of term 2."""
+    site = Site(snapshot=False)
+    site.snapshots = FileSnapshotStore(tmp_path)
+    site.recover(servers("n1", "n2", "n3"))
+    return site.node()
+
+
+def test_a_recovered_state_that_is_ahead_is_not_reported_as_a_certain_loss(recovered, tmp_path):
+    asked = recovered.ask(append(9, (5, 2), entries(6, terms=(9,))))
+
+    assert isinstance(asked.error, CommittedConflictError)
+    for text in (str(asked.error), findings(recovered), findings(recovered.restarted())):
+        assert "may or may not include acknowledged writes" in text
+        assert "writes are lost" not in text
+    assert not list(tmp_path.glob("lost-entries*"))
+
+
+def test_a_loss_of_entries_committed_after_a_recovery_is_reported(recovered, tmp_path):
+    recovered.ask(append(8, (6, 2), entries(7, terms=(8,)), commit=7))
+
+    recovered.ask(append(9, (5, 2), entries(6, terms=(9,))))
+
+    assert "Acknowledged writes are lost" in findings(recovered)
+    assert saved(tmp_path) == [(7, "lost")]
