@@ -11,6 +11,7 @@ from typing import NamedTuple
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError
 from raft.hosting.application import start_node
+from raft.hosting.early_port import allow_early_port, open_port_early
 from raft.hosting.probes import serve_probes
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import LOCAL_SOCKET, local_address
@@ -52,15 +53,14 @@ def start_service(
         probes.enter_context(serve_probes(health, is_ready))
     with suppress(OSError, InvalidConfigError):  # the application may choose another socket
         _prepare_socket(address)
-    if clients and not is_reloading:  # check now, as the application's function may start a node
-        Application(app, Path).resolve()
-        read_credentials(os.environ, clients)
+    application, has_own_node = Application(app, Path), False
 
     def read_variables(loaded: object) -> None:  # which the application may have read from `.env`
-        nonlocal address, clients, credentials
+        nonlocal address, clients, credentials, has_own_node
         with ExitStack() as on_error:
             if isinstance(loaded, Raft):
                 on_error.enter_context(loaded)
+                has_own_node = True
             clients = read_address(os.environ, "RAFT_CLIENTS")
             credentials = read_credentials(os.environ, clients) if clients else None
             warn_of_unused_variables(os.environ)
@@ -70,11 +70,17 @@ def start_service(
             _prepare_socket(address)
             on_error.pop_all()
 
-    node = start_node(
-        app, is_reloading=is_reloading, is_embedded=is_embedded, on_loaded=read_variables
-    )
+    with open_port_early(application.name):
+        if clients and not is_reloading:  # check now, as the application may start a node
+            application.resolve()
+            read_credentials(os.environ, clients)
+        node = start_node(
+            app, is_reloading=is_reloading, is_embedded=is_embedded, on_loaded=read_variables
+        )
     with ExitStack() as on_error, ExitStack() as endpoints:
         on_error.enter_context(node)
+        if application.name and not has_own_node:
+            allow_early_port(application.name)
         endpoints.enter_context(Endpoint(node, address))
         port = None
         if credentials is not None:

@@ -10,6 +10,7 @@ from typing import Any
 from raft.errors import BindError, InvalidConfigError
 from raft.logs import get_logger
 from raft.runtime import Deadline, Runtime
+from raft.transport import forks
 from raft.types import ServerAddress
 
 logger = get_logger(__name__)
@@ -17,6 +18,8 @@ logger = get_logger(__name__)
 _BACKLOG = 4096  # length of the accept queue; the kernel may cap it
 _BIND_RETRY_INTERVAL = 0.05  # seconds between attempts to bind
 _MAX_BIND_TIMEOUT = 86400.0
+
+_reserved: dict[ServerAddress, socket.socket] = {}  # see `reserve`
 
 
 def split_address(address: ServerAddress) -> tuple[str, int]:
@@ -36,6 +39,34 @@ def join_address(host: str, port: int) -> ServerAddress:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def reserve(bind: ServerAddress) -> None:
+    """Listen on `bind` now, for the next `listen_with_retry`. Raise as `listen` does.
+
+    The socket is handed over, because closing it would reset the connections that wait in it.
+    """
+    sock = _reserved[bind] = listen(bind)
+    forks.close_in_children(sock)
+
+
+def has_reserved() -> bool:
+    """Return True if a socket of `reserve` has yet to be handed over."""
+    return bool(_reserved)
+
+
+def release_reserved() -> None:
+    """Close the sockets of `reserve` that were not handed over."""
+    for bind in _reserved.copy():
+        if sock := _reserved.pop(bind, None):
+            sock.close()
+
+
+def _take_or_listen(bind: ServerAddress) -> socket.socket:
+    sock = _reserved.pop(bind, None)
+    release_reserved()  # another spelling of the address may hold the port
+    is_closed_by_fork = sock is not None and sock.fileno() < 0
+    return listen(bind) if sock is None or is_closed_by_fork else sock
+
+
 def listen_with_retry(bind: ServerAddress, timeout: float, runtime: Runtime) -> socket.socket:
     """Return a socket listening on `bind`, retrying for up to `timeout` seconds.
 
@@ -49,7 +80,7 @@ def listen_with_retry(bind: ServerAddress, timeout: float, runtime: Runtime) -> 
     deadline, pause, warned = Deadline(runtime, timeout), runtime.event(), False
     while True:
         try:
-            sock = listen(bind)
+            sock = _take_or_listen(bind)
         except OSError as exc:
             is_taken = exc.errno == errno.EADDRINUSE
             if not (is_taken or exc.errno == errno.EADDRNOTAVAIL or _is_dns_error(exc)):
