@@ -9,7 +9,7 @@ import pytest
 
 import raft
 from raft.cli.certificates import Authority
-from raft.errors import PeerUnreachableError, RPCTimeoutError, TransportError
+from raft.errors import ClusterMismatchError, PeerUnreachableError, RaftError, RPCTimeoutError
 from raft.messages import RequestPreVoteRequest, RPCHeader
 from raft.transport import MutualTLS, TLSTransport
 from raft.transport.hashicorp import HashicorpTransport
@@ -50,7 +50,7 @@ def address_of(port):
 
 def failed_vote(transport, address, timeout=0.05):
     request = RequestPreVoteRequest(RPCHeader("n1"), 2, 1, 1)
-    with pytest.raises(TransportError) as caught:
+    with pytest.raises(RaftError) as caught:
         transport.request_pre_vote("n3", address, request, timeout)
     return caught.value
 
@@ -83,3 +83,14 @@ def test_a_proxy_that_hangs_up_does_not_count_as_listening(transport, port):
         failed_vote(transport, address_of(port), 10)
 
     assert not transport._is_listening("n3")
+
+
+def test_a_survivor_with_another_cluster_id_still_counts_as_listening():
+    """Otherwise the candidate could win before that refusal has reached its main thread."""
+    with closing(raft.TCPTransport(ANY_PORT)) as own, closing(raft.TCPTransport(ANY_PORT)) as other:
+        own.identify("n1", lambda: "new")
+        other.identify("n3", lambda: "recovered")
+        other.consumer()
+
+        assert isinstance(failed_vote(own, other.local_addr(), 10), ClusterMismatchError)
+        assert own._is_listening("n3")
