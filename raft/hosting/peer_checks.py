@@ -20,7 +20,7 @@ from raft.messages import RPCHeader
 from raft.runtime import THREADS
 from raft.service.peer_probe import ProbeResults, describe_missed_changes, probe_peers
 from raft.transport import TCPTransport
-from raft.types import Configuration, Server
+from raft.types import Configuration, Server, ServerID
 
 
 def _probe_peers(stopped: NodeArguments, report: Mapping[str, Any]) -> ProbeResults:
@@ -82,11 +82,12 @@ def check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None
         raise CantRecoverError(refusal)
 
 
-def check_may_bootstrap(stopped: NodeArguments) -> str | None:
+def check_may_bootstrap(stopped: NodeArguments) -> tuple[str | None, set[ServerID]]:
     """Raise `CantBootstrapError` if an empty server's members already have a cluster.
 
     The servers of a new cluster may be bootstrapped and started one after another. So allow a
-    cluster that has begun with exactly MEMBERS and has never seen this server, and return its id.
+    cluster that has begun with exactly MEMBERS and has never seen this server. Return its id, if
+    there is one, and the members that have answered.
     """
     members = Configuration([Server(*each) for each in stopped.members.items()])
     cluster_id = choose_cluster_id(THREADS, members, None)
@@ -101,7 +102,7 @@ def check_may_bootstrap(stopped: NodeArguments) -> str | None:
         )
     if refusal := _describe_refusal(stopped, heard):
         raise CantBootstrapError(refusal)
-    return cluster_id if heard.voters else None
+    return (cluster_id if heard.voters else None), heard.responding
 
 
 def _describe_refusal(stopped: NodeArguments, heard: ProbeResults) -> str:

@@ -27,14 +27,17 @@ from raft.hosting.application import start_node
 from raft.hosting.inspection import inspect_data_directory
 from raft.hosting.peer_checks import check_may_bootstrap, check_quorum_lost
 from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore, WithAddressCheck
+from raft.logs import get_logger
 from raft.service.application import ApplicationSource
 from raft.service.folder_check import check_before_recovery
 from raft.snapshots import FileSnapshotStore
 from raft.transport.listening import split_address
-from raft.types import Configuration
+from raft.types import Configuration, ServerAddress, ServerID
 from raftsqlite import SQLiteStore
 
 T = TypeVar("T")
+
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -46,19 +49,21 @@ class StoppedServer:
     logs: LogStore
     stable: StableStore
     snapshots: SnapshotStore
+    address: ServerAddress
 
 
 @contextmanager
 def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
     """Open this host's stopped server for `recover_cluster` or `bootstrap_cluster`.
 
-    The block gets an object with `config`, `fsm`, `logs`, `stable` and `snapshots`, as `raft serve`
-    and `embed` would build them from `app` and the environment variables. Run the script with the
-    service's directory, user and variables.
+    The block gets an object with `config`, `fsm`, `logs`, `stable`, `snapshots` and this server's
+    `address`, as `raft serve` and `embed` would build them from `app` and the environment
+    variables. Run the script with the service's directory, user and variables.
 
     The other members are asked first, for some seconds each. One that refuses the handshake counts
     as alive, but one behind a network partition cannot be detected. Both functions also check more
     on these stores: the addresses must suit the transport, and only empty stores are bootstrapped.
+    A bootstrap logs a warning if a member has not answered.
 
     Raises:
         CantRecoverError: this server has data, and its cluster may be alive.
@@ -67,6 +72,7 @@ def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
         InvalidConfigError: a variable is invalid, or `app` builds a node on stores of its own.
     """
     host = with_stopped_node(partial(start_node, app), _Host)
+    node = host.stopped
     is_new, is_empty = not host.folder.exists(), False
     try:
         with (
@@ -75,8 +81,8 @@ def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
         ):
             stores = logs, store, FileSnapshotStore(host.folder)
             try:
-                yield StoppedServer(host.stopped.config, host.stopped.fsm, *stores)
-            except RaftError:
+                yield StoppedServer(node.config, node.fsm, *stores, node.address)
+            except (RaftError, SystemExit):
                 is_empty = not has_existing_state(*stores)
                 raise
     finally:
@@ -103,10 +109,11 @@ class _Host:
         report = inspect_data_directory(self.folder) if (self.folder / "raft.db").exists() else {}
         self._last_index = report.get("last_index", 0)
         self._running_cluster_id = None
+        self._responding: set[ServerID] = set()
         if self._last_index:
             check_quorum_lost(stopped, report)
         else:
-            self._running_cluster_id = check_may_bootstrap(stopped)
+            self._running_cluster_id, self._responding = check_may_bootstrap(stopped)
 
     def check_bootstrap(self, configuration: Configuration, cluster_id: str) -> None:
         check_addresses(self.stopped, configuration)
@@ -119,6 +126,16 @@ class _Host:
             raise CantBootstrapError(
                 "another member has begun a cluster of all servers in MEMBERS. Start this server"
                 " without bootstrapping it"
+            )
+        members = {*self.stopped.members, *(server.id for server in configuration.servers)}
+        silent = members - self._responding - {self.stopped.config.local_id}
+        if silent and not self._last_index:
+            _log.warning(
+                "beginning an empty cluster, although some members did not answer. If one of them"
+                " has data, rename %s before you start this server. If their majority is lost,"
+                " also call recover_cluster on the one with the newest log members=%s",
+                self.folder,
+                ", ".join(sorted(silent)),
             )
 
     def check_recovery(self, fsm: FSM, stores: Stores, configuration: Configuration) -> None:

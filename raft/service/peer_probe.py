@@ -24,6 +24,7 @@ _PROBE_TIMEOUT = 2.0  # seconds to wait for each server's response
 class ProbeResults:
     """The responses collected by probing the other servers."""
 
+    responding: set[ServerID] = field(default_factory=set)
     # The voters that each responding server knows. Only servers that could lead report them.
     voters: dict[ServerID, KnownVoters] = field(default_factory=dict)
     with_leader: list[ServerID] = field(default_factory=list)  # servers that know a leader
@@ -66,6 +67,7 @@ def probe_peers(
             if isinstance(error, RaftError) and _is_refusal(error):
                 heard.refusals[server_id, address] = error
         else:
+            heard.responding.add(server_id)
             if any(record.server_id == own.id for record in response.known):
                 heard.knowing_own_disk.append(server_id)
             if response.voters:

@@ -17,7 +17,7 @@ from raft.hosting.application import start_node
 from raft.hosting.inspection import inspect_data_directory
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
-from tests.integration.cli.hosts import PATIENCE, REPAIR_SCRIPT, TIMEOUT
+from tests.integration.cli.hosts import PATIENCE, REPAIR_ARGUMENTS, REPAIR_SCRIPT, TIMEOUT
 
 ALL = "n1", "n2", "n3"
 _TIMEOUTS = "heartbeat_timeout", "election_timeout", "leader_lease_timeout"
@@ -109,7 +109,7 @@ class Hosts:
     def run_script(self, action, peers, name="n1", **variables):
         self.log_in(name, **variables)
         self._save_peers(peers)
-        self._patch.setattr(sys, "argv", ["repair.py", action])
+        self._patch.setattr(sys, "argv", ["repair.py", *REPAIR_ARGUMENTS[action]])
         try:
             exec(REPAIR_SCRIPT, {})
         except RaftError as error:

@@ -28,9 +28,10 @@ from tests.e2e.processes.web_hosts import (
     soon,
     stop,
 )
-from tests.integration.cli.hosts import TUTORIAL
+from tests.integration.cli.hosts import REPAIR_ARGUMENTS, REPAIR_SCRIPT, TUTORIAL
 
-SCRIPTS = dict(re.findall(r"```python\n# (admin.py|repair.py)\n(.*?)```", TUTORIAL, re.DOTALL))
+SCRIPTS = dict(re.findall(r"```python\n# (admin.py)\n(.*?)```", TUTORIAL, re.DOTALL))
+SCRIPTS["repair.py"] = REPAIR_SCRIPT
 SHOP = """
 import json
 
@@ -137,10 +138,11 @@ class Site:
         self.hosts[0].run(f"{self.framework.add_server} {host.id} {host.raft_address}")
 
     def repair(self, host, action, *members):
-        """Run the tutorial's script, and return True if it succeeds."""
+        """Run the manual's script, and return True if it succeeds."""
         peers = [{"id": each.id, "address": each.raft_address} for each in members]
         (host.folder / "peers.json").write_text(json.dumps(peers))
-        return host.start(f"python repair.py {action}").wait(PATIENCE) == 0
+        arguments = " ".join(REPAIR_ARGUMENTS[action])
+        return host.start(f"python repair.py {arguments}").wait(PATIENCE) == 0
 
     def write(self, host):
         order = f"order-{next(self._numbers)}"

@@ -80,7 +80,7 @@ def test_a_script_bootstraps_a_command_adds_a_voter_and_both_frameworks_write(ho
     peers = [{"id": "n1", "address": first.raft_address}]
     (first.folder / "peers.json").write_text(json.dumps(peers))
     (first.folder / "repair.py").write_text(REPAIR_SCRIPT)
-    first.run("python repair.py bootstrap")
+    first.run("python repair.py --bootstrap peers.json")
     with SQLiteStore(first.folder / "data/n1/raft.db") as store:
         assert store.last_index() == 1
 

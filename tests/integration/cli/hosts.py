@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import shlex
 import sys
 from contextlib import ExitStack, suppress
@@ -31,7 +30,12 @@ QUICK = Config(
 )
 PATIENCE = 20.0  # seconds
 TUTORIAL = (Path(__file__).parents[3] / "docs" / "tutorial.md").read_text()
-(REPAIR_SCRIPT,) = re.findall(r"```python\n(# repair.py.*?)```", TUTORIAL, re.DOTALL)
+REPAIR_SCRIPT = (Path(__file__).parents[3] / "examples" / "repair.py").read_text()
+REPAIR_ARGUMENTS = {
+    "recover": ["peers.json"],
+    "bootstrap": ["--bootstrap", "peers.json"],
+    "dry run": ["--dry-run"],
+}
 
 
 class Ledger:
@@ -181,10 +185,10 @@ class Hosts:
         (self.root / "peers.json").write_text(json.dumps(peers))
 
     def repair(self, name, action, members=None):
-        """Run the tutorial's script on a host, by default for it alone. Return its error, or ""."""
+        """Run the manual's script on a host, by default for it alone. Return its error, or ""."""
         self.log_in(name)
         self.save_peers(members or {name: self.members[name]})
-        self._monkeypatch.setattr(sys, "argv", ["repair.py", action])
+        self._monkeypatch.setattr(sys, "argv", ["repair.py", *REPAIR_ARGUMENTS[action]])
         try:
             exec(REPAIR_SCRIPT, {})
         except RaftError as error:

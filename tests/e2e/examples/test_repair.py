@@ -1,0 +1,76 @@
+"""Test the manual's recovery script. test_operator_mistakes.py has its refusals."""
+
+import runpy
+import sys
+from pathlib import Path
+
+import pytest
+
+from raft.cli.main import main
+from tests.integration.cli.hosts import REPAIR_SCRIPT
+from tests.integration.stopped_hosts import ALL, hosts_after
+
+ROOT = Path(__file__).resolve().parents[3]
+TWO_LOST = "form, lose n2 n3, stop n1"
+
+pytestmark = pytest.mark.timeout(90)
+
+
+def test_the_example_is_the_only_script_of_the_manual():
+    _docstring, code = REPAIR_SCRIPT.split("\n\n", 1)
+    manual = "".join(page.read_text() for page in ROOT.glob("docs/*.md"))
+
+    assert f"# repair.py\n{code}```" in manual
+    assert manual.count("with raft.open_stores(") == 1
+
+
+@pytest.mark.parametrize("steps", [TWO_LOST, f"{TWO_LOST}, repair n1 recover n1"])
+def test_the_dry_run_agrees_with_the_command_and_changes_nothing(tmp_path, capsys, steps):
+    with hosts_after(steps)(tmp_path) as hosts:
+        before = hosts.state()
+
+        hosts.repair("n1", "dry run")
+        (line,) = capsys.readouterr().out.splitlines()
+
+        assert hosts.state() == before
+        assert main(["recover"]) == 0
+        assert capsys.readouterr().out.startswith(line)
+
+
+def test_the_dry_run_does_not_create_a_mistyped_folder(tmp_path):
+    with hosts_after("")(tmp_path) as hosts, pytest.raises(SystemExit, match="n1 has no data"):
+        hosts.repair("n1", "dry run")
+
+    assert not (tmp_path / "n1").exists()
+
+
+def test_the_script_accepts_the_variables_that_the_node_accepts(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["repair.py"])
+    with hosts_after(TWO_LOST)(tmp_path) as hosts:
+        hosts.log_in("n1", HOST="'n1'", MEMBERS=f'"n1 = {hosts.members["n1"]}"')
+
+        runpy.run_path(ROOT / "examples/repair.py")
+
+        assert hosts.outcome() == "n1"
+
+
+@pytest.mark.parametrize(
+    ("steps", "silent"), [("", ["n2, n3"]), ("start n2", ["n3"]), ("start n2 n3", [])]
+)
+def test_a_bootstrap_warns_of_the_members_that_did_not_answer(tmp_path, caplog, steps, silent):
+    with hosts_after(steps)(tmp_path) as hosts:
+        hosts.repair("n1", "bootstrap", *ALL)
+
+    warnings = [each for each in caplog.messages if "did not answer" in each]
+    assert [each.partition("members=")[2] for each in warnings] == silent
+
+
+def test_the_advice_after_a_bootstrap_beside_a_stopped_survivor_keeps_its_writes(tmp_path, caplog):
+    with hosts_after(TWO_LOST)(tmp_path) as hosts:
+        hosts.repair("n2", "bootstrap", *ALL)
+        assert f"rename {tmp_path / 'n2'}" in caplog.text
+
+        (tmp_path / "n2").rename(tmp_path / "unused")
+        hosts.repair("n1", "recover", "n1")
+
+        assert hosts.outcome() == "n1"
