@@ -70,8 +70,16 @@ def test_a_recovery_names_the_first_command_with_another_result(server, caplog):
 
 def test_the_log_is_not_dropped_for_a_snapshot_that_the_code_cannot_restore(server):
     with pytest.raises(CantRecoverError, match="on its own snapshot"):
-        server.recover(Machine(on_restore=raiser(ValueError())))
+        server.recover(Machine(on_restore=raiser(NotImplementedError())))
     assert server.store.last_index() == 4
+
+
+def test_a_restore_that_works_only_on_a_new_machine_gets_a_warning(server, caplog):
+    server.recover(Machine(on_restore=raiser(ValueError("the table exists"))))
+
+    assert "the table exists" in caplog.text
+    assert server.run() == ""
+    assert server.fsm.commands() == [b"a", b"b"]
 
 
 def test_a_machine_that_never_restores_at_startup_need_not_in_a_recovery(server):
