@@ -7,14 +7,14 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from raft.bootstrap import recover_stores
+from raft.bootstrap import describe_other_owner, recover_stores
 from raft.cli.admin import CommandResult
 from raft.cli.offline import describe
 from raft.config import validate_config
 from raft.engine.fsm.validation import check_fsm
 from raft.engine.lifecycle.bootstrap import check_offline_bootstrap
 from raft.engine.lifecycle.interception import NodeArguments, Stores
-from raft.errors import RaftError
+from raft.errors import CantRecoverError, RaftError
 from raft.folder import open_log_store
 from raft.hosting.inspection import (
     has_corruption,
@@ -48,6 +48,8 @@ def _recover_storage(stopped: NodeArguments, members: Configuration) -> str:
     if isinstance(folder, Stores):
         return recover_stores(stopped.config, stopped.fsm, folder, members)
     with SQLiteStore(folder / "raft.db") as store, closing(open_log_store(folder, store)) as logs:
+        if problem := describe_other_owner(store, stopped.config.local_id):
+            raise CantRecoverError(problem)
         stores = Stores(logs, store, FileSnapshotStore(folder))
         return recover_stores(stopped.config, stopped.fsm, stores, members)
 

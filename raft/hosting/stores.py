@@ -11,12 +11,13 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from raft.bootstrap import HostChecks, has_existing_state
+from raft.bootstrap import HostChecks, describe_other_owner, has_existing_state
 from raft.config import Config
 from raft.engine.lifecycle.bootstrap import FIRST_INDEX
 from raft.engine.lifecycle.interception import NodeArguments, Stores, intercepted
 from raft.errors import (
     CantBootstrapError,
+    CantRecoverError,
     InvalidConfigError,
     InvalidConfigurationError,
     RaftError,
@@ -140,6 +141,8 @@ class _Host:
 
     def check_recovery(self, fsm: FSM, stores: Stores, configuration: Configuration) -> None:
         check_addresses(self.stopped, configuration)
+        if problem := describe_other_owner(stores.stable, self.stopped.config.local_id):
+            raise CantRecoverError(problem)
         check_before_recovery(fsm, self.folder, stores.stable, stores.logs)
 
 

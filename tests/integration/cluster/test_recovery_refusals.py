@@ -1,5 +1,7 @@
 """A recovery refuses beforehand what the next start would refuse, and changes nothing."""
 
+from dataclasses import replace
+
 import pytest
 
 import raft
@@ -40,7 +42,6 @@ def folder(tmp_path):
     [
         ({"snapshots": lambda i: raft.FileSnapshotStore(i / "snapshots")}, "Pass FileSnapshot"),
         ({"snapshots": lambda _: InmemSnapshotStore()}, "Pass FileSnapshot"),
-        ({"name": "n2", "members": {"n2": "db2:7000"}}, "belong to server n1"),
         ({"members": {"n1": "db1"}}, "has no port"),
         ({"machine": UnreadableLedger}, "NotImplementedError"),
     ],
@@ -75,6 +76,25 @@ def test_a_second_recovery_does_not_drop_what_the_first_has_saved_elsewhere(fold
 
 def test_a_recovery_can_be_repeated_and_can_choose_another_kind_of_address(folder):
     recover(folder, members={"n1": "in memory"})
+    recover(folder)
+
+    with start(folder) as node:
+        assert node.query(b"", PATIENCE) == ["paid"]
+
+
+def test_a_folder_can_be_recovered_under_a_new_id_for_a_node_without_open_node(folder, caplog):
+    recover(folder, name="n2", members={"n2": "db2:7000"})
+
+    assert "belong to server n1" in caplog.text
+    with SQLiteStore(folder / "raft.db") as store:
+        parts = store, store, raft.FileSnapshotStore(folder), InmemTransport("db2:7000")
+        with raft.Raft(replace(QUICK, local_id="n2"), Ledger(), *parts) as node:
+            assert node.query(b"", PATIENCE) == ["paid"]
+
+
+def test_a_recovery_under_a_mistaken_id_can_be_repeated(folder):
+    recover(folder, name="n2", members={"n2": "db2:7000"})
+
     recover(folder)
 
     with start(folder) as node:
