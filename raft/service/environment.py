@@ -130,17 +130,37 @@ def _check_members(members: Mapping[ServerID, ServerAddress]) -> None:
 
 def _check_folder(folder: str) -> None:
     _check_text("FOLDER", folder)
-    if re.search(r"(^|\s)#", folder) and not os.path.isdir(os.path.expanduser(folder)):
+    path = Path(os.path.expanduser(folder))
+    if re.search(r"\$[\w{(]|`.+`", folder) and not os.path.isdir(path):
+        raise InvalidConfigError(
+            f"FOLDER is {folder!r}, because systemd and Docker expand nothing in an environment"
+            " file. Write the whole path. If that is the name you want, create the directory"
+        )
+    if re.search(r"(^|\s)#", folder) and not os.path.isdir(path):
         raise InvalidConfigError(
             f"FOLDER is {folder!r}, because systemd and Docker keep a comment after a value. Put"
             " the comment on a line of its own. If that is the name you want, create the directory"
         )
-    path = Path(os.path.expanduser(folder))
     if str(path).startswith("~"):
         raise InvalidConfigError(f"FOLDER is {folder!r}, but that home directory is unknown")
     existing = next((each for each in (path, *path.parents) if os.path.exists(each)), path)
     if not os.path.isdir(existing):
         raise InvalidConfigError(f"FOLDER is {folder!r}, but {existing} is not a directory")
+
+
+def warn_of_new_relative_folder(folder: str) -> None:
+    """Warn a node with a release name, whose previous release may have run in another directory.
+
+    Containers mount a volume at the default folder, so this cannot be refused.
+    """
+    if not os.path.isabs(os.path.expanduser(folder)) and not _has_data(folder):
+        _log.warning(
+            "this server has no data, so it may begin an empty cluster, and its folder depends on"
+            " the working directory. Unless a volume is mounted there, set FOLDER to an absolute"
+            " path that all releases share. If an earlier release has the data, stop this server,"
+            " and move that data to FOLDER folder=%s",
+            os.path.abspath(folder),
+        )
 
 
 def _check_text(what: str, text: str) -> None:

@@ -162,6 +162,10 @@ def test_a_node_does_not_run_without_the_metrics_that_were_wanted(n2: dict[str, 
         ({"HOST": ""}, "HOST is ''"),
         ({"FOLDER": "~no such user/n2"}, "FOLDER is .* home directory is unknown"),
         ({"FOLDER": "data  # on the SSD"}, "FOLDER .* comment on a line of its own"),
+        ({"FOLDER": "$HOME/raft"}, "FOLDER .* Write the whole path"),
+        ({"FOLDER": "data/${HOST}"}, "FOLDER .* Write the whole path"),
+        ({"FOLDER": "$(pwd)/data"}, "FOLDER .* Write the whole path"),
+        ({"FOLDER": "`pwd`/data"}, "FOLDER .* Write the whole path"),
         ({"FOLDER": '"data'}, "FOLDER has a stray quote"),
         ({"FOLDER": "da\udcffta"}, "FOLDER has characters that cannot be printed"),
         ({"FOLDER": f"{os.devnull}/n2"}, "FOLDER is .* is not a directory"),
@@ -291,3 +295,27 @@ def test_django_warns_if_the_setting_and_the_variable_differ(monkeypatch):
     monkeypatch.setenv("RAFT_SOCKET", "unix:///run/b.sock")
 
     assert [each.id for each in apps.check_settings()] == ["raft.W004"]
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+def test_an_existing_folder_may_look_like_a_variable(n2):
+    Path("$HOME").mkdir()
+
+    assert read_server(n2 | {"FOLDER": "$HOME"}).folder == "$HOME"
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize(
+    ("variables", "count"),
+    [
+        ({"RAFT_RELEASE": "v1", "FOLDER": ""}, 1),
+        ({"RAFT_RELEASE": "v1", "FOLDER": "state"}, 1),
+        ({"RAFT_RELEASE": "v1"}, 0),
+        ({"FOLDER": ""}, 0),
+    ],
+)
+def test_a_release_warns_once_of_a_new_folder_in_its_directory(n2, caplog, variables, count):
+    for _ in range(2):
+        make_node(n2 | variables).shutdown().result(ANSWER)
+
+    assert caplog.text.count("FOLDER to an absolute path") == count
