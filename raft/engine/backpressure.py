@@ -7,7 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from raft.runtime import Deadline, Runtime, ThreadRuntime
+from raft.logs import get_logger
+from raft.runtime import Deadline, Runtime, ThreadRuntime, Throttle
 from raft.util.lockfree import CombiningQueue, Waiters
 
 # Changes to the number of pending bytes are queued, and added to the total once more than this many
@@ -21,6 +22,9 @@ _MIN_WINDOW, _MAX_WINDOW = 1024, 8192  # commands
 _WINDOW_SECONDS = 1.0
 _RESIZE_STEP = 128  # while the window has room, only one in this many commands reads the clock
 _COMMAND_OVERHEAD_BYTES = 512  # about the memory of a pending command, without its payload
+_WARNING_INTERVAL = 60.0  # seconds
+
+_log = get_logger(__name__)
 
 
 class BudgetHolder(Protocol):
@@ -143,6 +147,7 @@ class ApplyWindow:
         self._waiters = Waiters(runtime)
         self._pending: set[object] = set()
         self._size = _MIN_WINDOW
+        self._warnings = Throttle(runtime, _WARNING_INTERVAL)
         self._measured_at = runtime.monotonic()
         self._completed = 1  # since `_measured_at`; with 0, an idle start would look like a stall
 
@@ -159,7 +164,8 @@ class ApplyWindow:
         while self._is_full():
             left = deadline.remaining()
             if left == 0.0:
-                return len(self._pending) < _MAX_WINDOW  # a smaller window only delays commands
+                # Only a lack of memory refuses a command. A pause must not leave gaps in an import.
+                return len(self._pending) < self._max_stalled_size
             seconds = min(_WINDOW_SECONDS, left or _WINDOW_SECONDS)
             if self._waiters.wait(self._is_full, Deadline(self._runtime, seconds)):
                 break  # do not check again, or a thread that never pauses would starve this one
@@ -188,6 +194,12 @@ class ApplyWindow:
             return
         if self._completed:
             self._size = max(_MIN_WINDOW, min(int(self._completed / periods), _MAX_WINDOW))
-        else:
+        elif self._size < self._max_stalled_size:
             self._size = min(2 * self._size, self._max_stalled_size)
+        elif self._warnings.allow():
+            _log.warning(
+                "apply is blocked, because no command completes. If the caller holds a lock that"
+                " the state machine needs, release it, or raise max_pending_bytes pending=%d",
+                len(self._pending),
+            )
         self._measured_at, self._completed = now, 0

@@ -61,14 +61,15 @@ def test_time_before_the_first_command_is_not_a_stall(runtime):
     assert len(Import(runtime, idle_seconds=5).pending) == 1024
 
 
-def test_a_stalled_window_grows_up_to_the_memory_limit(rows, runtime):
+def test_a_stalled_window_grows_up_to_the_memory_limit(rows, runtime, caplog):
     runtime.advance(60)
 
     assert len(rows.pending) == MEMORY_LIMIT
+    assert caplog.text.count("apply is blocked") == 1
 
 
-def test_a_timeout_fails_a_command_only_beyond_the_largest_window(rows):
-    assert sum(rows.submit(0) for _ in range(9000)) == 8192 - 1024
+def test_a_timeout_fails_a_command_only_beyond_the_memory_limit(rows):
+    assert sum(rows.submit(0) for _ in range(MEMORY_LIMIT)) == MEMORY_LIMIT - 1024
 
 
 def test_another_caller_gets_its_turn_beside_an_import(rows, runtime):
