@@ -189,8 +189,7 @@ class Events:
 
     def run_callback(self, callback: Callable[[], None]) -> None:
         """Run a callback on the events thread, or on the caller's once that thread is gone."""
-        # After `close`, a callback that always adds another must not keep the thread alive.
-        if self._is_abandoned or (self._closed and self.is_current_thread()):
+        if self._is_abandoned:
             self._run_one(callback)
             return
         self._pending.append(callback)

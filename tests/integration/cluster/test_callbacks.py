@@ -112,6 +112,20 @@ def test_closing_gives_up_on_a_stuck_callback_and_says_so(either, caplog):
     resume.set()
 
 
+def test_a_chain_of_callbacks_reaches_its_end_while_closing(either):
+    outcomes = []
+
+    def send_next(future):
+        outcomes.append(future.response())
+        if len(outcomes) < 1000:
+            either.apply(b"x").add_done_callback(send_next)
+
+    either.apply(b"x").add_done_callback(send_next)
+    either.close()
+
+    assert len(outcomes) == 1000
+
+
 def test_a_callback_may_close(either):
     closed = queue.Queue()
 
