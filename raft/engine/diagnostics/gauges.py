@@ -120,7 +120,7 @@ class Gauges:
         emit("raft.lastIndex", core.raft_log.last_index())
         emit("raft.commitIndex", now.commit_index)
         emit("raft.appliedIndex", now.applied_index)
-        emit("raft.fsm.pending", core.fsm.pending())
+        emit("raft.fsm.pending", core.fsm.backlog())
         seconds = seconds_until_tls_expiry(core)
         if seconds is not None:
             emit("raft.certificate.secondsLeft", seconds)

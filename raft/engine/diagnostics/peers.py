@@ -55,9 +55,12 @@ def peer_problems(core: Core, common: Finding | None) -> Iterator[Finding]:
                 cause=f"lost data of {peer.id}",
             )
         elif (peer.lag or 0) > MAX_LAG_ENTRIES:
+            # A restore skips indexes, so only those after the last snapshot are surely entries.
+            lacks_snapshot = (peer.match_index or 0) < core.state.published().last_snapshot.index
+            distance = "a snapshot" if lacks_snapshot else f"{peer.lag:,} entries"
             yield Finding(
                 Kind.LAGGING,
-                f"{peer.id} is {peer.lag:,} entries behind, and catching up ({peer.activity}).",
+                f"{peer.id} is {distance} behind, and catching up ({peer.activity}).",
                 servers=[peer.id],
                 cause=f"lag of {peer.id}",
             )
