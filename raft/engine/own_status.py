@@ -6,6 +6,9 @@ from raft.encoding.health import ServerStatus
 from raft.runtime import Runtime
 from raft.types import Server, ServerID
 
+# Ends `RPCHeader.release` in heartbeats during a user restore. Versions up to 0.6.0 ignore it.
+RESTORING = b" restoring"
+
 
 class OwnStatus:
     """Any thread may read an attribute, because each is replaced as a whole."""
@@ -16,6 +19,7 @@ class OwnStatus:
         self.encoded = b""  # the latest `ServerStatus`
         self.has_findings = False  # whether that has any
         self.of_leader = b""  # the status in the leader's latest heartbeat
+        self.restoring_term: int | None = None  # its term, if it announced a user restore
         self.ready_at = 0.0  # the uptime at which this server was last seen ready
         self.failed_links: dict[ServerID, tuple[float, str]] = {}  # as in `ServerStatus`
         self.reached: frozenset[Server] = frozenset()  # those that have accepted a connection

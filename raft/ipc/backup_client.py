@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, cast
 
 from raft.compat.texts import is_unknown_method
-from raft.errors import NotAppliedError, RaftError, SnapshotError
+from raft.errors import NotAppliedError, OutcomeUnknownError, RaftError, SnapshotError
 from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.snapshots.archive import (
@@ -24,6 +24,12 @@ from raft.types import SnapshotMeta
 _log = get_logger("raft.ipc.backup_transfer")  # the released name
 
 _CHUNK_BYTES = 56 * 1024  # bytes per chunk, small enough for a message between servers
+_STALL_ADVICE = (
+    "The restore may still take effect, so check the state once the cluster takes writes. If it was"
+    " not restored and the leader has logged a stall, `restore` may hold the interpreter lock:"
+    " raise heartbeat_timeout and election_timeout above the stall with `raft config set-all`,"
+    " and restore again"
+)
 
 SendRequest = Callable[..., Any]
 
@@ -178,7 +184,12 @@ def upload_snapshot(
         with suppress(RaftError, TimeoutError):  # older releases lack this request
             ask("drop_copy", number)
         raise
-    return cast(int, ask("restore", number))
+    try:
+        return cast(int, ask("restore", number))
+    except OutcomeUnknownError as error:
+        if "heartbeat_timeout" not in str(error):  # the leader is silent, or too old to say this
+            error.args = (f"{error}. {_STALL_ADVICE}", *error.args[1:])
+        raise
 
 
 def describe_state(ask: SendRequest) -> SnapshotMeta | None:

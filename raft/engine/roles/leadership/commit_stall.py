@@ -80,7 +80,9 @@ class CommitStallDetector:
         step = min(now - self._checked_at, core.config.leader_lease_timeout)
         self._checked_at = now
         commit_index = self._commitment.commit_index
-        is_waiting = core.raft_log.last_index() > commit_index
+        is_waiting = (
+            core.raft_log.last_index() > commit_index and not self._awaits_silent_restores()
+        )
         if self._check_progress(commit_index) or not is_waiting or core.is_alone():
             self._stalled_seconds = 0.0
             return None
@@ -88,6 +90,12 @@ class CommitStallDetector:
         if self._stalled_seconds < core.config.commit_stall_timeout:
             return None
         return self._report_stall()
+
+    def _awaits_silent_restores(self) -> bool:
+        """Return True if a user restore may have stalled the voters. The lease limits that wait."""
+        if self._core.pending_restore.meta is None:
+            return False
+        return len(self._peers.responsive_voters()) + 1 < self._core.membership.latest.quorum()
 
     def _check_progress(self, commit_index: int) -> bool:
         has_moved = commit_index > self._commit_index

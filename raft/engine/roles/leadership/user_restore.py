@@ -10,10 +10,16 @@ The snapshot's source may be slow or hang, so the leader accepts commands until 
 is stored. A snapshot store needs to know the index before it receives the data. The leader
 therefore picks an index far enough ahead to leave room for the commands that arrive in the
 meantime. It then rejects commands, and saves the state that the restore replaces.
+
+Loading the snapshot may stall each process, heartbeats included. So the leader's heartbeats
+announce its own load (see `roles/restoring_leader.py`), and its lease outlasts that of the
+followers. Both only postpone an election. A restore is never retried or resumed in a later term,
+where it could overwrite writes that were acknowledged after it.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +27,7 @@ from typing import TypeVar
 
 from raft.engine.core import Core
 from raft.engine.fsm.releases import relabel
-from raft.engine.fsm.restores import TrialRestore
+from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS, TrialRestore
 from raft.engine.fsm.streams import CountingReader
 from raft.engine.inbox_messages import (
     Apply,
@@ -29,8 +35,10 @@ from raft.engine.inbox_messages import (
     RestoreStored,
     TailWriteFailed,
     UserRestore,
+    VerifyLeader,
 )
 from raft.engine.log.writer import Write
+from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.replaced_state import snapshot_whole_log
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.engine.snapshotting.writer import copy_snapshot
@@ -43,9 +51,10 @@ from raft.errors import (
     SnapshotError,
     StorageFailedError,
 )
+from raft.futures import Future
 from raft.metrics import timed
 from raft.runtime import Event
-from raft.types import SNAPSHOT_VERSION, EntryID, LogType, SnapshotMeta
+from raft.types import SNAPSHOT_VERSION, EntryID, LogType, ServerID, SnapshotMeta
 
 E = TypeVar("E", bound=Exception)
 
@@ -92,6 +101,7 @@ class UserRestores:
         abort_pending: Callable[[], RaftError | None],
         upgrades: Upgrades,
         label: Callable[[], str | None],
+        verify: Callable[[VerifyLeader], None],
     ) -> None:
         self._core = core
         self._term = term
@@ -99,11 +109,53 @@ class UserRestores:
         self._abort_pending = abort_pending
         self._upgrades = upgrades
         self._label = label  # returns the open release, or None during a switch
+        self._verify = verify
         self._current: _Restore | None = None
+        self._stored_at = math.inf  # when the latest restore's snapshot was stored
+
+    def is_loading(self) -> bool:
+        """Return True from when a snapshot is stored until it has replaced the log. Thread-safe."""
+        current = self._current
+        return current is not None and current.is_stored
+
+    def _is_uncommitted(self) -> bool:
+        pending = self._core.pending_restore.meta
+        return pending is not None and pending.term == self._term
+
+    def excuse_stalled(
+        self, contacts: dict[ServerID, float], peers: Peers
+    ) -> dict[ServerID, float]:
+        """Return the last contacts for the lease. Peers that may be loading count as in contact."""
+        if not self._is_uncommitted():
+            return contacts
+        now, alive = self._core.runtime.monotonic(), peers.alive()
+        oldest = now - MAX_STALL_TIMEOUTS * self._core.config.election_timeout
+        return {i: now if i in alive and at > oldest else at for i, at in contacts.items()}
+
+    def stall_advice(self) -> str:
+        """Return what to add to the error if leadership ends during a restore, or else ""."""
+        if not (self.is_loading() or self._is_uncommitted()):
+            return ""
+        pause, config = self._core.last_pause, self._core.config
+        if self.is_loading():
+            if pause is None or pause.ended_at < self._stored_at:
+                return ""
+            seconds = pause.seconds
+            cause = f"This server stalled for {seconds:.1f} s while it loaded a backup"
+        else:
+            seconds = self._core.runtime.monotonic() - self._stored_at
+            cause = "No majority has confirmed the backup. The servers are unreachable or stalled"
+        timeout = math.ceil(2 * max(seconds, config.election_timeout))
+        return (
+            f". {cause}, as when `restore` holds the interpreter lock. Check the state. If it was"
+            f" not restored, run `raft config set-all heartbeat_timeout={timeout}"
+            f" election_timeout={timeout}` (or `reload_config` on each server), restore again, and"
+            " then set them back"
+        )
 
     def rejection(self) -> RestoreInProgressError | None:
         """Return the error for new entries while a restore is replacing the log, or else None."""
-        if self._current is None or not self._current.is_stored:
+        if not self.is_loading():
             return None
         return RestoreInProgressError("a snapshot is being restored")
 
@@ -205,14 +257,22 @@ class UserRestores:
             self._fail_restore(current, refusal)
             return True
         current.meta, current.is_stored = meta, True
+        self._stored_at = core.runtime.monotonic()
+        # Heartbeats now announce the restore. A majority should have one before anything stalls.
+        announced = core.runtime.event()
+        heartbeats: Future[None] = Future()
+        heartbeats.add_done_callback(lambda _: announced.set())
+        self._verify(VerifyLeader(heartbeats))
+        save_state = partial(self._save_state, current, core.raft_log.last(), announced)
         try:
-            core.threads.spawn("restore", partial(self._save_state, current, core.raft_log.last()))
+            core.threads.spawn("restore", save_state)
         except NoThreadError as no_thread:
             self._fail_restore(current, self._remove_failed_snapshot(meta, no_thread))
         return True
 
-    def _save_state(self, restore: _Restore, last: EntryID) -> None:
+    def _save_state(self, restore: _Restore, last: EntryID, announced: Event) -> None:
         """Take the snapshot of the state that is to be replaced. Runs on its own thread."""
+        announced.wait(self._core.config.leader_lease_timeout / 2)
         refusal: RaftError | None = None
         try:
             restore.replaced = snapshot_whole_log(

@@ -96,7 +96,7 @@ BUGS = (
         "writes wait for a backup",
         "the leader refused commands from the first byte of a backup on, though its source hung",
         "UserRestores.rejection",
-        "self._current is None or not self._current.is_stored",
+        "not self.is_loading()",
         "self._current is None",
         caught_by="tests/unit/roles/test_restore.py::test_commands_succeed_while_a_backup_is_copied",
     ),
