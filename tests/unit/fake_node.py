@@ -76,6 +76,9 @@ class FakePeers:
     def healthy_voters(self):
         return self.responsive_voters() - self.unhealthy
 
+    def alive(self):
+        return sorted({*self.said, *self.silent} - self.down)
+
     def is_down(self, peer):
         return peer in self.down
 

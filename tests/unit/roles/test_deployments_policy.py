@@ -17,7 +17,7 @@ DELAY = 0.6  # seconds between a majority for another release and the seal
 SEAL, SEAL_INDEX = "- old", 11
 OLD, NEW = Report("old", "active"), Report("new", "standby")
 PENDING = Report("old", "pending")
-UNHEARD, SILENT = "unheard", "silent"
+UNHEARD, SILENT, DOWN = "unheard", "silent", "down"
 
 
 def ready(name, **fields):
@@ -56,6 +56,9 @@ class Cluster(FakeCore):
         for peer, report in reports.items():
             if report == SILENT:
                 self.others.silent.add(peer)
+            elif report == DOWN:
+                self.others.silent.add(peer)
+                self.others.down.add(peer)
             elif report == UNHEARD:
                 self.others.said[peer] = RPCHeader()
             else:
@@ -308,7 +311,7 @@ def test_code_without_a_name_is_not_taken_for_an_unknown_sealed_release():
     assert Cluster(ready(""), NEW, SILENT, label=SEALED).tick() == []
 
 
-@pytest.mark.parametrize(("third", "entries"), [(SILENT, ["old"]), (UNHEARD, [])])
+@pytest.mark.parametrize(("third", "entries"), [(DOWN, ["old"]), (SILENT, []), (UNHEARD, [])])
 def test_the_sealed_release_reopens_once_no_other_can_have_a_majority(third, entries):
     assert Cluster(ready("old", sealed="old"), NEW, third, label=SEALED).tick() == entries
 
@@ -342,6 +345,11 @@ def test_a_stalled_switch_is_undone_and_later_retried_with_twice_the_time(switch
     assert (switching.tick(2), switching.tick(DELAY)) == ([], [SEAL])
     switching.apply_all()
     assert switching.tick() == switching.tick(2 * STALL - 1) == switching.tick() == []
+
+
+def test_a_silent_voter_is_not_awaited_if_it_could_complete_no_majority():
+    reports = ready("old", sealed="old"), ready("old"), NEW, SILENT, DOWN
+    assert Cluster(*reports, label=SEALED, configuration=FIVE).tick() == ["old"]
 
 
 @pytest.mark.parametrize("step", ["written", "sent", "read"])

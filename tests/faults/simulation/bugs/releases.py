@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.faults.simulation.bugs.model import bug
 
 _TESTS = "tests/integration/cluster/test_releases.py::"
+_STALLS = "tests/faults/simulation/test_stalled_restores.py::"
 
 BUGS = (
     bug(
@@ -30,5 +31,21 @@ BUGS = (
         "if each.needs > own",
         "if False",
         caught_by=f"{_TESTS}test_of_servers_that_all_stand_by_the_one_with_the_newest_snapshot_leads",
+    ),
+    bug(
+        "busy voter reopens the old release",
+        "a restore held the GIL, and the cluster sealed and reopened its release without end",
+        "Deployments._end_seal_if_due",
+        "expected = self._add_busy_voters(voters)",
+        "pass",
+        caught_by=f"{_STALLS}test_a_switch_needs_one_restore_on_each_host",
+    ),
+    bug(
+        "election ends the back-off of a switch",
+        "each new term repeated a switch that had just been given up",
+        "Deployments.__init__",
+        "core.release_finding = None",
+        "core.release_finding, self._release.failed_switch = None, FailedSwitch()",
+        caught_by=f"{_STALLS}test_a_switch_that_was_given_up_backs_off_across_elections",
     ),
 )
