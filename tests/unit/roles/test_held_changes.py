@@ -282,30 +282,24 @@ def test_a_wiped_voter_that_is_down_is_not_reported_as_added():
         future.result(0)
 
 
-@pytest.mark.parametrize("asks", [True, False])
-def test_a_voter_that_was_added_while_it_was_down_is_readmitted_only_if_it_asks(asks):
-    """A voter that has started from an old copy does not ask, because a person must decide."""
+@pytest.mark.parametrize("is_added", [True, False])
+def test_a_voter_that_was_added_while_it_was_down_counts_when_it_returns_wiped(is_added):
     leader = of_three()
     leader.incarnations["n3"] = "old"
     leader.runtime.advance(0.1)
     leader.beating.remove("n3")
     leader.storing.remove("n3")
-    future = leader.change(ADD, "n3", "n3:1")
-    leader.runtime.advance(0.3)
-    assert future.result(0) is None
-    respond = leader.transport.respond
+    if is_added:
+        future = leader.change(ADD, "n3", "n3:1")
+        leader.runtime.advance(0.3)
+        assert future.result(0) is None
 
-    def ask_for_vote(call):
-        response = respond(call)
-        return response and replace(response, wants_vote=asks and call.server_id == "n3")
-
-    leader.transport.respond = ask_for_vote
     leader.incarnations["n3"] = "new"
     leader.beating.add("n3")
     leader.store("n3")
     leader.runtime.advance(1.0)
 
-    assert (members(leader), counts(leader, "n3")) == (THREE, asks)
+    assert (members(leader), counts(leader, "n3")) == (THREE, is_added)
 
 
 def test_with_catch_up_a_voter_must_respond():

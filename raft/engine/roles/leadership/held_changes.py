@@ -13,11 +13,12 @@ id, or of another cluster, answers there. The response also matters in these cas
 Nothing is appended for a held change, so it can always fail without an effect.
 
 A voter that is down cannot be asked, and waiting for it would block programs that add all servers
-at every start. Such a change succeeds. If the voter returns wiped, `readmissions.py` takes over.
+at every start. Such a change succeeds, and this leader repeats it if the voter returns wiped.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from raft.engine.core import Core
@@ -34,10 +35,11 @@ from raft.errors import (
     RaftError,
     WrongServerError,
 )
+from raft.futures import IndexFuture
 from raft.interfaces import WithPreVote
 from raft.messages import RPCHeader
 from raft.runtime import Deadline
-from raft.types import ChangeKind, ServerID
+from raft.types import NO_INDEX, ChangeKind, ServerID
 
 # Seconds for which a change without a timeout is held: enough to start a server by hand.
 _DEFAULT_HOLD_SECONDS = 300.0
@@ -67,6 +69,7 @@ class HeldChanges:
         # The one probe that asks for all held changes of a server. It may outlive its own change.
         self._asking: dict[ServerID, VoterProbe] = {}
         self._reported: dict[VoterProbe, str] = {}  # why each change is held, once that is logged
+        self._unverified: dict[ServerID, ChangeConfiguration] = {}  # of voters that were down
 
     def must_hold(self, message: ChangeConfiguration) -> bool:
         """Return True if the server must be asked before the change can begin."""
@@ -129,6 +132,8 @@ class HeldChanges:
                 self._remove(probe)
                 if not self._core.membership.latest.has_vote(message.server_id):
                     self._peers.voters.forget(message.server_id, unless=probe.incarnation)
+                elif probe.incarnation is None and message.kind is ChangeKind.ADD_VOTER:
+                    self._unverified[message.server_id] = message
                 return ReleasedChange(message, is_wiped)
         return None
 
@@ -181,6 +186,18 @@ class HeldChanges:
             self._core.held_changes = tuple(dict.fromkeys(self._reported.values()))
             self._core.logger.warning("holding a membership change reason=%s", text)
 
+    def pop_repeats(self) -> list[ChangeConfiguration]:
+        """Return the changes to make again, because their voter has returned without its data."""
+        unverified, excluded = self._unverified, self._peers.voters.excluded
+        due = [each for each in unverified if each in excluded]
+        forever = Deadline(self._core.runtime, None)
+        return [
+            replace(
+                unverified.pop(each), prev_index=NO_INDEX, future=IndexFuture(), deadline=forever
+            )
+            for each in due
+        ]
+
     def _needs_response(self, probe: VoterProbe) -> bool:
         latest, message = self._core.membership.latest, probe.message
         if self._running_member(probe) is not None:
@@ -216,6 +233,7 @@ class HeldChanges:
 
     def supersede(self, later: ChangeConfiguration) -> None:
         """Fail the held changes that `later` contradicts, so that they cannot undo it."""
+        self._unverified.pop(later.server_id, None)
         for probe in list(self.probes):
             held = probe.message
             is_same = (held.kind, held.address) == (later.kind, later.address)

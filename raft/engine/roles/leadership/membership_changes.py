@@ -191,6 +191,9 @@ class MembershipChanges:
         if self._awaiting_quorum is not None or self._held.probes:  # heartbeats wake nobody
             self.advance()
         self._held.expire()
+        if not self._queue:  # or a repeat could follow, and so undo, the removal of its server
+            for message in self._held.pop_repeats():
+                self.add(message)
         for message in [m for m in self._queue if m.deadline.is_over()]:
             self._queue.remove(message)
             message.fail(EnqueueTimeoutError("timed out waiting for a stable configuration"))
