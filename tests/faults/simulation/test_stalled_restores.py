@@ -131,6 +131,26 @@ def test_a_backup_is_loaded_once_on_each_host(world, stalls):
     assert sorted(world.restores) == ["n1", "n2", "n3"]
 
 
+def test_a_restore_outlasts_stalls_that_begin_once_its_snapshot_is_committed(world):
+    def story():
+        leader, *others = world.elect()
+        pending = leader.node._core.pending_restore
+        on_commit = pending.on_commit
+
+        def stall_followers(index):
+            if pending.meta is not None and index == pending.meta.index:
+                for host in others:
+                    host.process.pause()
+                    world.scheduler.call_later(3, host.process.resume)
+            on_commit(index)
+
+        pending.on_commit, began = stall_followers, world.scheduler.now
+        assert world.restore(leader) is None
+        assert world.scheduler.now > began + 3
+
+    world.scheduler.run(story)
+
+
 @pytest.mark.parametrize(
     ("fate", "limit"), [("killed", 3), ("cut off", 3), ("stepped down", 4), ("hung", 33)]
 )

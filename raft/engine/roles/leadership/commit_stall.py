@@ -7,6 +7,7 @@ entry. Such a leader would otherwise keep its lease forever while no request com
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from raft.engine.core import Core
@@ -63,10 +64,17 @@ class CommitStallDetector:
     is not counted.
     """
 
-    def __init__(self, core: Core, commitment: Commitment, peers: Peers) -> None:
+    def __init__(
+        self,
+        core: Core,
+        commitment: Commitment,
+        peers: Peers,
+        is_restoring: Callable[[], bool] = bool,
+    ) -> None:
         self._core = core
         self._commitment = commitment
         self._peers = peers
+        self._is_restoring = is_restoring
         self._commit_index = NO_INDEX
         self._voters: dict[ServerID, _VoterProgress] = {}
         self._checked_at = core.runtime.monotonic()
@@ -93,7 +101,7 @@ class CommitStallDetector:
 
     def _awaits_silent_restores(self) -> bool:
         """Return True if a user restore may have stalled the voters. The lease limits that wait."""
-        if self._core.pending_restore.meta is None:
+        if not self._is_restoring():
             return False
         return len(self._peers.responsive_voters()) + 1 < self._core.membership.latest.quorum()
 

@@ -54,7 +54,7 @@ from raft.errors import (
 from raft.futures import Future
 from raft.metrics import timed
 from raft.runtime import Event
-from raft.types import SNAPSHOT_VERSION, EntryID, LogType, ServerID, SnapshotMeta
+from raft.types import NO_INDEX, SNAPSHOT_VERSION, EntryID, LogType, ServerID, SnapshotMeta
 
 E = TypeVar("E", bound=Exception)
 
@@ -112,21 +112,22 @@ class UserRestores:
         self._verify = verify
         self._current: _Restore | None = None
         self._stored_at = math.inf  # when the latest restore's snapshot was stored
+        self._no_op_index = NO_INDEX  # of the entry that completes the latest restore
 
     def is_loading(self) -> bool:
         """Return True from when a snapshot is stored until it has replaced the log. Thread-safe."""
         current = self._current
         return current is not None and current.is_stored
 
-    def _is_uncommitted(self) -> bool:
-        pending = self._core.pending_restore.meta
-        return pending is not None and pending.term == self._term
+    def awaits_commit(self) -> bool:
+        """Return True until the no-op after a restore commits. The snapshot may commit earlier."""
+        return self._core.state.commit_index < self._no_op_index
 
     def excuse_stalled(
         self, contacts: dict[ServerID, float], peers: Peers
     ) -> dict[ServerID, float]:
         """Return the last contacts for the lease. Peers that may be loading count as in contact."""
-        if not self._is_uncommitted():
+        if not self.awaits_commit():
             return contacts
         now, alive = self._core.runtime.monotonic(), peers.alive()
         oldest = now - MAX_STALL_TIMEOUTS * self._core.config.election_timeout
@@ -134,7 +135,7 @@ class UserRestores:
 
     def stall_advice(self) -> str:
         """Return what to add to the error if leadership ends during a restore, or else ""."""
-        if not (self.is_loading() or self._is_uncommitted()):
+        if not (self.is_loading() or self.awaits_commit()):
             return ""
         pause, config = self._core.last_pause, self._core.config
         if self.is_loading():
@@ -365,6 +366,7 @@ class UserRestores:
             self._fail_restore(current, error)
             return
         current.has_replaced_log = True
+        self._no_op_index = meta.index + 1
         # Advance the FSM first, because entries that it has not applied are about to be deleted.
         core.fsm.accept_trial(trial)
         core.raft_log.set_snapshot_boundary(last)
