@@ -52,6 +52,7 @@ TOPICS = (
     {"": 3, "readmit": 2},
     {"": 1, "named": 1, "leaving": 3, "releases": 9},
 )
+_SLOW_PROBABILITY = 1 / 3  # of the topic "slow", which goes with any others
 _CONFLICTS = (
     {"losing", "persistent"},  # a state on disk that has the lost writes rightly halts its server
     # These topics need an application's state machine, or send commands for one.
@@ -71,7 +72,7 @@ def draw_topics(seed: int, *, is_slow: bool = False) -> list[str]:
     rng, topics = random.Random(f"topics {seed}"), []
     while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
         topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
-    return [*topics, "slow"] if is_slow else topics
+    return [*topics, "slow"] if is_slow or rng.random() < _SLOW_PROBABILITY else topics
 
 
 def run_seed(seed: int, *, is_slow: bool = False) -> Result:
