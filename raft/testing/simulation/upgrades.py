@@ -183,5 +183,7 @@ class UpgradeTrials(ClientTrials):
 
 
 def _reports_too_old(server: SimServer) -> bool:
+    if "cannot take the state over" in server.refusal:
+        return True  # its newest snapshot is from a switch, and then the start must fail
     _, explanation = server.call(lambda node: " ".join(node.explain()), RECOVERY_TIMEOUT)
     return any(text in str(explanation) for text in ("too old", "wrong state machine"))
