@@ -27,6 +27,8 @@ from raft.util.findings import Finding, Kind
 
 # Released servers give their reasons only as text, so `request_vote.py` must keep this wording.
 _LONGER_LOG = "log ends earlier than ours"
+# These refusals pass by themselves, and may hide a longer log. A start can begin with a promise.
+_BEFORE_LOG_COMPARISON = "it has promised a leader", "older term", "voted for "
 # These voters show no data, and may be unable to lead. Entry 2 is the first leader's no-op.
 _HARMLESS_REFUSAL = re.compile(rf"disk is not fit|{_LONGER_LOG} at term \d+ index 2")
 # The longest wait for starting voters, in election timeouts. It must end, because a proxy may
@@ -86,7 +88,7 @@ class FirstElection:
         earlier = self._refusals.get(voter)
         if not self._is_empty():
             self._refusals.pop(voter, None)
-            if vote.reason.startswith(_LONGER_LOG):
+            if vote.reason.startswith((_LONGER_LOG, *_BEFORE_LOG_COMPARISON)):
                 self._refusals[voter] = vote
         elif vote.header is None and not vote.is_foreign:
             # A proof outlasts the connection, because a survivor must stop for its recovery.

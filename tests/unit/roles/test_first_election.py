@@ -149,6 +149,26 @@ def test_an_empty_voter_does_not_elect_the_older_of_two_recovered_servers(result
     assert has_won(node) == wins
 
 
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        "it has promised a leader to elect nobody else yet",
+        "older term",
+        "voted for n3 in this term",
+    ],
+)
+def test_a_recovered_server_waits_until_a_voter_has_compared_their_logs(refusal):
+    site = Site()
+    site.recover(servers("n1", "n2", "n3"))
+    node = site.node()
+
+    node.play(Candidate, *round_with(node, refusal))
+    assert not has_won(node)
+
+    node.play(Candidate, *round_with(node, True))
+    assert has_won(node)
+
+
 def silent_rounds(node, count):
     """The steps of rounds in which n3 accepts connections, but does not respond."""
     node.core.transport._is_listening = lambda _: True
