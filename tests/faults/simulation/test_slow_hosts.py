@@ -1,10 +1,14 @@
 """Test the model of slow hosts: stalls, slow starts, and what a peer can see of them."""
 
+import io
+
 import pytest
 
 from raft.errors import PeerUnreachableError, RPCTimeoutError
 from raft.testing.simulation.cluster import Durations, SimCluster
+from raft.testing.simulation.machine import pack_state
 from raft.testing.simulation.runtime import SimRuntime
+from raft.types import Configuration, SnapshotMeta
 from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.worlds import first_task, in_quick_cluster, quick
 
@@ -49,6 +53,21 @@ def test_a_stall_in_a_snapshot_stops_the_heartbeats():
         return cluster.leader() not in (leader, None)
 
     assert in_quick_cluster(story)
+
+
+@pytest.mark.parametrize("seed", range(6))
+@first_task(lambda scheduler: SimCluster(scheduler, lambda _: None))
+def test_a_backup_is_restored_although_its_leader_stalls_twice_in_a_row(cluster, seed):
+    cluster.make_transport = DialingTransport
+    cluster.bootstrap([cluster.add() for _ in range(6)])
+    cluster.revive()
+    leader = cluster.wait_for(cluster.leader, 60, "a leader")
+    leader.call(lambda node: node.apply(b"replaced").result(), 10)
+    leader.durations = Durations(snapshot=1, restore=3)
+    data = pack_state(b"backup", [])
+    meta = SnapshotMeta("backup", 1, 1, Configuration(), 0, len(data))
+
+    assert leader.call(lambda node: node.restore(meta, io.BytesIO(data)), 60) == (True, None)
 
 
 @pytest.mark.parametrize(("resumed_after", "expected"), [(1, 3), (5, 5)])

@@ -123,11 +123,22 @@ class UserRestores:
         """Return True until the no-op after a restore commits. The snapshot may commit earlier."""
         return self._core.state.commit_index < self._no_op_index
 
+    def _own_stall(self) -> float:
+        """Return the seconds of this process's latest stall during the current load, or 0.0."""
+        pause = self._core.last_pause
+        if not self.is_loading() or pause is None or pause.ended_at < self._stored_at:
+            return 0.0
+        return pause.seconds
+
     def excuse_stalled(
         self, contacts: dict[ServerID, float], peers: Peers
     ) -> dict[ServerID, float]:
-        """Return the last contacts for the lease. Peers that may be loading count as in contact."""
-        if not self.awaits_commit():
+        """Return the last contacts for the lease. Peers that may be loading count as in contact.
+
+        So do those that this server could not hear. The lease forgives only one long stall, but
+        saving the old state and loading the new one are two in a row.
+        """
+        if not (self.awaits_commit() or self._own_stall()):
             return contacts
         now, alive = self._core.runtime.monotonic(), peers.alive()
         oldest = now - MAX_STALL_TIMEOUTS * self._core.config.election_timeout
@@ -135,18 +146,14 @@ class UserRestores:
 
     def stall_advice(self) -> str:
         """Return what to add to the error if leadership ends during a restore, or else ""."""
-        if not (self.is_loading() or self.awaits_commit()):
-            return ""
-        pause, config = self._core.last_pause, self._core.config
-        if self.is_loading():
-            if pause is None or pause.ended_at < self._stored_at:
-                return ""
-            seconds = pause.seconds
+        if seconds := self._own_stall():
             cause = f"This server stalled for {seconds:.1f} s while it loaded a backup"
-        else:
+        elif self.awaits_commit():
             seconds = self._core.runtime.monotonic() - self._stored_at
             cause = "No majority has confirmed the backup. The servers are unreachable or stalled"
-        timeout = math.ceil(2 * max(seconds, config.election_timeout))
+        else:
+            return ""
+        timeout = math.ceil(2 * max(seconds, self._core.config.election_timeout))
         return (
             f". {cause}, as when `restore` holds the interpreter lock. Check the state. If it was"
             f" not restored, run `raft config set-all heartbeat_timeout={timeout}"
