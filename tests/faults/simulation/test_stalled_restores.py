@@ -8,7 +8,7 @@ from raft.errors import LeadershipLostError, RaftError
 from raft.testing.simulation.machine import pack_state
 from raft.types import Configuration, SnapshotMeta
 from tests.faults.simulation.combined.dialing import DialingTransport
-from tests.faults.simulation.test_switch_pauses import SEEDS, Switch
+from tests.faults.simulation.switch import SEEDS, Switch
 
 MARK = b"restore-1"
 

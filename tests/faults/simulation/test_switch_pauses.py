@@ -3,18 +3,11 @@
 n1 and n2 get the new release, so n3 leads the switch. `pytest -s` prints the pauses.
 """
 
-from itertools import count
-
 import pytest
 
 from raft.engine.fsm.releases import SEALED
-from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.machine import Program
-from raft.testing.simulation.runtime import Scheduler
 from raft.types import RaftState
-
-OLD, NEW = Program(code=1, release="r1"), Program(code=2, release="r2")
-SEEDS = range(3)
+from tests.faults.simulation.switch import SEEDS, Switch
 
 
 def has_state(core):
@@ -38,40 +31,7 @@ ONLY_COPY = {("sealing", "n3"), ("saving", "n3"), ("sending", "n3")}
 CASES = [(s, host) for s in STAGES for host in ("n1", "n2", "n3") if (s, host) not in ONLY_COPY]
 
 
-class Switch:
-    """Three hosts with the default timeouts."""
-
-    def __init__(self, seed):
-        self.scheduler = Scheduler(seed)
-        self.cluster = SimCluster(self.scheduler, lambda _: None)
-        self.hosts = [self.cluster.add() for _ in range(3)]
-        self.cluster.bootstrap(self.hosts)
-        self.cluster.choose_program = lambda host: NEW if host.incarnation > 1 else OLD
-        self.numbers = count()
-
-    def write(self, host):
-        def call(node):
-            return node.call(b"%d" % next(self.numbers), 60)
-
-        self.cluster.wait_for(lambda: isinstance(host.call(call, 60)[1], int), 60, "a write")
-
-    def kill(self, host):
-        host.crash(is_power_failure=False)
-        for transport in self.cluster.network.hosts.values():
-            transport.reset_pipelines_to(host.address)
-
-    def begin(self):
-        n1, n2, n3 = self.hosts
-        self.cluster.revive()
-        for host in n1, n2:
-            self.write(host)
-            self.scheduler.sleep(0.5)  # until the leader knows that this stop needs no seal
-            host.call(lambda node: node.shutdown().result(), 60)
-            self.kill(host)
-            self.write(n3)
-            host.start()
-            host.fsm.delay = 0.05
-
+class InterruptedSwitch(Switch):
     def measure(self, stage, victim):
         """Return the election timeouts from a kill until each survivor has completed a write."""
         self.begin()
@@ -92,7 +52,7 @@ class Switch:
 
 
 def pause_after_kill(stage, victim, seed):
-    switch, pauses = Switch(seed), []
+    switch, pauses = InterruptedSwitch(seed), []
     switch.scheduler.run(lambda: pauses.append(switch.measure(stage, victim)))
     return pauses[0]
 
