@@ -18,6 +18,7 @@ import io
 import itertools
 import logging
 import random
+import shutil
 import sys
 import tempfile
 import threading
@@ -486,6 +487,9 @@ def snapshots(kind: type[Any], make: Callable[[Path], Any]) -> Make:
             if take(store) != newest():
                 raise AssertionError("the snapshot is not listed")
             read()
+            # `create` lists the folder, so abandoned sinks would add points without end.
+            for abandoned in folder.glob("snapshots/*.tmp"):
+                shutil.rmtree(abandoned)
 
         calls = {
             "create": lambda: take(store),
