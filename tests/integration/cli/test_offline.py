@@ -285,7 +285,9 @@ def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
 def test_a_voter_that_knows_no_other_member_of_today_is_sent_to_one(
     stopped: Path, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    heard = ProbeResults({"n4": KnownVoters(90, ("n1", "n4")), "n5": KnownVoters(99, ("n1", "n5"))})
+    heard = ProbeResults(
+        voters={"n4": KnownVoters(90, ("n1", "n4")), "n5": KnownVoters(99, ("n1", "n5"))}
+    )
     monkeypatch.setattr("raft.folder.probe_peers", lambda *_: heard)
 
     with start(stopped, "n1", members) as old:
