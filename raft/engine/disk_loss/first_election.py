@@ -152,7 +152,10 @@ class FirstElection:
             Kind.NO_LEADER,
             f"{own} delays the first election by up to {self._start_timeout():g} s for {awaited},"
             " which may be starting with newer data: connections are accepted, but not answered.",
-            steps=[f"If that start takes longer, stop {own} until it has finished."],
+            steps=[
+                f"If that start takes longer, stop {own} until it has finished.",
+                f"To go on without any data that may be there, stop {awaited}.",
+            ],
             servers=[own],
         )
 

@@ -40,6 +40,11 @@ class RestoringLeader:
             core.threads.spawn(f"vote-{leader_id}", partial(self._probe, leader, contact))
         except NoThreadError:
             return False
+        core.logger.warning(
+            "waiting for a leader that is loading a backup leader=%s silent_seconds=%.0f",
+            leader_id,
+            now - contact,
+        )
         return True
 
     def _probe(self, leader: Server, contact: float) -> None:
