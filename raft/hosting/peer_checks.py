@@ -20,7 +20,7 @@ from raft.messages import RPCHeader
 from raft.runtime import THREADS
 from raft.service.peer_probe import ProbeResults, describe_missed_changes, probe_peers
 from raft.transport import TCPTransport
-from raft.types import Configuration, Server, ServerID
+from raft.types import Configuration, Server, ServerAddress, ServerID
 
 
 def _probe_peers(stopped: NodeArguments, report: Mapping[str, Any]) -> ProbeResults:
@@ -80,6 +80,15 @@ def check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None
             )
     if refusal := _describe_refusal(stopped, heard):
         raise CantRecoverError(refusal)
+    busy = [name for name, address in heard.busy if _is_current(stopped, name, address)]
+    busy_voters = [name for name in voters if name in busy]
+    if busy_voters and len({own, *living, *busy} & set(voters)) > len(voters) // 2:
+        name = busy_voters[0]
+        raise CantRecoverError(
+            f"{name} accepts connections but does not answer, so it may be starting, and the"
+            f" cluster may regain its majority. Wait for {name} or stop it, and try again."
+            f" {_describe_way_out(stopped, name)}"
+        )
 
 
 def check_may_bootstrap(stopped: NodeArguments) -> tuple[str | None, set[ServerID]]:
@@ -106,22 +115,28 @@ def check_may_bootstrap(stopped: NodeArguments) -> tuple[str | None, set[ServerI
 
 
 def _describe_refusal(stopped: NodeArguments, heard: ProbeResults) -> str:
-    """Describe a member that refuses the handshake, or return "" if there is none.
-
-    MEMBERS overrides a stored address, so that another program there cannot block a recovery.
-    """
-    listed = stopped.members
+    """Describe a member that refuses the handshake, or return "" if there is none."""
     for (name, address), error in heard.refusals.items():
-        if listed.get(name) == address or not (name in listed or address in listed.values()):
-            way_out = (
-                f"give {name} an unused address in MEMBERS" if listed else "call recover_cluster"
-            )
+        if _is_current(stopped, name, address):
             return (
                 f"{name} may be running, so its cluster may be alive: {error}. Use the cluster's"
-                f" secret or certificates, or stop {name}, and try again. If {name} is gone and"
-                f" another program has its address, {way_out}"
+                f" secret or certificates, or stop {name}, and try again."
+                f" {_describe_way_out(stopped, name)}"
             )
     return ""
+
+
+def _is_current(stopped: NodeArguments, name: ServerID, address: ServerAddress) -> bool:
+    """Return False if MEMBERS overrides a stored address, which another program may have now."""
+    listed = stopped.members
+    return listed.get(name) == address or not (name in listed or address in listed.values())
+
+
+def _describe_way_out(stopped: NodeArguments, name: ServerID) -> str:
+    step = (
+        f"give {name} an unused address in MEMBERS" if stopped.members else "call recover_cluster"
+    )
+    return f"If {name} is gone and another program has its address, {step}"
 
 
 def _describe_joining(stopped: NodeArguments, recovered: str) -> str:

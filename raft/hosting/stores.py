@@ -85,6 +85,8 @@ def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
                 yield StoppedServer(node.config, node.fsm, *stores, node.address)
             except (RaftError, SystemExit):
                 is_empty = not has_existing_state(*stores)
+                if is_empty:  # a typo must not send the operator to a survivor with fewer writes
+                    _log.warning("no data here: check the service's FOLDER folder=%s", host.folder)
                 raise
     finally:
         if is_new and is_empty:  # a refusal leaves no folder that looks like a deployed server

@@ -14,6 +14,7 @@ from raft.compat.texts import names_a_leader
 from raft.errors import ClusterMismatchError, ConnectionLostError, PeerUnreachableError, RaftError
 from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
+from raft.transport.network import NetworkTransport
 from raft.types import NO_INDEX, NO_TERM, ServerAddress, ServerID
 from raft.util.findings import Finding, Kind
 
@@ -30,8 +31,10 @@ class ProbeResults:
     with_leader: list[ServerID] = field(default_factory=list)  # servers that know a leader
     # Servers that turned out to belong to a different cluster.
     foreign: list[tuple[ServerID, ServerAddress]] = field(default_factory=list)
-    # The error of each address that accepted the connection, but did not answer the request.
+    # The error of each address that accepted the connection, but then refused the request.
     refusals: dict[tuple[ServerID, ServerAddress], RaftError] = field(default_factory=dict)
+    # The addresses that accepted the connection and stayed silent, as a starting server does.
+    busy: list[tuple[ServerID, ServerAddress]] = field(default_factory=list)
     knowing_own_disk: list[ServerID] = field(default_factory=list)  # they have a record of ours
 
     def voters_newer_than(self, index: int) -> tuple[ServerID, tuple[ServerID, ...]] | None:
@@ -66,6 +69,8 @@ def probe_peers(
         except (RaftError, OSError) as error:
             if isinstance(error, RaftError) and _is_refusal(error):
                 heard.refusals[server_id, address] = error
+            elif isinstance(transport, NetworkTransport) and transport._is_listening(server_id):
+                heard.busy.append((server_id, address))
         else:
             heard.responding.add(server_id)
             if any(record.server_id == own.id for record in response.known):

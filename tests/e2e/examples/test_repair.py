@@ -1,12 +1,15 @@
 """Test the manual's recovery script. test_operator_mistakes.py has its refusals."""
 
 import runpy
+import socket
 import sys
 from pathlib import Path
 
 import pytest
 
 from raft.cli.main import main
+from raft.errors import CantRecoverError
+from raft.transport.listening import split_address
 from tests.integration.cli.hosts import REPAIR_SCRIPT
 from tests.integration.stopped_hosts import ALL, hosts_after
 
@@ -37,11 +40,25 @@ def test_the_dry_run_agrees_with_the_command_and_changes_nothing(tmp_path, capsy
         assert capsys.readouterr().out.startswith(line)
 
 
-def test_the_dry_run_does_not_create_a_mistyped_folder(tmp_path):
+def test_the_dry_run_does_not_create_a_mistyped_folder(tmp_path, caplog):
     with hosts_after("")(tmp_path) as hosts, pytest.raises(SystemExit, match="n1 has no data"):
         hosts.repair("n1", "dry run")
 
     assert not (tmp_path / "n1").exists()
+    assert f"FOLDER folder={tmp_path / 'n1'}" in caplog.text
+
+
+def test_a_starting_voter_blocks_a_recovery_until_it_is_stopped(tmp_path):
+    with hosts_after(TWO_LOST)(tmp_path) as hosts:
+        with (
+            socket.create_server(split_address(hosts.members["n2"])),
+            pytest.raises(CantRecoverError, match="n2 accepts connections but does not answer"),
+        ):
+            hosts.repair("n1", "recover", "n1")
+
+        hosts.repair("n1", "recover", "n1")
+
+        assert hosts.outcome() == "n1"
 
 
 def test_the_script_accepts_the_variables_that_the_node_accepts(tmp_path, monkeypatch):
