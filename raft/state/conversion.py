@@ -141,6 +141,14 @@ class Conversion:
 
     def _migrate_and_compare(self, lines: list[bytes]) -> list[bytes]:
         """Return the migrated lines. Migrate twice, unless the cluster is waiting for them."""
+        is_in_order = self._pending == list(self._migrations)[-len(self._pending) :]
+        # A serving node must decide like those of 0.6.0, which accept any order.
+        if not (is_in_order or self._status.is_serving):
+            raise ValueError(
+                f"the new migration {self._pending[0]} is above one that has run, so an older"
+                " backup would get them in another order. Move it to the end of"
+                f" {self._schema.root.__name__}, and check that it fits the data there"
+            )
         converted = self._migrate(lines)
         if not self._status.is_serving and converted != self._migrate(lines):
             raise ValueError(
@@ -157,7 +165,7 @@ class Conversion:
         for name in self._pending:
             began = system.monotonic()
             try:
-                # At startup, this thread has its caller's decimal context.
+                # The previous migration may have changed the decimal context.
                 with localcontext(Context()), _guarding(reader.reasons):
                     self._migrations[name](draft)
             except Exception as error:

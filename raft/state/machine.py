@@ -14,6 +14,7 @@ from dataclasses import MISSING, is_dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Context, localcontext
 from functools import cache, partial
+from threading import get_ident
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -54,13 +55,22 @@ _log = get_logger("raft.state")
 
 _FORMAT = b"raft.state "
 FIRST_LINE = _FORMAT + b"1\n"
-_COMMAND, _QUERY = "command", "query"
+_COMMAND, _QUERY, _RESTORE = "command", "query", "restore"
 _MIGRATION_MARK = "_raft_is_migration"
 _OPTIONAL_FSM_METHODS = ("apply_batch", "store_configuration")
 _ITEMS_CHECKED_IN_TESTS = 50  # at the end of each container. A node checks one
+_THREADS_INHERIT_CONTEXT = getattr(sys.flags, "thread_inherit_context", False)  # if free-threaded
 
-# While a marked method runs: its role, and its entry's time in nanoseconds, if it has an entry.
-_running: ContextVar[tuple[str, int | None] | None] = ContextVar("raft.state", default=None)
+# While a marked method or a restore runs: its role, its entry's time in nanoseconds, if it has an
+# entry, and its thread.
+_running: ContextVar[tuple[str, int | None, int]] = ContextVar("raft.state", default=("", None, 0))
+
+
+def _running_role() -> str:
+    """Return the role of the code that the caller is part of, or "" for a direct call."""
+    role, _, thread = _running.get()
+    # A thread that a command starts is no part of that command, and may outlive it.
+    return "" if _THREADS_INHERIT_CONTEXT and thread != get_ident() else role
 
 
 class StateMachine(WithStatus):
@@ -89,7 +99,7 @@ class StateMachine(WithStatus):
         def __setattr__(self, name, value):
             kind = type(self)
             is_field = name in _define(kind).schema.fields[kind]
-            if not is_field and _define(kind).migrations and _running.get() is None:
+            if not is_field and _define(kind).migrations and _running_role() in ("", _RESTORE):
                 # A migration may change a field that is discarded afterwards.
                 is_field = _define(kind).schema.current_name(kind, name) is None
             if not (is_field or hasattr(getattr(kind, name, None), "__set__")):
@@ -119,9 +129,9 @@ class StateMachine(WithStatus):
     @property
     def now(self) -> datetime:
         """The leader's time of the command, in UTC. In a query or a direct call, this host's."""
-        if (running := _running.get()) is None:
+        if _running_role() not in (_COMMAND, _QUERY):
             raise AttributeError("`now` exists only during a command or a query")
-        _, nanoseconds = running
+        _, nanoseconds, _ = _running.get()
         if nanoseconds is None:
             return datetime.now(UTC)
         return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=nanoseconds // 1000)
@@ -162,7 +172,7 @@ class StateMachine(WithStatus):
 
         Raise `ValueError`, and change nothing, if data would be lost or a migration fails.
         """
-        with self._raft_status.visiting_whole_state(), _collector_paused():
+        with self._raft_status.visiting_whole_state(), _collector_paused(), _restoring():
             start = reader.read(len(FIRST_LINE))
             if start == FIRST_LINE:
                 values = _read(self, reader)
@@ -241,8 +251,8 @@ class Method(Generic[_P, _R]):
         return cast(_R, _define(self._owner).operations[self._name].read_result(result))
 
     def __call__(self, machine: StateMachine, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        if (running := _running.get()) is not None:  # another marked method is the caller
-            if (running[0], self._role) == (_QUERY, _COMMAND):
+        if caller := _running_role():
+            if (caller, self._role) == (_QUERY, _COMMAND):
                 raise TypeError(f"a query must not call the command {self._name}")
             return self._function(machine, *args, **kwargs)
         if self._role == _COMMAND and machine._raft_status.has_node:
@@ -370,7 +380,7 @@ def _run(machine: StateMachine, role: str, request: bytes, time: int | None = No
         name = head[:80].removeprefix(b"@").decode(errors="replace")
         raise TypeError(f"{type(machine).__name__} has no {role} {name!r}. {advice}")
     arguments = operation.read_arguments(body)
-    token = _running.set((role, time))
+    token = _running.set((role, time, get_ident()))
     try:
         if role == _COMMAND and (definition.mistakes.counters or status.is_development):
             result = _run_watched_command(definition, machine, operation, arguments)
@@ -441,6 +451,17 @@ def _collector_paused() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+@contextmanager
+def _restoring() -> Iterator[None]:
+    """Let migrations and `restore_legacy` call marked methods as a command does, without copies."""
+    token = _running.set((_RESTORE, None, get_ident()))
+    try:
+        with localcontext(Context()):  # at startup, this thread has its caller's decimal context
+            yield
+    finally:
+        _running.reset(token)
 
 
 class _Lines(list[bytes]):

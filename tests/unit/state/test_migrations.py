@@ -87,6 +87,46 @@ def test_code_that_lacks_a_migration_is_refused():
         restored(code("str").Shop(), shop(code("str", convert="''")))
 
 
+def test_a_new_migration_above_one_that_has_run_is_refused_unless_the_node_is_serving():
+    old = shop(code("str", first="''"), "a")
+    new = code("str", second="flag.value + 'b'", first="''").Shop()
+
+    with pytest.raises(ValueError, match="migration second is above one that has run"):
+        restored(new, old)
+    new._raft_status.is_serving = True
+    assert values_of(restored(new, old)) == ["ab"]
+
+
+OWN_METHODS = """
+    @query
+    def first(self) -> Flag:
+        return self.flags[0]
+
+    @command
+    def extend(self, flag: Flag) -> None:
+        flag.value += "c"
+
+    @migration
+    def convert(self):
+        self.first().value += "b"
+        self.extend(self.flags[0])
+
+    def restore_legacy(self, reader):
+        self.add(reader.read().decode())
+        self.convert()
+"""
+
+
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_a_conversion_changes_the_real_records_through_marked_methods(is_legacy):
+    old = b"a" if is_legacy else shop(code("str"), "a")
+
+    machine = restored(code("str", OWN_METHODS).Shop(), old)
+
+    assert values_of(machine) == ["abc"]
+    assert machine.first() is not machine.flags[0]
+
+
 CHANGES = [
     ("str", "list[str]", "de,en"),
     ("int", "Decimal", 5),
