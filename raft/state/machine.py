@@ -182,6 +182,7 @@ class StateMachine(WithStatus):
                 values = _read_legacy(self, start + reader.read())
         for name, value in values.items():
             object.__setattr__(self, name, value)
+        self._raft_status.is_converted = start != FIRST_LINE or bool(self._raft_status.migrated)
         self._raft_status.needs_rehearsal = _define(type(self)).has_own_snapshot_code
 
     def restore_legacy(self, reader: BinaryIO, /) -> None:

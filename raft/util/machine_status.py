@@ -23,6 +23,7 @@ class MachineStatus:
     is_small = True  # while it is, that node compares the state around a command that raises
     is_serving = False  # False until the node's startup has checked the code
     migrated: Mapping[str, float] = {}  # the seconds of each migration in the latest restore
+    is_converted = False  # the latest restore has run a migration or `restore_legacy`
     skipped_migrations: Sequence[str] = ()
     final_check: Callable[[], None] | None = None
     needs_rehearsal = True  # False if a restore proves that the state can be saved again

@@ -66,6 +66,26 @@ def test_a_migration_runs_once_under_a_new_release_and_never_under_an_earlier_na
         server.deploy(MIGRATED, "a")
 
 
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_a_restart_without_a_seal_does_not_convert_the_state_again(server, is_legacy):
+    source = f"{MIGRATED}\n    def restore_legacy(self, reader): self.paid = [5, 5]"
+    server.run(BUY, fsm=None if is_legacy else server.machine(SHOP), release="a")
+    server.deploy(source, "b", seals=False)
+
+    server.deploy(source.replace("*= 2", "*= 3").replace("[5, 5]", "[]"), "b")
+
+    assert server.fsm.paid == [5, 5]
+
+
+def test_a_switch_without_a_migration_needs_no_further_snapshot(server):
+    server.deploy(SHOP, "a", BUY)
+    sealed = server.snapshots.list()
+
+    server.deploy(DEARER, "b", seals=False)
+
+    assert server.snapshots.list() == sealed
+
+
 def test_a_new_server_accepts_its_migrations_without_a_release(server):
     assert server.deploy(MIGRATED, "", BUY) + server.deploy(MIGRATED) == ""
 
