@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TextIO
 
@@ -57,6 +58,9 @@ def _parse(tree: Any, objects: list[_Object]) -> Any:
             return items[0]
     elif isinstance(tree, list):
         tag, *items = tree
+    elif isinstance(tree, str) and not tree.isascii():
+        # jq refuses a whole file for one lone surrogate, even in JSON's own escape.
+        return tree.encode(errors="backslashreplace").decode()
     else:
         return tree
     if tag == "ref":
@@ -76,7 +80,12 @@ def _plain_scalar(tag: str, items: list[Any]) -> Any:
     if tag == "timedelta":
         return SCALARS[tag].load(*items).total_seconds()
     zone = items[1].get("zone") if items[1:] else None
-    return f"{items[0]}[{zone}]" if zone else items[0]
+    if not zone:
+        return items[0]
+    text = items[0]  # a snapshot has no offset beside a zone, but RFC 9557 requires one
+    with suppress(ValueError):  # a zone that this host lacks must not prevent the export
+        text = SCALARS[tag].load(*items).isoformat()
+    return f"{text}[{zone}]"
 
 
 def _members(source: _Object) -> list[Any] | dict[str, Any]:

@@ -225,7 +225,7 @@ def test_an_export_needs_no_code_and_overwrites_nothing(hosts, source):
     hosts.succeed("n1", f"raft export state.json {source}")
 
     state = json.loads((hosts.root / "state.json").read_text("utf-8"))
-    assert state == {"paid": [5], "note": "\xe9\ud800"}
+    assert state == {"paid": [5], "note": "\xe9\\ud800"}
     assert "exists" in hosts.run("n1", f"raft export state.json {source}")[1]
     assert "SharedMachine" in hosts.run("n1", "raft shared")[1]
 

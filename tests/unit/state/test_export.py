@@ -13,6 +13,8 @@ from raft.state.export import export_state
 from raft.testing.determinism import snapshot_bytes
 from tests.unit.state.graphs import Graph, Link, every_type
 
+REPEATED_TIME = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
+
 
 def exported(machine):
     return export_state(snapshot_bytes(machine).splitlines()[2:])
@@ -22,7 +24,11 @@ def exported(machine):
     ("value", "plain"),
     [
         ((Decimal("1.10"), b"tea", 1 << 70, float("inf")), ["1.10", "dGVh", 1 << 70, "inf"]),
-        (datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo")), "2030-01-01T00:00:00[Asia/Tokyo]"),
+        (REPEATED_TIME, "2026-10-25T02:30:00+02:00[Europe/Berlin]"),
+        (REPEATED_TIME.replace(fold=1), "2026-10-25T02:30:00+01:00[Europe/Berlin]"),
+        (REPEATED_TIME.timetz(), "02:30:00[Europe/Berlin]"),
+        ({"\ud800": "\xe9\udc80"}, {"\\ud800": "\xe9\\udc80"}),
+        ({"\ud800": 1, "\\ud800": 2}, [["\\ud800", 1], ["\\ud800", 2]]),
         (deque([timedelta(minutes=1)], 5), [60.0]),
         ({1: {}, None: []}, {"1": {}, "null": []}),
         ({1: "a", "1": "b"}, [[1, "a"], ["1", "b"]]),
@@ -31,6 +37,12 @@ def exported(machine):
 )
 def test_values_become_plain(value, plain):
     assert exported(Graph([value]))["roots"] == [plain]
+
+
+def test_a_time_in_a_zone_that_this_host_lacks_is_exported_without_an_offset():
+    lines = snapshot_bytes(Graph([REPEATED_TIME])).replace(b"Berlin", b"Atlantis").splitlines()
+
+    assert export_state(lines[2:])["roots"] == ["2026-10-25T02:30:00[Europe/Atlantis]"]
 
 
 def test_the_ends_of_lines_do_not_show(monkeypatch):
