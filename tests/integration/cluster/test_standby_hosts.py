@@ -10,8 +10,9 @@ from raft.errors import NotAppliedError
 from raft.persistent import PersistentFSM
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
+from raft.transport.inmem import InmemTransport
 from tests.integration.cluster.helpers import ANSWER
-from tests.integration.cluster.releases import Journal, running, state_of, unwrapped
+from tests.integration.cluster.releases import Journal, findings, running, state_of, unwrapped
 from tests.integration.cluster.wiping import has_vote, wipe
 
 pytestmark = pytest.mark.slow
@@ -33,6 +34,28 @@ def test_a_leader_that_stands_by_readmits_the_only_host_of_the_open_release():
         site.await_states("active", "active", "standby")
         assert site.write() == "b"
         assert has_vote(first, replaced)
+
+
+def test_a_host_that_only_lacks_a_snapshot_does_not_blame_its_release(monkeypatch):
+    def refuse(*_, **__):
+        raise ConnectionError("the request is lost")
+
+    with running() as site:
+        *others, late = site
+        site.roll_out("b", others)
+        site.await_states("active", "active", "standby")
+        wait_for(lambda: "release a, and the cluster does not" in findings(late))
+        site.crash(late)
+        site.roll_out("c", others)
+        site.await_states("active", "active")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(InmemTransport, "install_snapshot", refuse)
+            patch.setattr(InmemTransport, "read_index", refuse)  # or the leader gives the reason
+            site.deploy(late, "c")
+            wait_for(lambda: "release c, as the leader does" in findings(late))
+
+        site.await_states("active", "active", "active")
 
 
 def test_a_host_that_stands_by_limits_the_size_of_its_log(monkeypatch):
