@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from raft.bootstrap import HostChecks, describe_other_owner, has_existing_state
 from raft.config import Config
+from raft.engine.fsm.releases import OtherReleaseError
 from raft.engine.lifecycle.bootstrap import FIRST_INDEX
 from raft.engine.lifecycle.interception import NodeArguments, Stores, intercepted
 from raft.errors import (
@@ -22,6 +23,7 @@ from raft.errors import (
     InvalidConfigurationError,
     RaftError,
     StoreLockedError,
+    TooOldError,
 )
 from raft.folder import open_log_store
 from raft.hosting.application import start_node
@@ -29,7 +31,7 @@ from raft.hosting.inspection import inspect_data_directory
 from raft.hosting.peer_checks import check_may_bootstrap, check_quorum_lost
 from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore, WithAddressCheck
 from raft.logs import get_logger
-from raft.service.application import ApplicationSource
+from raft.service.application import ApplicationSource, application_name
 from raft.service.folder_check import check_before_recovery
 from raft.snapshots import FileSnapshotStore
 from raft.transport.listening import split_address
@@ -83,7 +85,12 @@ def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
             stores = logs, store, FileSnapshotStore(host.folder)
             try:
                 yield StoppedServer(node.config, node.fsm, *stores, node.address)
-            except (RaftError, SystemExit):
+            except (RaftError, SystemExit) as error:
+                if not app and _is_wrong_machine(error):
+                    error.add_note(
+                        f"open_stores() took the state machine from RAFT_APP={application_name()}."
+                        " If the service passes another to raft.embed, name that one in RAFT_APP"
+                    )
                 is_empty = not has_existing_state(*stores)
                 if is_empty:  # a typo must not send the operator to a survivor with fewer writes
                     _log.warning("no data here: check the service's FOLDER folder=%s", host.folder)
@@ -91,6 +98,11 @@ def open_stores(app: ApplicationSource = None) -> Iterator[StoppedServer]:
     finally:
         if is_new and is_empty:  # a refusal leaves no folder that looks like a deployed server
             shutil.rmtree(host.folder, ignore_errors=True)
+
+
+def _is_wrong_machine(error: BaseException) -> bool:
+    is_other_release = isinstance(error, OtherReleaseError)
+    return isinstance(error, TooOldError) and error.is_wrong_machine and not is_other_release
 
 
 class _HostStore(SQLiteStore):

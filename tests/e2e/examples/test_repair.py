@@ -2,11 +2,14 @@
 
 import runpy
 import socket
+import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from examples.ports import free_address
 from raft.cli.main import main
 from raft.errors import CantRecoverError
 from raft.transport.listening import split_address
@@ -15,6 +18,14 @@ from tests.integration.stopped_hosts import ALL, hosts_after
 
 ROOT = Path(__file__).resolve().parents[3]
 TWO_LOST = "form, lose n2 n3, stop n1"
+EMBEDDED = """
+import raft
+from examples.board import Board
+from raft.shared import Shared, SharedMachine
+
+with raft.embed(SharedMachine(Board())) as node:
+    Shared(node).counter("visits").add()
+"""
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -91,3 +102,19 @@ def test_the_advice_after_a_bootstrap_beside_a_stopped_survivor_keeps_its_writes
         hosts.repair("n1", "recover", "n1")
 
         assert hosts.outcome() == "n1"
+
+
+def test_the_script_names_the_variable_if_the_service_embeds_another_state_machine(tmp_path):
+    variables = {
+        "PYTHONPATH": str(ROOT),
+        "HOST": "n1",
+        "MEMBERS": f"n1={free_address()}",
+        "RAFT_APP": "examples.board:Board",
+    }
+    run = partial(subprocess.run, cwd=tmp_path, env=variables, text=True, timeout=40)
+    run([sys.executable, "-c", EMBEDDED], check=True)
+
+    recovery = run([sys.executable, "-c", REPAIR_SCRIPT], capture_output=True)
+
+    assert "wrong state machine" in recovery.stderr
+    assert "from RAFT_APP=examples.board:Board" in recovery.stderr
