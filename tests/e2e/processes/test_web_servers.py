@@ -216,7 +216,12 @@ def test_gunicorn_survives_a_reload_during_a_request_that_outlasts_the_new_worke
 
 
 @pytest.mark.parametrize(
-    "command", ["waitress-serve --listen {address} wsgi:app", "uvicorn --port {port} asgi:app"]
+    "command",
+    [
+        "waitress-serve --listen {address} wsgi:app",
+        "uvicorn --port {port} asgi:app",
+        "uvicorn --interface wsgi --port {port} wsgi:app",
+    ],
 )
 def test_a_sole_node_accepts_its_next_release_after_sigterm(hosts, command):
     host, _ = hosts

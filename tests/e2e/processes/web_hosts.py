@@ -101,7 +101,8 @@ class Host:
         files = dict(re.findall(r"```python\n# (\S+\.py)\n(.*?)```", GUIDE, re.DOTALL))
         files |= DJANGO_FILES | {"log": ""}
         (settings,) = re.findall(r"```\n(INSTALLED_APPS = .*?)```", GUIDE, re.DOTALL)
-        settings = settings.replace("..., ", "") + printed('RAFT_SOCKET = "data/raft.sock"')
+        settings = "import os\n" + settings.replace("..., ", "")
+        settings += printed('RAFT_SOCKET = os.environ.get("RAFT_SOCKET", "data/raft.sock")')
         files["mysite/settings.py"] = settings + files["mysite/settings.py"]
         for name, content in files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -145,11 +146,12 @@ class Host:
         return RaftClient(self.folder / "data/raft.sock")
 
     def post(self, query: str = "") -> tuple[int, bytes]:
-        """Request the view once. Return the status, which is 0 without an answer, and the body."""
+        return self.request(f"/sell?{query}", b"")
+
+    def request(self, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+        """Request a view once. Return the status, which is 0 without an answer, and the body."""
         try:
-            with urllib.request.urlopen(
-                f"http://{self._address}/sell?{query}", b"", PATIENCE
-            ) as answer:
+            with urllib.request.urlopen(f"http://{self._address}{path}", body, PATIENCE) as answer:
                 return answer.status, answer.read()
         except urllib.error.HTTPError as error:
             with error:

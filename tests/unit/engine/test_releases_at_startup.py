@@ -45,7 +45,7 @@ def test_after_a_clean_stop_any_release_goes_on_without_a_replay(server, release
 def test_another_release_applies_no_command_of_one_that_is_still_open():
     server, applied = SoleServer(), []
     server.run(b"a", release="old", seals=False)
-    with pytest.raises(OtherReleaseError, match="Run old once more"):
+    with pytest.raises(OtherReleaseError, match=r"Run old once more.*embedded.*`raft serve`"):
         server.start(Machine(applied.append), release="new")
     assert applied == []
 
