@@ -7,6 +7,7 @@ Read `machine.py` first. It implements the FSM interface, as a hand-written mach
 `methods.py` turns calls into commands, and `writer.py` and `reader.py` convert values. `schema.py`
 checks the classes, `values.py` lists the built-in types, and `search.py` finds unstorable values.
 `conversion.py` runs migrations, and `shapes.py` compares values with their annotations.
+`admission.py` holds back calls during a deployment, and `other_release.py` decides which.
 """
 
 from raft.state.machine import StateMachine, command, migration, query

@@ -31,10 +31,12 @@ from typing import (
 
 from raft.interfaces import FSMSnapshot, SnapshotSink
 from raft.logs import get_logger
+from raft.state.admission import DESCRIBE, ENCODERS, Admission
 from raft.state.conversion import MIGRATIONS, TYPES, Conversion, Migrations, describe_types
 from raft.state.defaults import describe_defaults
 from raft.state.methods import DEPLOYMENT_ADVICE, IS_DEFERRED, Operation
 from raft.state.mistakes import Mistakes
+from raft.state.other_release import describe_release
 from raft.state.reader import MALFORMED, StateReader
 from raft.state.schema import DefinitionError, Schema, default_of, describe_undeclared
 from raft.state.search import check_storable
@@ -118,13 +120,21 @@ class StateMachine(WithStatus):
         """Return a proxy whose commands block in `node.call`, and whose queries in `node.query`.
 
         The options go to those methods. The proxy has no fields. It is thread-safe, and cheap
-        enough to make one for each request.
+        enough to make one for each request. A call that needs newer code than the cluster's active
+        release waits for the switch, and raises `NotAppliedError` at the timeout.
         """
-        senders: dict[str, Callable[[bytes], Any]] = {
-            _COMMAND: partial(node.call, timeout=timeout, operation_id=operation_id),
-            _QUERY: partial(node.query, timeout=timeout, is_consistent=is_consistent),
-        }
-        return cast(Self, _define(cls).proxy(senders))
+        definition, call, ask = _define(cls), node.call, node.query
+        admit = definition.admission.admit
+
+        def send_command(request: bytes) -> Any:
+            request, left = admit(node, request, timeout, operation_id=operation_id)
+            return call(request, timeout=left, operation_id=operation_id)
+
+        def send_query(request: bytes) -> Any:
+            request, left = admit(node, request, timeout, is_consistent=is_consistent)
+            return ask(request, timeout=left, is_consistent=is_consistent)
+
+        return cast(Self, definition.proxy({_COMMAND: send_command, _QUERY: send_query}))
 
     @property
     def now(self) -> datetime:
@@ -144,11 +154,15 @@ class StateMachine(WithStatus):
 
     def apply(self, log: Log, /) -> Any:
         """Run the command that an entry names, and return its result as plain data."""
-        self._raft_status.has_node = True
+        status = self._raft_status
+        status.has_node = status.has_applied = True
         return _run(self, _COMMAND, log.data, log.appended_at)
 
     def query(self, question: bytes, /) -> Any:
         """Run the query that `question` names, and return its result as plain data."""
+        if question == DESCRIBE:
+            description = _define(type(self)).admission.description
+            return {"description": description, "has_applied": self._raft_status.has_applied}
         return _run(self, _QUERY, question)
 
     def snapshot(self) -> FSMSnapshot:
@@ -183,6 +197,7 @@ class StateMachine(WithStatus):
         for name, value in values.items():
             object.__setattr__(self, name, value)
         self._raft_status.is_converted = start != FIRST_LINE or bool(self._raft_status.migrated)
+        self._raft_status.has_applied = False
         self._raft_status.needs_rehearsal = _define(type(self)).has_own_snapshot_code
 
     def restore_legacy(self, reader: BinaryIO, /) -> None:
@@ -245,7 +260,9 @@ class Method(Generic[_P, _R]):
 
     def encode(self, /, *args: _P.args, **kwargs: _P.kwargs) -> bytes:
         """Return the bytes for a node's `apply`, `call` or `query`, or raise `TypeError`."""
-        return _define(self._owner).operations[self._name].encode(args, kwargs)
+        definition = _define(self._owner)
+        ENCODERS[f"@{self._name}".encode()] = definition.admission
+        return definition.operations[self._name].encode(args, kwargs)
 
     def decode(self, result: object) -> _R:
         """Turn the result of those bytes into the value that the method has returned."""
@@ -323,6 +340,8 @@ class _Definition:
             TYPES: describe_types(schema),
         }
         self.mistakes = Mistakes(schema)
+        description = describe_release(schema, self.operations, self.migrations)
+        self.admission = Admission(schema, self.by_head, description)
         calls = {name: _proxy_method(each) for name, each in self.operations.items()}
         self.proxy = type(f"{title}Proxy", (_Proxy,), {"__slots__": (), **calls})
 

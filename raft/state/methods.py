@@ -24,7 +24,7 @@ from raft.state.values import JSON_TYPES, check_not_from_clock, is_json_scalar
 from raft.state.writer import KEEP_SURROGATES, ArgumentWriter, Writer, to_json
 
 DEPLOYMENT_ADVICE = (
-    "If the caller has newer code, deploy to all nodes first. An older caller needs the old names,"
+    "If the caller has newer code, deploy that to the nodes. An older caller needs the old names,"
     " and defaults for new parameters. So does a restart without RAFT_RELEASE, which replays"
     " the log"
 )
@@ -70,6 +70,17 @@ class Operation:
             i: shape_of(annotations.get(i, Any), schema.annotations) for i in self._names
         }
         self._annotations = annotations
+        self._result = shape_of(annotations.get("return", Any), schema.annotations)
+        self.defaults = {i.name: i.default for i in parameters if i.default is not i.empty}
+
+    def describe(self) -> dict[str, Any]:
+        """Return the signature as JSON data, for callers with other code."""
+        return {
+            "role": self.role,
+            "shapes": self._shapes,
+            "required": sorted(self._required),
+            "result": self._result,
+        }
 
     # ---- in the caller ----
 
@@ -192,8 +203,8 @@ class Operation:
             path, actual = min(found)
             raise TypeError(
                 f"{self._title} expects {name} as {describe_shape(shape)}, but {name}{path} has a"
-                f" value of the type {actual}. If the caller has older code, deploy the new code"
-                " there. Otherwise correct the value or the annotation"
+                f" value of the type {actual}. If the caller has newer or older code than the node,"
+                " finish the deployment. Otherwise correct the value or the annotation"
             )
 
     def write_result(self, result: object) -> Any:

@@ -209,7 +209,7 @@ class StrictArgumentReader(ArgumentReader):
 
 
 class ResultReader(Reader):
-    """Sets added fields aside, because nodes are deployed before their callers."""
+    """Sets added fields aside, because the node may have newer code than its caller."""
 
     def _adapt(
         self, record: object, class_name: str, stored: dict[str, Any], trees: dict[str, Any]

@@ -9,16 +9,17 @@ A shape is a list of alternatives. Each is a type's name, followed by the shapes
 
 from __future__ import annotations
 
+import ast
 import typing
 from collections import abc, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from functools import cache, partial
 from itertools import repeat
 from types import NoneType, UnionType
 from typing import Any
 
-from raft.state.values import built_in_tag, is_json_scalar
+from raft.state.values import BUILT_IN_TYPES, built_in_tag, is_json_scalar
 
 Shape = list[list[Any]]
 Misfit = tuple[str, str]  # the path into a value's containers, and the name of the type found there
@@ -31,6 +32,8 @@ _ABSTRACT_TYPES = (
     *(abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence),
     *(abc.Mapping, abc.MutableMapping),
 )
+_KINDS: dict[str, type] = {each.__name__: each for each in (*BUILT_IN_TYPES, *_ABSTRACT_TYPES)}
+_KINDS |= {_FIXED_TUPLE: tuple, _TYPED_DICT: dict}
 
 
 def shape_of(annotation: Any, hints: Callable[[Any], Any], outer: tuple[Any, ...] = ()) -> Shape:
@@ -66,6 +69,44 @@ def rename_classes(shape: Any, renamed: Mapping[str, str | None]) -> Any:
     if isinstance(shape, dict):
         return {key: rename_classes(each, renamed) for key, each in shape.items()}
     return renamed.get(shape) or shape
+
+
+def names_in(shape: Shape) -> Iterator[str]:
+    """Yield the name of each type in a shape."""
+    for name, *items in shape:
+        yield name
+        if name != _LITERAL:
+            for inner in items[0].values() if name == _TYPED_DICT else items:
+                yield from names_in(inner)
+
+
+def have_overlap(own: Shape, other: Shape, classes: Mapping[str, type]) -> bool:
+    """Return False if two shapes share nothing but None, so that neither just widens the other."""
+    if own in (other, [["NoneType"]]):  # a caller that expects None does not use the value
+        return True
+    if other == [["NoneType"]]:
+        return not find_misfits(None, own)
+    return any(_are_alike(i, j, classes) for i in own for j in other if i != ["NoneType"])
+
+
+def _are_alike(own: list[Any], other: list[Any], classes: Mapping[str, type]) -> bool:
+    (name, *items), (other_name, *other_items) = own, other
+    if name == other_name == _TYPED_DICT:
+        keys, known = items[0], other_items[0]
+        return all(i in known and have_overlap(keys[i], known[i], classes) for i in keys)
+    if name == other_name == _FIXED_TUPLE and len(items) != len(other_items):
+        return False
+    if _LITERAL in (name, other_name):
+        literal, rest = (own, other) if name == _LITERAL else (other, own)
+        return not find_misfits(ast.literal_eval(literal[1]), [rest])
+    kinds = {**_KINDS, **classes}
+    is_related = any(
+        one == base or base in _names_of(kinds.get(one, object))
+        for one, base in [(name, other_name), (other_name, name)]
+    )
+    if not is_related or _TYPED_DICT in (name, other_name):
+        return is_related
+    return all(map(have_overlap, items, other_items, repeat(classes)))
 
 
 def describe_shape(shape: Shape) -> str:

@@ -19,6 +19,7 @@ class MachineStatus:
     """The FSM thread writes this, and any thread may read it."""
 
     has_node = False
+    has_applied = False  # True after a command, until the next restore
     is_development = False  # such a node starts with data that it cannot convert
     is_small = True  # while it is, that node compares the state around a command that raises
     is_serving = False  # False until the node's startup has checked the code

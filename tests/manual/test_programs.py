@@ -29,6 +29,7 @@ PROGRAMS = {
     "integration/cluster/test_dataclass.py": {
         "dataclasses.md": ["# store.py", "# buy.py", "# bank.py", "# flags.py", "# converted.py"],
     },
+    "integration/contrib/test_on_commit.py": {"dataclasses.md": ["# sales/models.py"]},
     "e2e/examples/test_other_programs.py": {
         "interop.md": ["HashicorpTransport"],
         "metrics.md": ["PrometheusSink"],

@@ -22,7 +22,7 @@ from tests.unit.state.versions import load
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/dataclasses.md").read_text()
-STORE, BUY, BANK, FLAGS, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+STORE, BUY, BANK, FLAGS, _, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 @dataclass

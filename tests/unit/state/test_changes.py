@@ -3,6 +3,9 @@
 A history draws edits of one record class, with and without the right declaration, amid writes,
 restarts, old backups and old callers. The model identifies a field by a number, and holds its value
 as a plain integer, which the field's type only presents. No correct edit may be refused.
+
+A correct edit reaches three hosts in any order, and its switch may fail. Meanwhile, a write from a
+deployed host is stored once or raises `NotAppliedError`, and a read is right or raises that.
 """
 
 import itertools
@@ -13,11 +16,12 @@ from dataclasses import asdict, dataclass, field
 
 import pytest
 
-from raft.state import conversion, methods, newer_fields, reader, shapes
+from raft import NotAppliedError
+from raft.state import admission, conversion, methods, newer_fields, other_release, reader, shapes
 from raft.testing.determinism import snapshot_bytes
 from tests.amounts import amount
 from tests.unit.state.graphs import plant, restored
-from tests.unit.state.versions import Node, load
+from tests.unit.state.versions import Host, Node, load
 
 SEEDS = range(amount(12, full=300))
 # For each annotation: the expressions that present an integer, and that get it back.
@@ -147,12 +151,53 @@ class History:
             assert not is_correct, error  # noqa: PT017 - a refusal is one of two valid outcomes
             return
         if is_correct:
+            machine = self._roll_out(code, module)
             self.previous = self.code, self.module
             self.code, self.module, self.machine = code, module, machine
             self._forget_removed_fields()
         else:
             self.check(code, machine)
             assert len(code.migrations) >= len(self.code.migrations)
+
+    def _roll_out(self, code, module):
+        """Deploy each host's node and web server in any order. Return the new machine."""
+        hosts, callers, nodes = [Host(self.machine) for _ in range(3)], [], []
+        steps = [(deployed, host) for host in hosts for deployed in (callers, nodes)]
+        active = self.machine
+        for deployed, host in self.draw.sample(steps, len(steps)):
+            deployed.append(host)
+            if deployed is nodes and len(nodes) == 2:
+                if self.draw.random() < 0.5:  # the first switch fails after the seal
+                    host.inherited, host.state = restored(module.Table(), active), "sealed"
+                    self._call_from_new_code(code, module, host)
+                    host.state = "standby"
+                    self._call_from_new_code(code, module, host)
+                active = restored(module.Table(), active)
+            for each in hosts:
+                is_active = (each in nodes) == (len(nodes) >= 2)
+                each.machine, each.state = active, "active" if is_active else "standby"
+            for each in callers:
+                refusals = self._call_from_new_code(code, module, each)
+                assert not refusals or active is self.machine
+        return active
+
+    def _call_from_new_code(self, code, module, host):
+        """Read and write a row, and return the number of refusals."""
+
+        def present(row):
+            return module.Row(**{code.name(i): code.present(i, row.get(i)) for i in code.columns})
+
+        table, key = module.Table.connect(host, timeout=0), self.draw.choice(list(self.model))
+        row = {i: next(self.numbers) for i in code.columns if self.draw.random() < 0.7}
+        entries, refusals = len(host.log), 2
+        with suppress(NotAppliedError):
+            assert table.get(key) == present(self.model[key])
+            refusals -= 1
+        with suppress(NotAppliedError):
+            table.save(key, present(row))
+            self.model[key], entries, refusals = row, entries + 1, refusals - 1
+        assert len(host.log) == entries
+        return refusals
 
     def _forget_removed_fields(self):
         for row in self.model.values():
@@ -224,6 +269,21 @@ BUGS = {
     "a field is discarded too early": (reader.DraftReader.draft, "] = value", "] = None"),
     "an old shape is stored": (methods.Operation._check_shapes, "in objects", "in ()"),
     "an old caller erases a field": (newer_fields.NewerFields.of, "id(record)", "0"),
+    "a new field is omitted with its data": (
+        other_release._FittingWriter.fit,
+        "not self._may_omit(value, defaults.get(name, MISSING))",
+        "False",
+    ),
+    "a record is read before its migration": (
+        other_release.OtherRelease._find_gaps_in_result,
+        "yield self.migrating[kind]",
+        "pass",
+    ),
+    "a sealed node's answer is kept": (
+        admission.Admission._ask,
+        "state == ReleaseState.ACTIVE",
+        "True",
+    ),
 }
 
 
@@ -232,5 +292,5 @@ BUGS = {
 def test_that_property_catches_a_planted_bug(bug, monkeypatch):
     plant(monkeypatch, *BUGS[bug])
 
-    with pytest.raises((AssertionError, ValueError)):
+    with pytest.raises((AssertionError, TypeError, ValueError)):
         [History(seed).run() for seed in range(100)]

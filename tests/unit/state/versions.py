@@ -43,3 +43,23 @@ class Node:
 
     def query(self, data, **_):
         return self.machine.query(data)
+
+
+class Host(Node):
+    """A node with a release name. If it stands by, `machine` is that of the leader."""
+
+    def __init__(self, machine, state="active"):
+        super().__init__(machine)
+        self.state, self.log, self.questions = state, [], []
+        self.inherited = None  # answers the queries while sealed, in a switch that will fail
+
+    def stats(self):
+        return {"release_state": self.state} if self.state else {}
+
+    def call(self, data, **_):
+        self.log.append(data)
+        return super().call(data)
+
+    def query(self, data, **_):
+        self.questions.append(data)
+        return (self.inherited if self.state == "sealed" else self.machine).query(data)

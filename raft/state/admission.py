@@ -1,0 +1,167 @@
+"""Holds back the calls that the cluster's active release would refuse, or answer misleadingly.
+
+This runs in the caller, and decides only whether and when a request is sent. So it never changes
+how a node decides an entry. Once a caller has seen its own classes active, it can only fall behind,
+and never asks again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from raft.client import RaftClient
+from raft.errors import (
+    EnqueueTimeoutError,
+    FSMError,
+    InvalidConfigError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RaftError,
+)
+from raft.runtime import THREADS, Deadline
+from raft.state.methods import Operation
+from raft.state.other_release import GapError, OtherRelease
+from raft.state.schema import Schema
+from raft.util.release_state import ReleaseState
+
+# No method has this name. The answer is a dict, to which later versions may add keys.
+DESCRIBE = b"@:release {}"
+_POLL_INTERVAL = 0.1  # seconds between the questions of a call that waits
+_REFRESH_INTERVAL = 1.0  # seconds for which other calls rely on an answer that differs
+
+# By a request's first word: the admission of the class that has last made one with `encode`.
+ENCODERS: dict[bytes, Admission] = {}
+
+
+class _Answer(NamedTuple):
+    release: OtherRelease | None  # None if every request may be sent
+    expires_at: float
+
+
+_FINAL = _Answer(None, math.inf)
+_UNCONFIRMED = _Answer(None, -math.inf)
+
+
+class Admission:
+    """What one machine's class has learned through each node or client.
+
+    It has no lock, so it is safe after a fork. If threads race, one merely asks again.
+    """
+
+    def __init__(self, schema: Schema, by_head: Mapping[bytes, Operation], description: str):
+        self._schema, self._by_head, self.description = schema, by_head, description
+        self._answers: WeakKeyDictionary[object, _Answer] = WeakKeyDictionary()
+
+    def admit(
+        self,
+        node: Any,
+        request: bytes,
+        timeout: float | None,
+        *,
+        operation_id: str | None = None,
+        is_consistent: bool = True,
+    ) -> tuple[bytes, float | None]:
+        """Block until a request may be sent. Return the bytes to send, and the seconds left.
+
+        If the release still lacks something at the timeout, raise an `EnqueueTimeoutError` whose
+        cause is a `GapError`.
+        """
+        # A test's stand-in for a node may have only `call` and `query`.
+        answer = self._answers.get(node, _UNCONFIRMED) if hasattr(node, "stats") else _FINAL
+        if answer is _FINAL:
+            return request, timeout
+        operation = self._by_head[request.partition(b" ")[0]]
+        is_client = isinstance(node, RaftClient)
+        deadline = node._deadline(timeout) if is_client else Deadline(THREADS, timeout)
+
+        def fit(release: OtherRelease | None) -> tuple[bytes, float | None]:
+            if release is None:
+                return request, deadline.remaining()
+            # A retry after the switch must repeat the bytes that its operation id was used with.
+            fitted = release.fit(operation, request, may_shorten=not operation_id)
+            return fitted, deadline.remaining()
+
+        gap: GapError | None = None
+        try:
+            admitted = fit(answer.release)
+            if THREADS.monotonic() < answer.expires_at:
+                return admitted
+        except GapError as error:
+            gap = error  # but the switch may have happened since
+        while True:
+            try:
+                release = self._ask(node, operation, deadline, is_consistent)
+                return fit(release)
+            except GapError as error:
+                gap = error
+                if release and release.seems_newer:
+                    raise self._refusal(operation, gap) from gap
+                reason: Exception = gap
+            except InvalidConfigError:  # sending raises that too, unless a test has mocked it
+                return fit(None)
+            except (NotLeaderError, OutcomeUnknownError, TimeoutError) as error:
+                if operation.role == "query" and gap is None:
+                    raise
+                reason = gap or error
+            left = deadline.remaining()
+            if left is not None and left < 2 * _POLL_INTERVAL:  # too late to learn the outcome
+                raise self._refusal(operation, reason) from reason
+            THREADS.event().wait(_POLL_INTERVAL)
+
+    def _ask(
+        self, node: Any, operation: Operation, deadline: Deadline, is_consistent: bool
+    ) -> OtherRelease | None:
+        """Return the release that will run a call, or None if any request may be sent."""
+        state = _release_state(node, deadline)
+        reply = _query_release(node, deadline, is_consistent) if state else None
+        if reply is None:
+            self._answers[node] = _FINAL
+            return None
+        release = None
+        if reply["description"] != self.description:
+            other = OtherRelease(self._schema, self.description, reply["description"])
+            release = other if other.may_be_older else None
+
+        # New code answers queries as soon as it has the sealed state, but its switch may still
+        # fail. It applies commands only once it is active, or while a new server catches up.
+        may_be_catching_up = state == ReleaseState.PENDING and not is_consistent
+        if state == ReleaseState.ACTIVE or (reply["has_applied"] and not may_be_catching_up):
+            expires_at = THREADS.monotonic() + _REFRESH_INTERVAL
+            self._answers[node] = _Answer(release, expires_at) if release else _FINAL
+        elif operation.role == "command" and _release_state(node, deadline) == ReleaseState.SEALED:
+            raise TimeoutError("the cluster is switching releases. See `raft doctor`")
+        return release
+
+    def _refusal(self, operation: Operation, reason: Exception) -> EnqueueTimeoutError:
+        title = f"{self._schema.root.__name__}.{operation.name} was not sent"
+        if not isinstance(reason, GapError):
+            return EnqueueTimeoutError(f"{title}: {reason}")
+        return EnqueueTimeoutError(
+            f"{title}, because the cluster's active release lacks {reason}. Try again once this"
+            " process and a majority of the nodes run the same code. Do not make this call at"
+            " startup or in a health check, where it would stall the deployment"
+        )
+
+
+def _release_state(node: Any, deadline: Deadline) -> ReleaseState | None:
+    """Return the state of the caller's own node, or None if it uses no releases."""
+    is_client = isinstance(node, RaftClient)  # whose `stats` takes no timeout
+    stats = node._read(deadline.remaining(), "stats") if is_client else node.stats()
+    with suppress(ValueError):
+        return ReleaseState(stats.get("release_state"))
+    return None
+
+
+def _query_release(node: Any, deadline: Deadline, is_consistent: bool) -> dict[str, Any] | None:
+    """Return the answer to `DESCRIBE`, or None from version 0.6.0 or a hand-written machine."""
+    try:
+        reply = node.query(DESCRIBE, timeout=deadline.remaining(), is_consistent=is_consistent)
+    except Exception as error:  # a hand-written `query` may raise anything
+        if isinstance(error, RaftError | TimeoutError) and not isinstance(error, FSMError):
+            raise
+        return None
+    return reply if type(reply) is dict and {"description", "has_applied"} <= set(reply) else None
