@@ -1,28 +1,24 @@
-"""A node's record of the dataclass that it has run, by which it notices edits and new migrations.
+"""A node's record of the code that it has run, by which it notices edits and new migrations.
 
 Snapshots cannot show that a migration is new, because a restored backup lacks migrations too.
 """
 
 from __future__ import annotations
 
-import ast
 import json
-import sys
 import zlib
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from functools import cache
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from raft.engine.lifecycle.code_hash import hash_code
 from raft.engine.state import read_value
 from raft.errors import InvalidConfigError
 from raft.interfaces import StableStore
-from raft.util.machine_status import WithStatus
+from raft.util.machine_status import Code, WithStatus
 
 _KEY = b"MachineCode"
 _KEPT_RELEASES = 8
-_LIBRARY_FOLDERS = ("site-packages", "dist-packages")
 
 
 class CodeRecord(NamedTuple):
@@ -38,29 +34,30 @@ class CodeRecord(NamedTuple):
         last_release = release_record.decode().partition(" ")[0]
         record = cls(*read_value(stable, _KEY, json.loads, [])[: len(cls._fields)])
         if last_release in record.migrations:
-            return record
+            # 0.6.0 may have run another release since, and keeps this record only for a dataclass.
+            is_current = last_release == list(record.migrations)[-1]
+            return record if is_current else record._replace(source=0)
         return cls(migrations={**record.migrations, last_release: []})
 
     def save(self, stable: StableStore) -> None:
         """Store the record durably."""
         stable.set(_KEY, json.dumps(self).encode())
 
-    def after(self, machine: WithStatus, release: str) -> CodeRecord:
+    def after(self, machine: object, release: str, cache: Path | None = None) -> CodeRecord:
         """Return the record once `machine` has started under the name `release`."""
-        code = machine._raft_describe_code()
+        code = _describe(machine)
         others = [each for each in self.migrations.items() if each[0] != release]
         migrations = dict([*others, (release, code.migrations)][-_KEPT_RELEASES:])
-        kind: type = type(machine)
-        return CodeRecord(_hash_code(kind), zlib.crc32(code.types), migrations)
+        return CodeRecord(hash_code(type(machine), cache), zlib.crc32(code.types), migrations)
 
-    def new_migrations(self, machine: WithStatus, release: str) -> list[str]:
+    def new_migrations(self, machine: object, release: str) -> list[str]:
         """Return the migrations that `release` did not have here, or without one the last code."""
-        own = machine._raft_describe_code().migrations
+        own = _describe(machine).migrations
         *_, last = self.migrations.values()
         known = self.migrations.get(release, own) if release else last
         return [name for name in own if name not in known]
 
-    def check_migrations(self, machine: WithStatus, release: str) -> None:
+    def check_migrations(self, machine: object, release: str) -> None:
         """Refuse a migration that each server would run at another entry, or not at all."""
         if new := self.new_migrations(machine, release):
             advice = (
@@ -75,37 +72,5 @@ class CodeRecord(NamedTuple):
             )
 
 
-@cache
-def _hash_code(kind: type) -> int:
-    """Hash the version of Python, a class's module, and the modules of its project that it imports.
-
-    Only the files are read, so the result does not depend on what else this process has imported.
-    """
-    checksum, module = sys.version_info.minor, sys.modules.get(kind.__module__)
-    if not (file := getattr(module, "__file__", None)):
-        return checksum
-    package = [name for name in (getattr(module, "__package__", "") or "").split(".") if name]
-    paths = [Path(file).absolute()]  # grows during the loop
-    root = paths[0].parents[len(package)]
-    for path in paths:
-        with suppress(OSError, SyntaxError, ValueError, RecursionError):
-            tree = ast.parse(path.read_bytes())
-            checksum = zlib.crc32(ast.dump(tree).encode(), checksum)
-            for parts in _imported_names(tree, path.parent.relative_to(root).parts):
-                is_library = root.name in _LIBRARY_FOLDERS and parts[:1] != package[:1]
-                if parts and parts[0] not in ("raft", "raftsqlite") and not is_library:
-                    base = root.joinpath(*parts)
-                    files = base.with_suffix(".py"), base / "__init__.py"
-                    paths += [each for each in files if each not in paths and each.is_file()]
-    return checksum
-
-
-def _imported_names(tree: ast.AST, package: tuple[str, ...]) -> Iterator[list[str]]:
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (each.name.split(".") for each in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            base = [*package[: len(package) + 1 - node.level]] if node.level else []
-            base += node.module.split(".") if node.module else []
-            yield base
-            yield from ([*base, each.name] for each in node.names)
+def _describe(machine: object) -> Code:
+    return machine._raft_describe_code() if isinstance(machine, WithStatus) else Code([], b"")

@@ -162,7 +162,7 @@ def test_changed_code_under_the_old_name_is_logged_even_without_a_snapshot(hosts
     hosts.make_fsm = lambda: ExactlyOnce(type("Edited", (Ledger,), {"__module__": __name__})())
     hosts.start("n1")
 
-    assert "file has changed, but its release name has not" in caplog.text
+    assert "code has changed, but its release name has not" in caplog.text
     steps = hosts.succeed("n1", re.search("`(raft help .*?)`", caplog.text)[1])
     assert re.search("raft backup .* --before.*raft restore", steps, re.DOTALL)
 

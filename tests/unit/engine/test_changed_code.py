@@ -1,9 +1,14 @@
-"""Test what a node concludes from its record of a dataclass's code."""
+"""Test what a node concludes from its record of a machine's code."""
+
+import ast
+import sys
+import zlib
 
 import pytest
 
 from raft import ExactlyOnce
 from raft.engine.diagnostics.growth import forecasts
+from raft.engine.lifecycle.code_hash import hash_code
 from raft.engine.lifecycle.code_record import CodeRecord
 from raft.engine.lifecycle.rehearsal import needs_rehearsal
 from raft.errors import InvalidConfigError
@@ -21,6 +26,7 @@ class Shop(StateMachine):
 """
 DEARER = SHOP.replace("5", "7")
 MIGRATED = f"{SHOP}\n    @migration\n    def double(self): self.paid *= 2"
+HAND_WRITTEN = "from raft.testing.fsm import RecordingFSM\nclass Shop(RecordingFSM): pass\n"
 BUY = b"@buy {}"
 
 
@@ -151,13 +157,14 @@ def test_the_first_start_after_0_5_0_is_no_edit(server):
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
-def test_an_imported_file_is_part_of_a_release(server, tmp_path, caplog, is_edited):
-    source = f"{SHOP}def later(): import prices"
+@pytest.mark.parametrize("shop", [SHOP, HAND_WRITTEN], ids=["dataclass", "hand-written"])
+def test_an_imported_file_is_part_of_a_release(server, tmp_path, caplog, is_edited, shop):
+    source = f"{shop}def later(): import prices"
     (tmp_path / "prices.py").write_text("TEA = 5")
     server.deploy(source, "a", BUY, seals=False)
     (tmp_path / "prices.py").write_text(f"TEA = {5 + is_edited}  # a comment is no edit")
 
-    assert server.deploy(source, "a") == ""
+    assert server.deploy(f"{source}  # nor is this one", "a") == ""
 
     assert ("its release name has not" in caplog.text) == is_edited
     assert server.core.fsm.checks.replay.checks_every_result == is_edited
@@ -189,6 +196,36 @@ def test_the_hash_follows_the_imports_within_the_project(tmp_path, root, stateme
         hashes.add(CodeRecord().after(module.Shop(), "").source)
 
     assert len(hashes) == 1 + counts
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize("record", [CodeRecord(), CodeRecord(123, 0, {"a": [], "b": []})])
+def test_after_0_6_0_a_hand_written_machine_is_judged_by_its_file(
+    server, caplog, record, is_edited
+):
+    server.deploy(HAND_WRITTEN, "a")
+    record.save(server.store)
+
+    server.deploy(HAND_WRITTEN + "N = 1" * is_edited, "a")
+
+    assert ("its release name has not" in caplog.text) == is_edited
+
+
+@pytest.mark.parametrize(("event", "parsed"), [("none", 0), ("edit", 1), ("torn cache", 2)])
+def test_the_cache_saves_parsing_and_never_changes_the_hash(server, monkeypatch, event, parsed):
+    source, prices = f"{SHOP}def later(): import prices\n", server.path.with_name("prices.py")
+    prices.write_text(f"TEA = '{'5' * 200_000}'")
+    server.deploy(source)
+    cache = server.path.with_name("raft.code")
+    if event == "torn cache":
+        cache.write_bytes(cache.read_bytes()[:-9])
+    kind = type(server.machine(source + "N = 1" * (event == "edit")))
+    trees = "".join(ast.dump(ast.parse(path.read_text())) for path in (server.path, prices))
+    calls, dump = [], ast.dump
+    monkeypatch.setattr(ast, "dump", lambda tree: calls.append(tree) or dump(tree))
+
+    assert hash_code(kind, cache) == zlib.crc32(trees.encode(), sys.version_info.minor)
+    assert len(calls) == parsed
 
 
 def test_a_class_without_a_file_starts_and_an_unchanged_record_is_not_written_again(server):

@@ -104,10 +104,11 @@ def test_sealed_state_on_disk_is_restored_once_and_not_rehearsed():
 @pytest.mark.parametrize(
     ("before", "after", "machine", "warns"),
     [
-        ("old", "old", RecordingFSM, True),
+        ("old", "old", Converting, True),
+        ("old", "old", RecordingFSM, False),  # a class of the library
         ("old", "old", Machine, False),
-        ("old", "new", RecordingFSM, False),
-        ("", "", RecordingFSM, False),
+        ("old", "new", Converting, False),
+        ("", "", Converting, False),
     ],
 )
 def test_changed_code_under_the_same_name_gets_one_warning(
