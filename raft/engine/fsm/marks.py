@@ -18,6 +18,7 @@ from raft.encoding.results import IMMUTABLE_TYPES, Raised, dump_result
 RAISED = 1
 OPAQUE = 2  # the command has returned, but its result is not compared
 NOT_APPLIED = 3  # `ExactlyOnce` has answered, as it does for a retry
+STATES_DIFFER = 4  # marks no result, but a check that has found different states after an edit
 VALUE_MASK, HAS_VALUE = (1 << 32) - 1, 1 << 32
 NONE = HAS_VALUE | crc32(b"None")
 

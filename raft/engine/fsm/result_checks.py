@@ -9,6 +9,9 @@ the entry, and the state confirms it:
 3. The leader appends a `VERDICT`. If the states differ too, each server stores its mark of that
    *disputed* entry, and reports it from then on. So every later leader has the finding.
 
+A server whose code was edited under the old release name asks for one check, whatever its results.
+If servers with the same code have different states there, the check itself is the disputed entry.
+
 These entries are barriers, which other releases skip. None changes a state or a decision.
 """
 
@@ -22,7 +25,7 @@ from operator import mul
 from typing import NamedTuple
 
 from raft.codec import loads
-from raft.engine.fsm.marks import differ
+from raft.engine.fsm.marks import STATES_DIFFER, differ
 from raft.engine.fsm.replay_check import ReplayCheck
 from raft.engine.fsm.result_record import WINDOW, ResultRecord
 from raft.engine.fsm.state_hash import BUSY, PENDING, StateHasher
@@ -39,6 +42,7 @@ MAX_COMPARED = WINDOW // 2  # entries; the rest of the ring allows for the age o
 # end this far before the applied entry.
 _DISTANCES = (MAX_COMPARED, 4096, 512, 64, 16, 4, 1, 0)
 _REPORT = struct.Struct(f">8Q{len(_DISTANCES)}I")
+_CODE_REPORT = struct.Struct(">I?I")  # follows under a release name, after 0.6.0
 _MODULUS = (1 << 30) - 35  # a prime
 _RESTORE_GAP = 1 << 23  # half of the indexes that a user's restore skips
 
@@ -55,6 +59,9 @@ class Report(NamedTuple):
     differing: int  # the first entry that differed from the leader's there, or 0
     state: int  # the hash of the state there
     checksums: tuple[int, ...] = ()
+    code: int = 0  # the hash of the server's code, or 0 if it is unknown
+    is_edited: bool = False  # the state has not been compared since an edit
+    snapshot_size: int = 0  # 0 unless `state` is the hash of a snapshot
 
     def ranges(self) -> list[tuple[int, int]]:
         """Return the range of each checksum."""
@@ -67,7 +74,8 @@ class Report(NamedTuple):
         if len(data) < _REPORT.size:
             return None
         fields = _REPORT.unpack_from(data)
-        return cls._make((*fields[:8], fields[8:]))
+        rest = data[_REPORT.size :].ljust(_CODE_REPORT.size, b"\0")
+        return cls._make((*fields[:8], fields[8:], *_CODE_REPORT.unpack_from(rest)))
 
 
 class _Answer(NamedTuple):
@@ -76,6 +84,7 @@ class _Answer(NamedTuple):
     marks: tuple[int, ...]  # the ring may have lost them when the verdict comes
     differing: int
     state: AnyFuture[int]
+    snapshot_size: int
 
 
 def _unpack(marks: bytes) -> tuple[int, ...]:
@@ -100,6 +109,7 @@ class ResultChecks:
         # Returns True if the machine has not really applied a replayed entry with this mark.
         self._was_skipped = was_skipped
         self.startup_index = NO_INDEX  # the last entry that may have been applied before the start
+        self.code, self.is_edited = 0, False  # as in `Report`; the startup sets them
         self._start = self._applied = NO_INDEX
         self._is_replaying = record.highest > NO_INDEX
         self._answer: _Answer | None = None
@@ -116,13 +126,18 @@ class ResultChecks:
             state = answer.state.result() if answer.state.done() else PENDING
             answered = answer.check, answer.differing, state
         start = max(self._start, applied - MAX_COMPARED)
-        return Report(start, applied, found.checked, found.disputed, found.disputed_mark, *answered)
+        findings = found.checked, found.disputed, found.disputed_mark
+        size = 0 if answer is None else answer.snapshot_size
+        return Report(start, applied, *findings, *answered, (), self.code, self.is_edited, size)
 
     def encoded_report(self) -> bytes:
         """Return the value for `RPCHeader.results`."""
         if (report := self.report()) is None or not report.applied:
             return b""
-        return _REPORT.pack(*report[:8], *(self.checksum(*each) or 0 for each in report.ranges()))
+        data = _REPORT.pack(*report[:8], *(self.checksum(*each) or 0 for each in report.ranges()))
+        if report.code:
+            data += _CODE_REPORT.pack(report.code, report.is_edited, report.snapshot_size)
+        return data
 
     def checksum(self, start: int, end: int) -> int | None:
         """Return the checksum of a range of marks, or None if some are unknown."""
@@ -225,7 +240,7 @@ class ResultChecks:
             self.replay.compare(log, mark, acknowledged)
         if is_skipped:
             mark = before
-        if mark and log.index == found.disputed:
+        if mark and log.index == found.disputed and found.disputed_mark != STATES_DIFFER:
             found.disputed_mark = mark
         if before and differ(before, mark):
             found.checked = min(found.checked, log.index - 1)
@@ -254,7 +269,8 @@ class ResultChecks:
         own = _unpack(self.record.marks(own_start, end))
         pairs = enumerate(zip(own, theirs[own_start - start :], strict=False), own_start + 1)
         differing = next((i for i, (a, b) in pairs if a != b and i > judged and differ(a, b)), 0)
-        self._answer = _Answer(index, own_start, own, differing, self.hasher.hash())
+        state = self.hasher.hash()
+        self._answer = _Answer(index, own_start, own, differing, state, self.hasher.snapshot_size)
         self._answer.state.add_done_callback(lambda _: self.on_news())
 
     def _conclude(
@@ -266,6 +282,9 @@ class ResultChecks:
             mark = dict(enumerate(answer.marks, answer.start + 1)).get(entry, mark)
             if self._server_id in judged:
                 found.checked = max(found.checked, answer.start + len(answer.marks))
+                self.is_edited = False
+        if entry == check:
+            mark = STATES_DIFFER
         if is_disputed and mark:
             found.disputed, found.disputed_mark = entry, mark
         elif entry == found.disputed:
@@ -281,6 +300,6 @@ class ResultChecks:
             self.record.accept(each)
         found.checked = found.decided = index
         found.changed = found.disputed = found.stopped = NO_INDEX
-        found.edited_from = 0
+        found.edited_from, self.is_edited = 0, False
         self._answer = None
         self.record.save()

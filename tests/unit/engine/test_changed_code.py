@@ -168,6 +168,7 @@ def test_an_imported_file_is_part_of_a_release(server, tmp_path, caplog, is_edit
 
     assert ("its release name has not" in caplog.text) == is_edited
     assert server.core.fsm.checks.replay.checks_every_result == is_edited
+    assert server.core.fsm.checks.report().is_edited == is_edited
     assert not server.core.fsm.checks.replay.hashes_every_stop
 
 

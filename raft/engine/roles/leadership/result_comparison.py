@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from itertools import combinations
+from itertools import combinations, permutations
 
 from raft.codec import dumps
 from raft.engine.core import Core
 from raft.engine.diagnostics.divergence import REPAIR_ADVICE
-from raft.engine.fsm.marks import differ
+from raft.engine.fsm.marks import STATES_DIFFER, differ
 from raft.engine.fsm.result_checks import CHECK, VERDICT, Report
-from raft.engine.fsm.state_hash import PENDING, UNAVAILABLE, are_comparable
+from raft.engine.fsm.state_hash import BUSY, PENDING, UNAVAILABLE, are_comparable
 from raft.engine.inbox_messages import Apply
 from raft.metrics import count
 from raft.observer import ReplicaDivergedObservation
@@ -79,7 +79,9 @@ class ResultComparison:
             self._check = self._append(CHECK, own.checked, start, packed)
 
     def _has_suspect(self, own: Report, reports: Reports) -> bool:
-        """Return True if a peer has other marks than this server, which no verdict has covered."""
+        """Return True if a peer has other marks, or a server an edit, that no verdict covers."""
+        if _edited_pairs({i: each for i, each in reports.items() if each.applied >= self._verdict}):
+            return True
         for server_id, report in reports.items():
             if report == self._agreeing.get(server_id) or report.applied < self._verdict:
                 continue
@@ -110,15 +112,20 @@ class ResultComparison:
             elif UNAVAILABLE in (own.state, each.state):  # the results are the only evidence
                 unequal.add(server_id)
         differing = {i: each.differing for i, each in answers.items() if each.differing}
-        judged = sorted(equal | unequal | (answers.keys() - differing.keys()))
+        judged = equal | unequal | (answers.keys() - differing.keys())
         if entry:
             if parties <= equal:
                 self._verdict = self._append(VERDICT, check, sorted(equal), entry, False)
         else:
             disputed = [index for i, index in differing.items() if i in unequal]
             harmless = [index for i, index in differing.items() if i in equal]
+            for one, other in _edited_pairs(answers):
+                if BUSY in (answers[one].state, answers[other].state):
+                    judged.discard(one)  # so it asks again
+                elif _have_different_states(answers[one], answers[other]):
+                    disputed.append(check)
             first = min(disputed or harmless, default=NO_INDEX)
-            self._verdict = self._append(VERDICT, check, judged, first, bool(disputed))
+            self._verdict = self._append(VERDICT, check, sorted(judged), first, bool(disputed))
 
     def _append(self, kind: bytes, *arguments: object) -> int:
         self._appended_at = self._core.runtime.monotonic()
@@ -133,6 +140,24 @@ class ResultComparison:
             for server_id in [i for i in marks if marks[i] != marks.get(core.local_id)]:
                 count(core.metrics, "raft.replica.diverged", peer_id=server_id)
                 core.emit(ReplicaDivergedObservation(server_id, entry))
+
+
+def _edited_pairs(reports: Reports) -> list[tuple[ServerID, ServerID]]:
+    """Pair each edited server with those of the same code. Other code may hash other fields."""
+    return [
+        (one, other)
+        for one, other in permutations(reports, 2)
+        if reports[one].is_edited and reports[one].code == reports[other].code
+    ]
+
+
+def _have_different_states(one: Report, other: Report) -> bool:
+    """Compare digests, or else the sizes of snapshots, which may list equal data in any order."""
+    if not are_comparable(one.state, other.state):
+        return False
+    if one.snapshot_size:
+        return one.snapshot_size != other.snapshot_size
+    return one.state != other.state
 
 
 def _find_dispute(reports: Reports, *, is_lasting: bool) -> tuple[int, dict[ServerID, int]]:
@@ -156,16 +181,25 @@ def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> Fi
         f" has its own in before-switch/disputed-{entry}.raft, which lacks the later writes."
     )
     odd = [i for group in groups.values() if 2 * len(group) <= len(marks) for i in group]
+    summary = f"Entry {entry} had one result on {servers}, so their states seem to differ."
+    first_step = (
+        "Check whether they run different code, or `apply` is not deterministic:"
+        f" `raft log {entry}` shows the command."
+    )
+    harmless = "the results differ, as by a host name"
+    if STATES_DIFFER in groups:
+        summary = "The servers' states seem to differ after an edit under the old release name."
+        first_step = "If `snapshot` had omitted data, see `raft help getting forgotten data back`."
+        harmless, odd = "the sizes of the snapshots differ", []
     return Finding(
         Kind.DIVERGED,
-        f"Entry {entry} had one result on {servers}, so their states seem to differ.",
+        summary,
         steps=[
-            "Check whether they run different code, or `apply` is not deterministic:"
-            f" `raft log {entry}` shows the command.",
+            first_step,
             *REPAIR_ADVICE,
             *([after_switch] if uses_releases else []),
-            "If only the results differ, as by a host name, give the state machine a `digest`"
-            " method. `raft accept-results` ends this finding, and changes no state.",
+            f"If only {harmless}, give the state machine a `digest` method."
+            " `raft accept-results` ends this finding, and changes no state.",
         ],
         servers=sorted(odd or marks),
     )
