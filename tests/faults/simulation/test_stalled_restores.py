@@ -131,6 +131,36 @@ def test_a_backup_is_loaded_once_on_each_host(world, stalls):
     assert sorted(world.restores) == ["n1", "n2", "n3"]
 
 
+def test_without_pre_vote_a_restore_is_announced_to_a_late_voter_too(world):
+    def story():
+        leader, _, late = world.elect()
+        for host in world.hosts:
+            host.node._core.config.pre_vote_disabled = True
+        world.stall_in_restore(leader, 4)
+        late.process.pause()
+        world.scheduler.sleep(0.3)  # until an earlier heartbeat waits for it
+        world.scheduler.call_later(0.2, late.process.resume)
+        assert world.restore(leader) is None
+
+    world.scheduler.run(story)
+
+
+def test_a_handover_to_a_preferred_server_waits_for_a_restore(world):
+    def story():
+        leader, *_ = world.elect()
+        for host in world.hosts:
+            world.stall_in_restore(host, 3)
+        core, pending_at_check = leader.node._core, []
+        handover = core.leadership.priority_handover
+        handover.select_target = lambda _: pending_at_check.append(core.pending_restore.meta)
+        assert world.restore(leader) is None
+        world.scheduler.sleep(1)
+        assert pending_at_check
+        assert not any(pending_at_check)
+
+    world.scheduler.run(story)
+
+
 def test_a_restore_outlasts_stalls_that_begin_once_its_snapshot_is_committed(world):
     def story():
         leader, *others = world.elect()

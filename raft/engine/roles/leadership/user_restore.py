@@ -269,7 +269,9 @@ class UserRestores:
         # Heartbeats now announce the restore. A majority should have one before anything stalls.
         announced = core.runtime.event()
         heartbeats: Future[None] = Future()
-        heartbeats.add_done_callback(lambda _: announced.set())
+        # Without pre-vote, one uninformed voter can end the term, so all get the whole wait.
+        if not core.config.pre_vote_disabled:
+            heartbeats.add_done_callback(lambda _: announced.set())
         self._verify(VerifyLeader(heartbeats))
         save_state = partial(self._save_state, current, core.raft_log.last(), announced)
         try:
