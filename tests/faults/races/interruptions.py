@@ -487,8 +487,8 @@ def snapshots(kind: type[Any], make: Callable[[Path], Any]) -> Make:
             if take(store) != newest():
                 raise AssertionError("the snapshot is not listed")
             read()
-            # `create` lists the folder, so abandoned sinks would add points without end.
-            for abandoned in folder.glob("snapshots/*.tmp"):
+            # Calls list these folders, so leftovers would add points without end.
+            for abandoned in (*folder.glob("snapshots/*.tmp"), *folder.glob("before-recovery-*")):
                 shutil.rmtree(abandoned)
 
         calls = {
