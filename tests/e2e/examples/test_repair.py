@@ -11,7 +11,6 @@ import pytest
 
 from examples.ports import free_address
 from raft.cli.main import main
-from raft.errors import CantRecoverError
 from raft.transport.listening import split_address
 from tests.integration.cli.hosts import REPAIR_SCRIPT
 from tests.integration.stopped_hosts import ALL, hosts_after
@@ -61,11 +60,9 @@ def test_the_dry_run_does_not_create_a_mistyped_folder(tmp_path, caplog):
 
 def test_a_starting_voter_blocks_a_recovery_until_it_is_stopped(tmp_path):
     with hosts_after(TWO_LOST)(tmp_path) as hosts:
-        with (
-            socket.create_server(split_address(hosts.members["n2"])),
-            pytest.raises(CantRecoverError, match="n2 accepts connections but does not answer"),
-        ):
-            hosts.repair("n1", "recover", "n1")
+        with socket.create_server(split_address(hosts.members["n2"])):
+            refusal = hosts.run_script("recover", ["n1"], "n1")
+        assert "n2 accepts connections but does not answer" in refusal
 
         hosts.repair("n1", "recover", "n1")
 
