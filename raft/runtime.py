@@ -315,6 +315,12 @@ def wakeup_delay_factor(runtime: Runtime) -> float:
     return 2.0 if isinstance(runtime, ThreadRuntime) else 1.0
 
 
+def signal_safe_queue(runtime: Runtime) -> Queue[Any]:
+    """Return an unbounded queue that stays usable if a signal handler raises during `put`."""
+    # Look the class up now, because gevent may have replaced it since the import.
+    return queue.SimpleQueue() if runtime is THREADS else runtime.queue()
+
+
 def has_one_core(runtime: Runtime) -> bool:
     """Return True if the process can use only one CPU core, so threads cannot run in parallel."""
     return isinstance(runtime, ThreadRuntime) and system.has_one_core()

@@ -29,6 +29,11 @@ class StoreClaim:
         self.owner = owner
         self._pid = os.getpid()
         self._stores: dict[int, weakref.ref[Any]] = {}
+        if stores:
+            self.add(*stores)
+
+    def add(self, *stores: object) -> None:
+        """Claim these stores, or release all and raise as the constructor does."""
         # Remove stale claims. Iterate over a copy of the keys: that copy is made atomically, so
         # other threads may change the dict meanwhile.
         for key in list(_claims):
