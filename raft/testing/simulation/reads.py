@@ -157,10 +157,18 @@ class ReadTrials(FaultGroup):
         self._scheduler.rng.shuffle(faults)
         for fault in faults:
             self._scheduler.note(f"fault {fault.__name__}")
-            if not any(fault() for _ in range(_MAX_ATTEMPTS)):
+            if not any(self._attempt(fault) for _ in range(_MAX_ATTEMPTS)):
                 raise TrialNotReachedError(f"{fault.__name__}: {self._abandoned_because}")
         self._repair_all()
         return [fault.__name__ for fault in faults]
+
+    def _attempt(self, fault: Callable[[], bool]) -> bool:
+        """Run a trial. If its setup is refused at once, as during a handover, let time pass."""
+        began = self._scheduler.now
+        is_reached = fault()
+        if not is_reached and self._scheduler.now == began:
+            self._scheduler.sleep(_PROPAGATION_SECONDS)
+        return is_reached
 
     # ---- a leader that is not deposed ----
 
