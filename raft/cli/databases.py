@@ -212,7 +212,6 @@ def _write_json(lines: io.BufferedReader, path: Path) -> None:
     except (ValueError, *MALFORMED) as error:
         raise SnapshotError(f"the snapshot cannot be read: {error!r}") from error
     descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-    # For a lone surrogate, that handler writes JSON's own escape.
     with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
         write_export(fields, file)
         sync(file.fileno())
