@@ -1,8 +1,8 @@
 """Holds back the calls that the cluster's active release would refuse, or answer misleadingly.
 
 This runs in the caller, and decides only whether and when a request is sent. So it never changes
-how a node decides an entry. Once a caller has seen its own classes active, it can only fall behind,
-and never asks again.
+how a node decides an entry. Once a caller has seen its own classes active, it can only fall behind.
+It then asks again only if a result contradicts its declarations.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ from raft.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     RaftError,
+    ResultTimeoutError,
 )
 from raft.runtime import THREADS, Deadline
 from raft.state.methods import Operation
 from raft.state.other_release import GapError, OtherRelease
+from raft.state.reader import Surprise
 from raft.state.schema import Schema
 from raft.util.release_state import ReleaseState
 
@@ -47,7 +49,7 @@ _UNCONFIRMED = _Answer(None, -math.inf)
 
 
 class Admission:
-    """What one machine's class has learned through each node or client.
+    """Admits the calls of one machine's class, and caches the release of each node or client.
 
     It has no lock, so it is safe after a fork. If threads race, one merely asks again.
     """
@@ -55,6 +57,7 @@ class Admission:
     def __init__(self, schema: Schema, by_head: Mapping[bytes, Operation], description: str):
         self._schema, self._by_head, self.description = schema, by_head, description
         self._answers: WeakKeyDictionary[object, _Answer] = WeakKeyDictionary()
+        self._inexact: set[Surprise] = set()  # caused by annotations that both sides share
 
     def admit(
         self,
@@ -75,8 +78,7 @@ class Admission:
         if answer is _FINAL:
             return request, timeout
         operation = self._by_head[request.partition(b" ")[0]]
-        is_client = isinstance(node, RaftClient)
-        deadline = node._deadline(timeout) if is_client else Deadline(THREADS, timeout)
+        deadline = _deadline(node, timeout)
 
         def fit(release: OtherRelease | None) -> tuple[bytes, float | None]:
             if release is None:
@@ -112,6 +114,50 @@ class Admission:
                 raise self._refusal(operation, reason) from reason
             THREADS.event().wait(_POLL_INTERVAL)
 
+    def read_result(
+        self,
+        node: Any,
+        operation: Operation,
+        tree: Any,
+        timeout: float | None,
+        *,
+        is_consistent: bool = True,
+    ) -> Any:
+        """Return a call's result. Raise `TypeError` if a newer release has changed its meaning."""
+        result, surprises = operation.inspect_result(tree)
+        if surprises <= self._inexact or not hasattr(node, "stats"):
+            return result
+        answer = self._answers.get(node, _UNCONFIRMED)
+        release = answer.release if THREADS.monotonic() < answer.expires_at else None
+        title = f"{self._schema.root.__name__}.{operation.name} has run, but"
+        if release is None:
+            try:
+                release = self._active_release(node, _deadline(node, timeout), is_consistent)
+            except (RaftError, TimeoutError) as error:
+                raise ResultTimeoutError(f"{title} checking its result failed: {error}") from error
+        for each in surprises:
+            if release is None or release.declares_alike(each):
+                # Equal classes omit no field, so that result is from before a switch.
+                if each.misfit or release is None:
+                    self._inexact.add(each)
+            elif release.would_be_misread(each):
+                name = (
+                    f"{each.owner.__name__}.{each.name}" if each.owner else "the type of the result"
+                )
+                raise TypeError(
+                    f"{title} this process would misread its result, because the cluster's active"
+                    f" release has changed {name}. Restart this process with that release's code"
+                )
+        return result
+
+    def _active_release(
+        self, node: Any, deadline: Deadline, is_consistent: bool
+    ) -> OtherRelease | None:
+        """Return the release that answers a node's queries, or None if the node cannot say."""
+        has_releases = _release_state(node, deadline) is not None
+        reply = _query_release(node, deadline, is_consistent) if has_releases else None
+        return OtherRelease(self._schema, self.description, reply["description"]) if reply else None
+
     def _ask(
         self, node: Any, operation: Operation, deadline: Deadline, is_consistent: bool
     ) -> OtherRelease | None:
@@ -145,6 +191,10 @@ class Admission:
             " process and a majority of the nodes run the same code. Do not make this call at"
             " startup or in a health check, where it would stall the deployment"
         )
+
+
+def _deadline(node: Any, timeout: float | None) -> Deadline:
+    return node._deadline(timeout) if isinstance(node, RaftClient) else Deadline(THREADS, timeout)
 
 
 def _release_state(node: Any, deadline: Deadline) -> ReleaseState | None:

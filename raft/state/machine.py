@@ -124,15 +124,17 @@ class StateMachine(WithStatus):
         release waits for the switch, and raises `NotAppliedError` at the timeout.
         """
         definition, call, ask = _define(cls), node.call, node.query
-        admit = definition.admission.admit
+        admit, read_result = definition.admission.admit, definition.admission.read_result
 
-        def send_command(request: bytes) -> Any:
+        def send_command(operation: Operation, request: bytes) -> Any:
             request, left = admit(node, request, timeout, operation_id=operation_id)
-            return call(request, timeout=left, operation_id=operation_id)
+            tree = call(request, timeout=left, operation_id=operation_id)
+            return read_result(node, operation, tree, left)
 
-        def send_query(request: bytes) -> Any:
+        def send_query(operation: Operation, request: bytes) -> Any:
             request, left = admit(node, request, timeout, is_consistent=is_consistent)
-            return ask(request, timeout=left, is_consistent=is_consistent)
+            tree = ask(request, timeout=left, is_consistent=is_consistent)
+            return read_result(node, operation, tree, left, is_consistent=is_consistent)
 
         return cast(Self, definition.proxy({_COMMAND: send_command, _QUERY: send_query}))
 
@@ -291,7 +293,7 @@ class _Proxy:
 
     __slots__ = ("_raft_senders",)  # so assigning to a field raises
 
-    def __init__(self, senders: dict[str, Callable[[bytes], Any]]) -> None:
+    def __init__(self, senders: dict[str, Callable[[Operation, bytes], Any]]) -> None:
         self._raft_senders = senders
 
     def __getattr__(self, name: str) -> object:
@@ -303,7 +305,7 @@ class _Proxy:
 def _proxy_method(operation: Operation) -> Callable[..., Any]:
     def call(proxy: _Proxy, /, *args: Any, **kwargs: Any) -> Any:
         send = proxy._raft_senders[operation.role]
-        return operation.read_result(send(operation.encode(args, kwargs)))
+        return send(operation, operation.encode(args, kwargs))
 
     return call
 

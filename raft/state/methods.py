@@ -16,7 +16,13 @@ from json.encoder import encode_basestring
 from types import UnionType
 from typing import Any
 
-from raft.state.reader import MALFORMED, ArgumentReader, ResultReader, StrictArgumentReader
+from raft.state.reader import (
+    MALFORMED,
+    ArgumentReader,
+    ResultReader,
+    StrictArgumentReader,
+    Surprise,
+)
 from raft.state.schema import DefinitionError, Schema, is_constant
 from raft.state.search import check_storable
 from raft.state.shapes import Shape, describe_shape, find_misfits, shape_of
@@ -139,9 +145,22 @@ class Operation:
 
     def read_result(self, tree: Any) -> Any:
         """Return the value that the method has returned on the node."""
+        return tree if type(tree) in JSON_TYPES else self._read(tree, ResultReader(self._schema))
+
+    def inspect_result(self, tree: Any) -> tuple[Any, set[Surprise]]:
+        """Return the value of `read_result`, and its parts that contradict their declarations."""
         if type(tree) in JSON_TYPES:
-            return tree
-        reader = ResultReader(self._schema)
+            result, surprises = tree, set[Surprise]()
+        else:
+            reader = ResultReader(self._schema)
+            result = self._read(tree, reader)
+            surprises = reader.find_surprises()
+        if self._result != [["NoneType"]]:  # a caller that expects None does not use the value
+            for misfit in find_misfits(result, self._result):
+                surprises.add(Surprise(None, self.name, misfit))
+        return result, surprises
+
+    def _read(self, tree: Any, reader: ResultReader) -> Any:
         try:
             reader.finish(result := reader.value(tree), "result")
         except (ValueError, *MALFORMED) as error:

@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Any
 
 from raft.state.methods import Operation
-from raft.state.reader import MALFORMED, ResultReader, from_line
+from raft.state.reader import MALFORMED, ResultReader, Surprise, from_line
 from raft.state.schema import Schema, default_of
 from raft.state.shapes import Shape, find_misfits, have_overlap, names_in, rename_classes
 from raft.state.writer import KEEP_SURROGATES, ArgumentWriter, to_json
@@ -51,7 +51,7 @@ class OtherRelease:
     def __init__(self, schema: Schema, own_description: str, description: str) -> None:
         own, theirs = json.loads(own_description), json.loads(description)
         self.schema, self.classes, self.renamed = schema, theirs["classes"], theirs["renamed"]
-        self._methods = theirs["methods"]
+        self._methods, self._own_methods = theirs["methods"], own["methods"]
         reverted = {new: old for old, new in self.renamed.items() if old in schema.classes}
         self.own_names = reverted | dict(schema.renamed)  # of their classes
         self._stored = self._classes_in([[own["root"]]], ignored="object")
@@ -68,9 +68,9 @@ class OtherRelease:
                     self.migrating[kind] = f"the migration {pending[-1]}"
 
         # The caller's code can never take over from a release with more migrations.
-        is_newer = not set(theirs["migrations"]) <= set(own["migrations"])
+        self._is_newer = not set(theirs["migrations"]) <= set(own["migrations"])
         is_related = own["root"] == theirs["root"] or own["methods"].keys() & self._methods.keys()
-        self.may_be_older = bool(is_related) and not is_newer
+        self.may_be_older = bool(is_related) and not self._is_newer
         # Nor can it usually take over fields that it neither has nor discards.
         self.seems_newer = not pending and any(
             self.shapes.get(kind, {}).keys() - {None, *schema.fields[kind]}
@@ -94,6 +94,25 @@ class OtherRelease:
         trees = writer.fit(operation.name, arguments, own["shapes"], operation.defaults, theirs)
         shortened = head + b" " + to_json(trees).encode("utf-8", KEEP_SURROGATES)
         return shortened if writer.has_omitted else request
+
+    def declares_alike(self, surprise: Surprise) -> bool:
+        """Return True if a surprise is no effect of a change, but of an inexact annotation."""
+        own, theirs = self._declarations(surprise)
+        return own == theirs
+
+    def would_be_misread(self, surprise: Surprise) -> bool:
+        """Return True if a changed declaration is more than a wider type or a dropped field."""
+        own, theirs = self._declarations(surprise)
+        is_unrelated = theirs is not None and not have_overlap(own, theirs, self.schema.classes)
+        return self._is_newer or is_unrelated
+
+    def _declarations(self, surprise: Surprise) -> tuple[Shape, Shape | None]:
+        """Return the caller's shape of a field or result, and this release's if it has one."""
+        owner, name, _ = surprise
+        if owner is not None:
+            return self.schema.shapes[owner][name], self.shapes.get(owner, {}).get(name)
+        theirs = self._methods.get(name, {}).get("result")
+        return self._own_methods[name]["result"], rename_classes(theirs, self.own_names)
 
     def their_name(self, kind: type, name: str) -> str | None:
         """Return the name as which this release reads a field or member, or None if it drops it."""
@@ -143,7 +162,7 @@ class OtherRelease:
 
 
 class _FittingWriter(ArgumentWriter):
-    """Writes arguments anew, because omitting a container renumbers each later `ref`."""
+    """Re-encodes the arguments, because omitting a container renumbers each later `ref`."""
 
     def __init__(self, release: OtherRelease, may_shorten: bool) -> None:
         super().__init__(release.schema)

@@ -8,14 +8,16 @@ the setters of fields, and the hashing of keys.
 from __future__ import annotations
 
 import json
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import MISSING
-from typing import Any
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 from raft.logs import get_logger
 from raft.state.schema import Schema, Unknown, default_of
 from raft.state.search import check_storable
+from raft.state.shapes import Misfit, find_all_misfits
 from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
 from raft.state.writer import KEEP_SURROGATES, to_json
 
@@ -188,7 +190,7 @@ class ArgumentReader(Reader):
             if (field := f"{kind.__name__}.{name}") not in self._schema.omitted_fields:
                 self._schema.omitted_fields.add(field)
                 _log.warning(
-                    "an older caller has sent a record without %s, which gets its default. If that"
+                    "a caller has sent a record without %s, which gets its default. If that"
                     " record replaces a stored one, the field's data is lost",
                     field,
                 )
@@ -208,20 +210,42 @@ class StrictArgumentReader(ArgumentReader):
         raise ValueError(f"this code has no {type(record).__name__}.{name}")
 
 
+class Surprise(NamedTuple):
+    """A part of a result that contradicts the caller's declarations."""
+
+    owner: type | None  # None for the result itself
+    name: str  # of the field, or of the method
+    misfit: Misfit | None = None  # None if the field is missing
+
+
 class ResultReader(Reader):
     """Sets added fields aside, because the node may have newer code than its caller."""
+
+    def __init__(self, schema: Schema) -> None:
+        super().__init__(schema)
+        self._missing: set[Surprise] = set()
+
+    def find_surprises(self) -> set[Surprise]:
+        """Return the fields that were missing, or whose values contradict their annotations."""
+        records: dict[type, list[object]] = defaultdict(list)
+        for each in self.objects:
+            records[type(each)].append(each)
+        found = set(self._missing)
+        for kind, group in records.items():
+            for name, shape in self._schema.shapes.get(kind, {}).items():
+                misfits = find_all_misfits(map(attrgetter(name), group), shape)
+                found.update(Surprise(kind, name, each) for each in misfits)
+        return found
 
     def _adapt(
         self, record: object, class_name: str, stored: dict[str, Any], trees: dict[str, Any]
     ) -> dict[str, Any]:
-        values, current = (
-            super()._adapt(record, class_name, stored, trees),
-            self._schema.current_name,
-        )
-        if newer := {
-            i: each for i, each in stored.items() if current(type(record), i) not in (None, *values)
-        }:
+        values, kind = super()._adapt(record, class_name, stored, trees), type(record)
+        own_names = {name: self._schema.current_name(kind, name) for name in stored}
+        newer = {name: stored[name] for name in stored if own_names[name] not in (None, *values)}
+        if newer:
             self._schema.newer_fields.keep(record, newer)
+        self._missing.update(Surprise(kind, name) for name in values.keys() - own_names.values())
         return values
 
     def _check_unknown_field(

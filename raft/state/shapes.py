@@ -129,13 +129,18 @@ def find_misfits(value: Any, shape: Shape, path: str = "") -> set[Misfit]:
         if name in names or _is_special_match(value, name, items):
             found: set[Misfit] = set()
             for step, parts, inner in _parts(value, name, items):
-                found.update(
-                    *filter(None, map(find_misfits, parts, repeat(inner), repeat(path + step)))
-                )
+                found |= find_all_misfits(parts, inner, path + step)
             if not found:
                 return found
             closest = closest or found
     return closest or {(path, kind.__name__)}
+
+
+def find_all_misfits(values: Iterable[Any], shape: Shape, path: str = "") -> set[Misfit]:
+    """Return the misfits of many values with one shape."""
+    if all(len(alternative) == 1 for alternative in shape):  # so only their types matter
+        values = {type(each): each for each in values}.values()
+    return {misfit for each in values for misfit in find_misfits(each, shape, path)}
 
 
 @cache

@@ -9,9 +9,6 @@ request is retried. Every answer is compared with a ledger of the acknowledged w
 
 The new field must fail no request. The migration may fail requests, but must give no wrong answer.
 Exits with 1 otherwise, or if the rollout stalls, and keeps the logs.
-
-As docs/releases.md says, the last host is drained before the migration runs. `--keep-old-host`
-skips that step, and fails, because a caller with the old code misreads the migrated records.
 """
 
 import argparse
@@ -206,14 +203,12 @@ def deploy_field(hosts):
         serve(hosts)
 
 
-def deploy_migration(hosts, keeps_old_host):
+def deploy_migration(hosts):
     first, second, last = hosts
     first.deploy("migration")
     serve([second, last])  # the requests of the first host wait for the switch
-    if not keeps_old_host:
-        last.drain()
     second.deploy("migration")
-    serve([first, second])
+    serve(hosts)
     last.deploy("migration")
     serve(hosts)
 
@@ -227,7 +222,7 @@ def report(title, ledger, allowed):
     return all(verdict in allowed for verdict, _ in outcomes)
 
 
-def run(folder, order, keeps_old_host):
+def run(folder, order):
     """Return True if all phases pass."""
     ledger, members = Ledger(), {name: free_address() for name in NAMES}
     with ExitStack() as cleanup:
@@ -240,7 +235,7 @@ def run(folder, order, keeps_old_host):
         passed = report("before", ledger, {"right"})
         deploy_field(hosts)
         passed &= report("a new field", ledger, {"right"})
-        deploy_migration(hosts, keeps_old_host)
+        deploy_migration(hosts)
         passed &= report("a migration", ledger, {"right", "failed"})
         serve(hosts)
         for host in hosts:
@@ -253,15 +248,12 @@ def run(folder, order, keeps_old_host):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--order", nargs=3, choices=NAMES, default=NAMES, help="of the restarts")
-    parser.add_argument(
-        "--keep-old-host", action="store_true", help="let old code serve after the migration"
-    )
     options = parser.parse_args()
     if len(set(options.order)) < len(NAMES):
         parser.error("--order must name each host once")
     folder = Path(tempfile.mkdtemp(prefix="rollout-"))
     print(f"the logs are in {folder}")
-    if not run(folder, options.order, options.keep_old_host):
+    if not run(folder, options.order):
         sys.exit(1)
     shutil.rmtree(folder)
 

@@ -4,11 +4,14 @@ import re
 from dataclasses import asdict, replace
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from raft import NotLeaderError, OutcomeUnknownError
+from raft.state.admission import DESCRIBE
 from tests.unit.state.graphs import restored
-from tests.unit.state.versions import Node, load
+from tests.unit.state.versions import Host, Node, load
 
 GUIDE = (Path(__file__).parents[3] / "docs/dataclasses.md").read_text()
 OLD = """
@@ -89,3 +92,60 @@ def test_the_recipe_for_a_rename_fails_no_request(source):
             shop = caller.Shop.connect(Node(machine))
             shop.save(shop.get())
             assert shop.get() == caller.Order("tea")
+
+
+def caller_after_a_switch(old_source, new_source, order):
+    """Return a host, and a proxy that has seen its own code active there before the switch."""
+    old, new = load(old_source), load(new_source)
+    host = Host(old.Shop())
+    shop = old.Shop.connect(host)
+    shop.save(old.Order("tea"))
+    host.machine, host.questions = new.Shop(eval(order, vars(new))), []
+    return host, shop
+
+
+WITH_TAGS = OLD.replace("# more", "tags: list[str] = field(default_factory=list)")
+AS_TEXT = OLD.replace("-> Order", "-> str").replace("return self.order", "return self.order.item")
+MISREAD = {
+    "a new type": (OLD, OLD.replace(": str", ": bool") + MIGRATION, "Order(False)", "Order.item"),
+    "new items": (WITH_TAGS, WITH_TAGS.replace("[str]", "[int]"), "Order('', [1])", "Order.tags"),
+    "a moved field": (WITH_TAGS, OLD + MIGRATION, "Order('tea')", "Order.tags"),
+    "another result": (OLD, AS_TEXT, "Order('tea')", "the type of the result"),
+}
+
+
+@pytest.mark.parametrize("change", MISREAD)
+def test_a_result_that_the_caller_would_misread_raises(change):
+    *versions, name = MISREAD[change]
+    _, shop = caller_after_a_switch(*versions)
+
+    for _ in range(2):
+        with pytest.raises(TypeError, match=f"has run.* has changed {name}"):
+            shop.get()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "item"),
+    [(OLD, OLD.replace(": str", ": str | None"), None), (WITH_TAGS, OLD, "")],
+)
+def test_a_wider_type_or_a_removed_field_is_readable_without_a_migration(old, new, item):
+    _, shop = caller_after_a_switch(old, new, f"Order({item!r})")
+
+    assert shop.get().item == item
+
+
+@pytest.mark.parametrize("new", [OLD, OLD + MIGRATION], ids=["same code", "newer code"])
+def test_a_value_that_merely_contradicts_its_annotation_costs_one_question(new):
+    host, shop = caller_after_a_switch(OLD, new, "Order(None)")
+
+    assert [shop.get().item for _ in range(3)] == [None] * 3
+    assert host.questions.count(DESCRIBE) == 1
+
+
+def test_a_command_whose_result_cannot_be_checked_does_not_claim_to_be_unapplied():
+    source = OLD + "\n    @command\n    def clear(self) -> int: pass\n"
+    host, shop = caller_after_a_switch(source, source, "None")
+    host.query = Mock(side_effect=NotLeaderError())
+
+    with pytest.raises(OutcomeUnknownError, match="has run"):
+        shop.clear()
