@@ -1,7 +1,8 @@
 """Chooses one of a client's nodes to connect to, and decides when the client leaves it.
 
 Leaving may cost the outcome of the calls in flight. So a client leaves only after a new connection
-has reached a ready node, and never just because the cluster is electing a leader.
+has reached a ready node, and never just because the cluster is electing a leader. Returning to the
+first address costs nothing, because the node that is left finishes its requests.
 
 An address may pass to a node of another cluster. The client uses such a node only if none of its
 own cluster responds. It cannot refuse altogether, because a recovery changes the cluster id.
@@ -38,6 +39,7 @@ _ATTEMPT_DELAY = 0.25  # seconds for which one attempt to connect runs alone, as
 _READY_NODE_GRACE = 1.0  # seconds to look for a ready node, once another one has answered
 _PROBE_INTERVAL = 1.0  # seconds between the requests that ask whether the node is ready
 _FAILOVER_TIMEOUT = 3.0  # seconds for which a node may be silent or not ready
+_RETURN_PROBES = 2  # times in a row that the first address must be ready before a client returns
 # Seconds for the first search for a ready node. Each further search may take longer, which suits a
 # distant node, and spares a leaderless cluster the handshakes of all its clients.
 _SEARCH_TIMEOUT = 1.0
@@ -112,6 +114,13 @@ class Nodes:
             self.preferred = responder.address, responder.target
         return responder.is_ready
 
+    def probe_first(self) -> _Responder | None:
+        """Return the node at the first address, if it is ready and of the client's cluster."""
+        search = _Search(self, _MAX_SEARCH_TIMEOUT, is_leaving=False, addresses=self.addresses[:1])
+        responder = search.run()
+        responder.stream.close()
+        return responder if all(search.rank(responder)) else None
+
     def refresh_names(self) -> None:
         """Resolve all names in the background, so that the client can move in a DNS outage."""
         for address in self.addresses:
@@ -125,8 +134,11 @@ class _Search:
     up the others only briefly. Each runs on its own thread, and ends by the search's deadline.
     """
 
-    def __init__(self, nodes: Nodes, timeout: float, *, is_leaving: bool) -> None:
+    def __init__(
+        self, nodes: Nodes, timeout: float, *, is_leaving: bool, addresses: Sequence[Address] = ()
+    ) -> None:
         self._nodes = nodes
+        self._addresses = addresses or nodes.addresses
         self._deadline = Deadline(THREADS, timeout)
         self._is_leaving = is_leaving
         self._last_address, self._last_target = nodes.preferred
@@ -138,14 +150,14 @@ class _Search:
     def run(self) -> _Responder:
         """Return the first node of the highest rank. Raise if none has answered."""
         for address in sorted(
-            self._nodes.addresses, key=lambda each: (each is self._last_address) == self._is_leaving
+            self._addresses, key=lambda each: (each is self._last_address) == self._is_leaving
         ):
             self._waiting.append((address, partial(self._resolve, address)))
         self._nodes.refresh_names()
         if (folder := self._nodes.certificates) and (renewed := folder.read_if_changed()):
             self._nodes.reload(renewed)
         try:
-            while (self._waiting or self._running) and not all(self._rank(self._best)):
+            while (self._waiting or self._running) and not all(self.rank(self._best)):
                 if not self._step():
                     break
         finally:
@@ -155,7 +167,7 @@ class _Search:
             raise self._failure()
         return self._best
 
-    def _rank(self, node: _Responder | None) -> tuple[bool, bool]:
+    def rank(self, node: _Responder | None) -> tuple[bool, bool]:
         """Return whether a node is of the client's cluster, and whether it is ready."""
         if node is None:
             return False, False
@@ -172,7 +184,7 @@ class _Search:
         elif self._best is None:
             timeout += _ATTEMPT_DELAY  # let the attempts report their own timeouts
         elif not self._is_leaving:
-            is_own, _ = self._rank(self._best)
+            is_own, _ = self.rank(self._best)
             timeout = min(timeout, _READY_NODE_GRACE if is_own else _FAILOVER_TIMEOUT)
         done, _ = futures.wait(self._running, timeout, futures.FIRST_COMPLETED)
         for future in [each for each in self._running if each in done]:
@@ -187,13 +199,13 @@ class _Search:
         elif isinstance(outcome := future.result(), list):
             self._waiting.extendleft((address, attempt) for attempt in reversed(outcome))
         else:
-            if self._best is None or self._rank(outcome) > self._rank(self._best):
+            if self._best is None or self.rank(outcome) > self.rank(self._best):
                 self._best, outcome = outcome, self._best
             if outcome is not None:
                 outcome.stream.close()
 
     def _failure(self) -> BaseException:
-        addresses, late = self._nodes.addresses, TimeoutError("no answer in time")
+        addresses, late = self._addresses, TimeoutError("no answer in time")
         errors = [self._errors.get(each, late) for each in addresses]
         if len(errors) == 1:
             return errors[0]
@@ -229,7 +241,7 @@ def _cluster_id(stats: object) -> str:
     return str(stats.get("cluster_id", "")) if isinstance(stats, dict) else ""
 
 
-def _start_attempt(attempt: _Attempt) -> futures.Future[Any]:
+def _start_attempt(attempt: Callable[[], object]) -> futures.Future[Any]:
     future: futures.Future[Any] = futures.Future()
 
     def run() -> None:
@@ -253,6 +265,8 @@ class MonitoredConnection(Protocol):
 
     heard_at: float
     """The `THREADS.monotonic` time at which bytes last arrived."""
+    is_pinned: bool
+    """True if the client should stay for as long as the node works."""
 
     def wait_until_closed(self, timeout: float) -> bool:
         """Return True once the connection has closed, or False after `timeout` seconds."""
@@ -269,6 +283,9 @@ class MonitoredConnection(Protocol):
     def leave(self, *, is_silent: bool) -> None:
         """Close the connection, so that requests go to a new one."""
 
+    def hand_over(self) -> None:
+        """Like `leave`, but let the node finish all its requests."""
+
 
 class NodeMonitor:
     """Watches the node of one TCP connection, on a thread of its own."""
@@ -280,15 +297,20 @@ class NodeMonitor:
         self._alive_at = self._ready_at = THREADS.monotonic()
         self._acknowledged = 0
         self._is_ready = self._knows_cluster = False
+        self._first_probe: futures.Future[Any] | None = None
+        self._ready_probes = 0
 
     def run(self) -> None:
         """Leave the node once it fails while another is ready. Return when the connection ends."""
         pause, timeout = _PROBE_INTERVAL, _SEARCH_TIMEOUT
+        is_away = self._nodes.preferred[0] is not self._nodes.addresses[0]
         while not self._connection.wait_until_closed(pause):
             self._nodes.refresh_names()
             if not self._is_failing():
                 pause, timeout = _PROBE_INTERVAL, _SEARCH_TIMEOUT
                 self._learn_cluster()
+                if is_away and not self._connection.is_pinned:
+                    self._return_if_ready()
                 continue
             next_search = Deadline(THREADS, timeout * (1.0 + THREADS.random() / 4))
             # Ask again afterwards, because all nodes become ready together when an election ends.
@@ -296,6 +318,20 @@ class NodeMonitor:
                 self._connection.leave(is_silent=self._probe is not None)
             pause = next_search.remaining() or 0.0
             timeout = min(timeout * _SEARCH_BACKOFF_FACTOR, _MAX_SEARCH_TIMEOUT)
+
+    def _return_if_ready(self) -> None:
+        """Probe the first address in the background, because its host may be silent."""
+        if (probe := self._first_probe) is not None:
+            if not probe.done():
+                return
+            first = None if probe.exception() else probe.result()
+            self._ready_probes = self._ready_probes + 1 if first else 0
+            if first and self._ready_probes >= _RETURN_PROBES:
+                self._nodes.preferred = first.address, first.target
+                self._connection.hand_over()
+                return
+        with suppress(RuntimeError):  # no thread can be started
+            self._first_probe = _start_attempt(self._nodes.probe_first)
 
     def _learn_cluster(self) -> None:
         """Ask a ready node once for its cluster, which may have formed after the client came."""

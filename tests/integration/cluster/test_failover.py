@@ -90,6 +90,7 @@ def allow_move(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
     monkeypatch.setattr(failover, "_PROBE_INTERVAL", 0.02)
     monkeypatch.setattr(failover, "_FAILOVER_TIMEOUT", ANSWER)
+    monkeypatch.setattr(failover.Nodes, "probe_first", lambda _: None)  # see test_return.py
     monkeypatch.setattr(ClientConnection, "leave", leave_once)
     return lambda: setattr(failover, "_FAILOVER_TIMEOUT", 0.1 * SCALE)
 

@@ -1,0 +1,86 @@
+"""Test that a TCP client returns to its first address, and that its callers do not notice."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from examples.ports import free_address
+from raft import RaftClient
+from raft.endpoint import Endpoint
+from raft.ipc import failover
+from raft.shared import Shared
+from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.test_failover import SECRET, Machine, blocked, node_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def site(monkeypatch):
+    """A client of the leader, whose first address is that of a follower without an endpoint."""
+    monkeypatch.setattr(failover, "_PROBE_INTERVAL", 0.02)
+    with Cluster(3, make_fsm=Machine) as cluster, ExitStack() as opened:
+        home, away = cluster.followers()[0], cluster.leader()
+        addresses = [f"tcp://{free_address()}" for _ in range(2)]
+        opened.enter_context(Endpoint(away.node, addresses[1], secret=SECRET))
+        client = opened.enter_context(RaftClient(addresses, secret=SECRET))
+        client.call(b"first", ANSWER)
+
+        def open_home():
+            opened.enter_context(Endpoint(home.node, addresses[0], secret=SECRET))
+
+        def go_home():
+            open_home()
+            wait_for(lambda: node_of(client) == home.id, ANSWER)
+
+        yield SimpleNamespace(**locals())
+
+
+def test_a_write_in_flight_gets_its_result_and_a_lock_is_kept(site, monkeypatch):
+    with Shared(site.client).lock("a") as lock, ThreadPoolExecutor() as pool:
+        with blocked(site.away.fsm.application, "apply", monkeypatch) as has_begun:
+            write = pool.submit(site.client.call, b"second", ANSWER)
+            assert has_begun.wait(ANSWER)
+            site.go_home()
+
+        assert write.result(ANSWER) == 2
+        assert site.client.call(b"third", ANSWER) == 3
+        assert lock.is_held()
+
+
+def test_only_the_first_stale_query_waits_for_the_new_node_to_catch_up(site, monkeypatch):
+    previous, reads, barriers = site.client._connection, site.home.node._core.follower_reads, []
+    add = reads.add
+    site.go_home()
+    wait_for(lambda: not previous.is_open, ANSWER)
+    monkeypatch.setattr(reads, "add", lambda *read: (barriers.append(read), add(*read)))
+
+    for _ in range(3):
+        site.client.query(b"abc", is_consistent=False)
+
+    assert len(barriers) == 1
+
+
+def test_that_query_works_without_a_leader(site):
+    site.go_home()
+    site.cluster.disconnect(site.home)
+
+    assert site.client.query(b"abc", is_consistent=False) == 3
+
+
+@pytest.mark.parametrize("reason", ["apply", "not ready"])
+def test_a_client_stays_if_the_first_node_could_not_serve_it(site, monkeypatch, reason):
+    if reason == "apply":
+        site.client.apply(b"second").exception(ANSWER)
+    else:
+        monkeypatch.setattr(site.home.node, "is_ready", lambda: False)
+    site.open_home()
+    probes = []
+    monkeypatch.setattr(site.away.node, "is_ready", lambda: not probes.append(1))
+
+    wait_for(lambda: len(probes) > 20, ANSWER)
+
+    assert node_of(site.client) == site.away.id
