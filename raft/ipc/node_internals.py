@@ -14,6 +14,7 @@ from raft.encoding.entries import pack_entries
 from raft.encoding.sql_control import Action, parse_control_entry
 from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.forwarding.peer_answers import PeerAnswers
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.engine.fsm.result_checks import ACCEPT
 from raft.engine.fsm.runner import FsmRunner
@@ -39,6 +40,7 @@ class NodeInternals(Protocol):
     transport: Transport
     leader_client: LeaderClient  # sends requests to the leader
     forwarder: Forwarder  # forwards commands to the leader
+    peer_answers: PeerAnswers  # serves clients during a snapshot
     follower_reads: FollowerReads  # runs read barriers on a follower
     fsm: FsmRunner  # runs queries against the state machine
     feature_records: FeatureRecords  # the versions of `raft.shared` that the members support

@@ -46,8 +46,8 @@ from raft.util.lockfree import drain
 from raft.util.release_state import ReleaseState
 
 # The first byte of an answer: a result follows, a session's `Refused`, or a reason to ask again.
-_RESULT, _REFUSED, _RETRY = b"0", b"1", b"2"
-_MAX_ITEMS, _BATCH_BYTES = 512, 1 << 20  # of the queries, cancellations or answers in one message
+RESULT, _REFUSED, _RETRY = b"0", b"1", b"2"
+MAX_ITEMS, BATCH_BYTES = 512, 1 << 20  # of the queries, cancellations or answers in one message
 _MAX_PENDING = 1 << 14  # requests in one channel
 _MIN_POLL_INTERVAL, _MAX_POLL_INTERVAL = 0.001, 0.05  # seconds; it grows while nothing happens
 _IDLE_TIMEOUTS = 10  # election timeouts after which an unused channel or an unserved query ends
@@ -124,7 +124,7 @@ class RelayClient:
             call.future.set_index(index)
             self._commands[call.id] = call
         for key, answer in response.answers:
-            self._deliver(key, answer[:1], answer[1:])
+            self._deliver(key, answer)
         if batch or request.queries or response.answers:
             self._active_at = self._runtime.monotonic()
         return response
@@ -141,11 +141,11 @@ class RelayClient:
                 self._reset("the leader has changed")
                 self._server, self._channel = leader, self._runtime.random_bytes(8)
         self._sequence += 1
-        cancelled = [i for i, each in self._queries.items() if each.future.done()][:_MAX_ITEMS]
+        cancelled = [i for i, each in self._queries.items() if each.future.done()][:MAX_ITEMS]
         for key in cancelled:
             del self._queries[key]
         queries, size = list[tuple[bytes, bytes]](), 0
-        while len(queries) < _MAX_ITEMS and size < _BATCH_BYTES and self._unsent:
+        while len(queries) < MAX_ITEMS and size < BATCH_BYTES and self._unsent:
             query, key = self._unsent.popleft(), b"%d.%d" % (self._sequence, len(queries))
             self._queries[key] = query
             queries.append((key, query.question))
@@ -175,7 +175,8 @@ class RelayClient:
         if not query.future.done():
             self._unsent.append(query)
 
-    def _deliver(self, key: bytes, kind: bytes, data: bytes) -> None:
+    def _deliver(self, key: bytes, answer: bytes) -> None:
+        kind, data = answer[:1], answer[1:]
         query, call = self._queries.pop(key, None), self._commands.pop(key, None)
         if kind == _RETRY:
             self._is_refused = True
@@ -184,17 +185,26 @@ class RelayClient:
             elif call is not None:
                 self._calls.retry_or_fail(call, data.decode(errors="replace"))
         elif call is not None:
-            self._calls.complete(call, call.future.index(), _decode(call.future, kind, data))
+            deliver_answer(self._calls, call, answer)
         elif query is not None:
-            result = _decode(query.future, kind, data)
-            if isinstance(result, Raised):
-                query.future.fail(result.error)
-            else:
-                query.future.respond(result)
+            deliver_answer(self._calls, query.future, answer)
 
 
-def _decode(future: Future[Any], kind: bytes, data: bytes) -> Any:
-    if kind == _RESULT and future._is_remote():
+def deliver_answer(
+    calls: ForwardedCalls, waiter: ForwardedCall | Future[Any], answer: bytes
+) -> None:
+    """Complete a command, or the future of a query, with another server's answer."""
+    if isinstance(waiter, ForwardedCall):
+        calls.complete(waiter, waiter.future.index(), _decode(waiter.future, answer))
+    elif isinstance(result := _decode(waiter, answer), Raised):
+        waiter.fail(result.error)
+    else:
+        waiter.respond(result)
+
+
+def _decode(future: Future[Any], answer: bytes) -> Any:
+    kind, data = answer[:1], answer[1:]
+    if kind == RESULT and future._is_remote():
         future._answer = data  # the client decodes it, with its own classes
         return None
     try:
@@ -218,7 +228,7 @@ class _Channel:
 
     def take_answers(self) -> tuple[tuple[bytes, bytes], ...]:
         answers, size = list[tuple[bytes, bytes]](), 0
-        while len(answers) < _MAX_ITEMS and size < _BATCH_BYTES and self.ready:
+        while len(answers) < MAX_ITEMS and size < BATCH_BYTES and self.ready:
             key, future = self.ready.popleft()
             if self.pending.get(key) is future:
                 answers.append((key, _encode(self.pending.pop(key))))
@@ -242,7 +252,7 @@ def _encode(future: Future[Any]) -> bytes:
         data = dump_answer(
             Raised(AnswerLostError("the result is too large to send between servers"))
         )
-    return _RESULT + data
+    return RESULT + data
 
 
 class RelayServer:

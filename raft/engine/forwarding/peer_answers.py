@@ -1,0 +1,224 @@
+"""Reads the answers for a node's clients from a peer, while its dataclass is in a snapshot.
+
+Commands are forwarded and committed as usual, so a peer's session table soon has their results. The
+busy node only reads, and whichever answer comes first counts. The peer passes a read barrier first,
+so its answers are linearizable.
+
+The messages and answers are those of `relay.py`, with the `sequence` 0, which earlier versions
+refuse. A relay's channel would not do, because only the leader serves it, and that may be busy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from raft.config import MAX_COMMAND_BYTES
+from raft.encoding.results import dump_answer
+from raft.engine.context import NodeContext
+from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.forwarding.read_index import FollowerReads
+from raft.engine.forwarding.relay import BATCH_BYTES, MAX_ITEMS, RESULT, deliver_answer
+from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
+from raft.engine.fsm.runner import FsmRunner
+from raft.engine.fsm.state_machine import Applier
+from raft.engine.state import NodeState
+from raft.errors import NotAppliedError, NoThreadError, RaftError, RPCTimeoutError
+from raft.futures import AnyFuture, Future, IndexFuture
+from raft.messages import RPC, RelayRequest, RelayResponse
+from raft.runtime import Deadline, ThreadGroup
+from raft.sessions import OPERATION_PREFIX, opens_session
+from raft.types import NO_INDEX, Server
+
+_TOLERATED_WAIT = 0.01  # seconds of a snapshot, or of catching up, for which no peer is asked
+_POLL_INTERVAL = 0.002  # seconds between two looks for waiting requests
+_RETRY_INTERVAL = 0.05  # seconds until an unanswered request, such as a long poll, is asked again
+
+_Waiter = ForwardedCall | Future[Any]
+
+
+class PeerAnswers:
+    """Asks on a thread that exists only while this node is busy, and answers busy peers."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        *,
+        state: NodeState,
+        threads: ThreadGroup,
+        fsm: FsmRunner,
+        leader_client: LeaderClient,
+        calls: ForwardedCalls,
+        reads: FollowerReads,
+        is_dataclass: bool,
+        describe_code: Callable[[], str],
+    ) -> None:
+        """Only servers for which `describe_code` returns the same text answer for each other."""
+        self._runtime, self._config = context.runtime, context.config
+        self._state, self._threads, self._fsm = state, threads, fsm
+        self._leader_client, self._calls, self._reads = leader_client, calls, reads
+        self._describe_code = describe_code
+        self._stopped = context.runtime.event()
+        # Another kind of machine may keep its state in files, which a client reads after a call.
+        self._is_enabled = is_dataclass and self._leader_client.supports_forwarding()
+        self.has_endpoint = False
+        self._queries: dict[Future[Any], bytes] = {}
+        self._serving: set[Future[RelayResponse]] = set()
+        self._snapshots = 0  # only the thread of the latest one keeps asking
+        self._failed_at: dict[str, float] = {}  # by peer
+
+    def add_query(self, question: bytes, future: Future[Any]) -> None:
+        """Let a peer answer a client's query, should this node become busy. Thread-safe."""
+        if self._is_enabled and isinstance(question, bytes) and len(question) <= BATCH_BYTES:
+            self._queries[future] = question
+            future.add_done_callback(lambda _: self._queries.pop(future))
+
+    def on_snapshot(self) -> None:
+        """Start asking, and send other busy nodes to their next peer. FSM thread only."""
+        self._snapshots += 1
+        for future in self._serving.copy():
+            future.fail(NotAppliedError("this server is busy too"))
+        if self._is_enabled and self.has_endpoint and self._peers():
+            with suppress(NoThreadError):  # the clients then wait for the snapshot
+                self._threads.spawn("ask", partial(self._run, self._snapshots))
+
+    def stop(self) -> None:
+        """Signal the asking thread to exit."""
+        self._stopped.set()
+
+    # ---- the busy node ----
+
+    def _run(self, number: int) -> None:
+        pause = _TOLERATED_WAIT
+        due_at: dict[_Waiter, float] = {}  # of the requests that a peer has left unanswered
+        while not self._stopped.wait(pause) and number == self._snapshots and self._is_busy():
+            is_served = any(self._ask(peer, due_at) for peer in self._peers())
+            pause = _POLL_INTERVAL if is_served else _RETRY_INTERVAL
+        if self._fsm.queries.floor > self._state.commit_index:
+            self._after_read_barrier(self._lower_floor)  # the leader then announces its commits
+
+    def _is_busy(self) -> bool:
+        fsm = self._fsm
+        return fsm.is_capturing or fsm.backlog() * fsm.seconds_per_entry > _TOLERATED_WAIT
+
+    def _lower_floor(self, barrier: AnyFuture[int]) -> None:
+        """Keep stale queries working without a leader. Own writes are within the commit index."""
+        if barrier.exception(0) is not None:
+            self._fsm.queries.limit_floor(lambda: self._state.commit_index)
+
+    def _peers(self) -> list[Server]:
+        """Return the other voters, with the leader first, unless it has failed to answer."""
+        state = self._state.published()
+        peers = [each for each in state.configuration.voters() if each.id != self._config.local_id]
+        peers.sort(key=lambda each: each.id != state.leader_id)
+        return sorted(peers, key=lambda each: self._failed_at.get(each.id, -math.inf))
+
+    def _ask(self, peer: Server, due_at: dict[_Waiter, float]) -> bool:
+        """Deliver a peer's answers to the requests that are due. Return False if it has failed."""
+        due = self._due_requests(due_at)
+        if not due:
+            return True
+        questions = tuple((key, question) for key, (question, _) in due.items())
+        code = self._describe_code().encode()
+        request = RelayRequest(self._leader_client.header, (), channel=code, queries=questions)
+        response = None
+        try:
+            response = self._leader_client.ask_peer(peer, request)
+        except RPCTimeoutError:  # a slow query must not occupy one peer after the other
+            due_at.update({each: math.inf for _, each in due.values() if isinstance(each, Future)})
+        except (RaftError, OSError):
+            pass  # it is down, or has an earlier version of the library
+        now = self._runtime.monotonic()
+        if not (isinstance(response, RelayResponse) and response.first_index):
+            self._failed_at[peer.id] = now
+            return False
+        self._fsm.queries.raise_floor(response.first_index)  # before a client can see that state
+        answers = dict(response.answers)
+        for key, (_, waiter) in due.items():
+            if answers.get(key):
+                deliver_answer(self._calls, waiter, answers[key])
+            else:
+                due_at[waiter] = math.inf if key in answers else now + _RETRY_INTERVAL
+        return True
+
+    def _due_requests(self, due_at: dict[_Waiter, float]) -> dict[bytes, tuple[bytes, _Waiter]]:
+        """Return each request's question and waiter, by its key. That of a command is its id."""
+        now = self._runtime.monotonic()
+        waiting: list[tuple[bytes, bytes, _Waiter]] = []
+        for call in self._calls.pending():
+            # A caller in this process may read the machine's fields next, so it waits for them.
+            is_for_client = call.future._is_remote() or opens_session(call.id)
+            is_committed = NO_INDEX < call.future.index() <= self._state.commit_index
+            has_session = call.id.startswith(OPERATION_PREFIX)
+            if is_for_client and is_committed and has_session and not call.is_relayed:
+                waiting.append((call.id, b"", call))
+        for number, (future, question) in enumerate(self._queries.copy().items()):
+            waiting.append((b"%d" % number, question, future))
+        due, size = dict[bytes, tuple[bytes, _Waiter]](), 0
+        for key, question, waiter in waiting:
+            if due_at.get(waiter, now) <= now and len(due) < MAX_ITEMS and size < BATCH_BYTES:
+                due[key] = question, waiter
+                size += len(key) + len(question)
+        return due
+
+    # ---- the peer ----
+
+    def serve(self, rpc: RPC, request: RelayRequest) -> None:
+        """Respond to a busy member once the FSM thread has the answers. Never blocks."""
+        future = Future[RelayResponse]()
+
+        def respond(_: object) -> None:
+            self._serving.discard(future)
+            error = future.exception(0)
+            refusal = RelayResponse(self._leader_client.header, self._state.term, reason=str(error))
+            rpc.respond(future.result(0) if error is None else refusal)
+
+        def read(barrier: AnyFuture[int]) -> None:
+            if (error := barrier.exception(0)) is not None:
+                future.fail(error)
+            else:
+                self._fsm.queries.submit(partial(self._read_answers, request), future)
+
+        self._serving.add(future)  # before the check, so that `on_snapshot` cannot miss it
+        future.add_done_callback(respond)
+        if not self._is_enabled or request.channel != self._describe_code().encode():
+            future.fail(NotAppliedError("this server runs other code"))
+        elif self._fsm.is_capturing or not self._fsm.restores.is_ready():
+            future.fail(NotAppliedError("this server is busy too"))
+        else:
+            self._after_read_barrier(read)
+
+    def _after_read_barrier(self, callback: Callable[[AnyFuture[int]], None]) -> None:
+        barrier = IndexFuture[int]()
+        barrier.add_done_callback(callback)
+        self._reads.add(barrier, Deadline(self._runtime, self._config.election_timeout / 2))
+
+    def _read_answers(self, request: RelayRequest, machine: Applier) -> RelayResponse:
+        """Omit what has no answer yet. An empty answer means that asking again is useless."""
+        answers, size = [], 0
+        for key, question in request.queries[:MAX_ITEMS]:
+            is_command = key.startswith(OPERATION_PREFIX)
+            data = machine.stored_answer(key) if is_command else _query_now(machine, question)
+            if data:
+                answers.append((key, RESULT + data if len(data) <= MAX_COMMAND_BYTES else b""))
+                size += len(key) + len(data)
+            if size >= BATCH_BYTES:
+                break
+        # Beyond the commit index, the state is a user's restore that may still be rolled back.
+        index = machine.position.index
+        index = index if index <= self._state.commit_index else NO_INDEX
+        return RelayResponse(
+            self._leader_client.header, self._state.term, index, answers=tuple(answers)
+        )
+
+
+def _query_now(machine: Applier, question: bytes) -> bytes:
+    """Return a query's encoded result, or b"" for a long poll that would have to wait."""
+    result = machine.query(question)
+    if not isinstance(result, Future):
+        return dump_answer(result)
+    result.respond(None)
+    return b""

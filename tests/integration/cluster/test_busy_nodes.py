@@ -1,0 +1,141 @@
+"""Test that a peer answers the clients of a node whose dataclass is in a snapshot."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+import pytest
+
+from raft import FSMError, NotLeaderError, RaftClient
+from raft.endpoint import Endpoint
+from raft.shared import Shared, SharedMachine
+from raft.state import StateMachine, command, query
+from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.test_failover import blocked
+
+pytestmark = pytest.mark.slow
+BRIEFLY = 0.2  # seconds that a request gets to show that it waits
+
+
+@dataclass
+class Counter(StateMachine):
+    total: int = 0
+
+    @command
+    def add(self) -> int:
+        self.total += 1
+        return self.total
+
+    @command
+    def fail(self, is_misleading: bool) -> None:
+        raise NotLeaderError("no") if is_misleading else ValueError("sold out")
+
+    @query
+    def read(self) -> int:
+        return self.total
+
+    @query
+    def text(self, size: int) -> str:
+        return "x" * size
+
+
+def patient(config):
+    """A write that an election drops is resent only after the snapshot."""
+    config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = 1.0
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(3, make_fsm=lambda: SharedMachine(Counter()), configure=patient) as cluster:
+        Shared(cluster.leader(ANSWER).node).dict("flags").set("ready", True)
+        yield cluster
+
+
+@pytest.fixture
+def busy(cluster, tmp_path, monkeypatch):
+    """Return a block in which a member is in a snapshot. It yields a new client of that member."""
+
+    @contextmanager
+    def in_snapshot(member):
+        opened.enter_context(Endpoint(member.node, tmp_path / member.id))
+        member.node.read_barrier().result(ANSWER)
+        with blocked(member.fsm, "snapshot", monkeypatch) as has_begun:
+            member.node.snapshot()
+            assert has_begun.wait(ANSWER)
+            yield opened.enter_context(RaftClient(tmp_path / member.id))
+            assert member.node._core.fsm.is_capturing
+
+    with ExitStack() as opened:
+        yield in_snapshot
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_a_new_client_writes_and_reads_during_a_snapshot(cluster, busy, role):
+    with busy(cluster.leader() if role == "leader" else cluster.followers()[0]) as client:
+        counter = Counter.connect(client)
+
+        assert counter.add() == counter.read() == 1
+        assert [Counter.connect(client, operation_id="a").add() for _ in range(2)] == [2, 2]
+        assert Counter.connect(client, is_consistent=False).read() == 2
+        assert len(counter.text(2_000_000)) == 2_000_000
+        with pytest.raises(ValueError, match="sold out"):
+            counter.fail(False)
+
+
+def test_shared_dicts_and_waits_for_a_lock_work_during_a_snapshot(cluster, busy):
+    def read_under_lock(shared):
+        with shared.lock("a"):
+            return shared.dict("flags").get("ready")
+
+    member = cluster.followers()[0]
+    with ThreadPoolExecutor() as pool, busy(member) as client:
+        with Shared(cluster.leader().node).lock("a"):
+            waiter = pool.submit(read_under_lock, Shared(client))
+            wait_for(lambda: member.node._core.peer_answers._queries, ANSWER)
+
+        assert waiter.result(ANSWER) is True
+
+
+def test_a_stale_query_sees_a_write_that_only_a_peer_has_applied(cluster, busy):
+    member = cluster.followers()[0]
+    with ThreadPoolExecutor() as pool:
+        with busy(member) as client:
+            Counter.connect(client).add()
+            # The peer's answer also covers an entry that this node never learns to be committed.
+            member.node._core.fsm.queries.raise_floor(member.node.last_index() + 1)
+            cluster.disconnect(member)
+            read = pool.submit(Counter.connect(client, is_consistent=False).read)
+            wait_for(lambda: member.node._core.fsm.queries._waiting, ANSWER)
+
+        assert read.result(ANSWER) == 1
+
+
+def test_a_busy_peer_is_skipped(cluster, busy):
+    with busy(cluster.leader()) as first, busy(cluster.followers()[0]) as second:
+        assert [Counter.connect(each).add() for each in (first, second)] == [1, 2]
+
+
+def test_a_peer_with_other_code_does_not_answer(cluster, busy):
+    member = cluster.followers()[0]
+    member.node._core.peer_answers._describe_code = lambda: "another release"
+
+    with busy(member) as client, pytest.raises(TimeoutError):
+        Counter.connect(client, timeout=BRIEFLY).read()
+
+
+def test_a_caller_that_can_read_the_fields_waits_for_them(cluster, busy):
+    member = cluster.followers()[0]
+
+    with busy(member), pytest.raises(TimeoutError):
+        Counter.connect(member.node, timeout=BRIEFLY).add()
+
+
+def test_an_error_that_would_deny_the_command_is_left_to_the_own_node(cluster, busy):
+    with ThreadPoolExecutor() as pool:
+        with busy(cluster.followers()[0]) as client:
+            call = pool.submit(Counter.connect(client).fail, True)
+            wait_for(cluster.leader().node._core.fsm.failed_commands, ANSWER)
+            Counter.connect(client).add()
+
+        assert type(call.exception(ANSWER)) is FSMError
