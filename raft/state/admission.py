@@ -1,14 +1,14 @@
 """Holds back the calls that the cluster's active release would refuse, or answer misleadingly.
 
 This runs in the caller, and decides only whether and when a request is sent. So it never changes
-how a node decides an entry. Once a caller has seen its own classes active, it can only fall behind.
-It then asks again only if a result contradicts its declarations.
+how a node decides an entry. Once a caller has seen its own classes active, it asks again only after
+a refusal, for a result that contradicts its declarations, and before an SQL transaction commits.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -24,7 +24,7 @@ from raft.errors import (
     ResultTimeoutError,
 )
 from raft.runtime import THREADS, Deadline
-from raft.state.methods import Operation
+from raft.state.methods import DEPLOYMENT_ADVICE, Operation
 from raft.state.other_release import GapError, OtherRelease
 from raft.state.reader import Surprise
 from raft.state.schema import Schema
@@ -113,6 +113,43 @@ class Admission:
             if left is not None and left < 2 * _POLL_INTERVAL:  # too late to learn the outcome
                 raise self._refusal(operation, reason) from reason
             THREADS.event().wait(_POLL_INTERVAL)
+
+    def check_again(
+        self, node: Any, request: bytes, timeout: float | None, *, may_shorten: bool = True
+    ) -> bytes:
+        """Fit a request's arguments to the release that is active now, which may be a newer one.
+
+        Raises like `admit`, but does not wait for a switch.
+        """
+        reply = _query_release(node, _deadline(node, timeout), is_consistent=True)
+        if reply is None or reply["description"] == self.description:
+            return request
+        operation = self._by_head[request.partition(b" ")[0]]
+        release = OtherRelease(self._schema, self.description, reply["description"])
+        try:
+            return release.fit_arguments(operation, request, may_shorten=may_shorten)
+        except GapError as gap:
+            raise self._refusal(operation, gap) from gap
+
+    def send(
+        self,
+        node: Any,
+        request: bytes,
+        timeout: float | None,
+        method: Callable[..., Any],
+        **options: Any,
+    ) -> Any:
+        """Pass an admitted request to `call` or `query`, and shorten it after a rollback."""
+        try:
+            return method(request, timeout=timeout, **options)
+        except TypeError as error:
+            shortened, has_not_run = request, str(error).endswith(DEPLOYMENT_ADVICE)
+            if has_not_run and hasattr(node, "stats") and not options.get("operation_id"):
+                with suppress(RaftError, TimeoutError):
+                    shortened = self.check_again(node, request, timeout)
+            if shortened == request:
+                raise
+        return method(shortened, timeout=timeout, **options)
 
     def read_result(
         self,

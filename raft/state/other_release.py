@@ -55,6 +55,7 @@ class OtherRelease:
         reverted = {new: old for old, new in self.renamed.items() if old in schema.classes}
         self.own_names = reverted | dict(schema.renamed)  # of their classes
         self._stored = self._classes_in([[own["root"]]], ignored="object")
+        self.refuses_discarded_fields = bool(theirs["migrations"])
         pending = [i for i in own["migrations"] if i not in theirs["migrations"]]
 
         self.shapes: dict[type, dict[str | None, Shape]] = {}  # theirs, under the caller's names
@@ -80,10 +81,15 @@ class OtherRelease:
     def fit(self, operation: Operation, request: bytes, *, may_shorten: bool) -> bytes:
         """Return a request without the defaults that this release lacks, or raise `GapError`."""
         own, theirs = operation.describe(), self._methods.get(operation.name)
+        if theirs and (gaps := list(self._find_gaps_in_result(own["result"], theirs["result"]))):
+            raise GapError(min(gaps))
+        return self.fit_arguments(operation, request, may_shorten=may_shorten)
+
+    def fit_arguments(self, operation: Operation, request: bytes, *, may_shorten: bool) -> bytes:
+        """Like `fit`, but ignore the result."""
+        own, theirs = operation.describe(), self._methods.get(operation.name)
         if theirs is None or theirs["role"] != own["role"]:
             raise GapError(f"the {operation.role} {operation.name}")
-        if gaps := list(self._find_gaps_in_result(own["result"], theirs["result"])):
-            raise GapError(min(gaps))
         head, _, body = request.partition(b" ")
         reader, writer = ResultReader(self.schema), _FittingWriter(self, may_shorten)
         try:
@@ -213,6 +219,8 @@ class _FittingWriter(ArgumentWriter):
                     raise GapError(f"{title}.{name}")
                 self.has_omitted = True
                 continue
+            elif self._release.refuses_discarded_fields:
+                raise GapError(f"{title}.{name}")
             trees[name] = self.tree(value)
             missing.discard(their_name)
         if missing:

@@ -139,7 +139,7 @@ def test_a_caller_that_is_visibly_behind_does_not_wait_for_a_removed_method(newe
 
     with pytest.raises(error, match="clear"):
         call(OLD + METHOD, host, "clear()", timeout=5)
-    assert host.questions == [DESCRIBE]
+    assert host.questions == [DESCRIBE] * (1 + len(host.log))  # a refusal costs one more
 
 
 def test_an_older_caller_still_sends_back_the_fields_that_it_lacks():

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft import NotLeaderError, OutcomeUnknownError
-from raft.state.admission import DESCRIBE
+from raft import NotAppliedError, NotLeaderError, OutcomeUnknownError
+from raft.state.admission import DESCRIBE, ENCODERS
 from tests.unit.state.graphs import restored
 from tests.unit.state.versions import Host, Node, load
 
@@ -149,3 +149,38 @@ def test_a_command_whose_result_cannot_be_checked_does_not_claim_to_be_unapplied
 
     with pytest.raises(OutcomeUnknownError, match="has run"):
         shop.clear()
+
+
+def test_after_a_rollback_a_refused_call_is_sent_again_without_its_defaults():
+    new = load(WITH_TAGS)
+    host = Host(new.Shop())
+    shop = new.Shop.connect(host)
+    shop.save(new.Order("tea"))
+    host.machine = load(OLD).Shop()
+
+    shop.save(new.Order("rye"))
+    with pytest.raises(TypeError, match=r"no Order\.tags"):
+        shop.save(new.Order("oat", ["new"]))
+
+    assert vars(host.machine.order) == {"item": "rye"}
+
+
+@pytest.mark.parametrize(
+    ("newer", "gap"),
+    [
+        (WITH_TAGS.replace("[str]", "[int]") + MIGRATION, "the type of Order.tags"),
+        (OLD + MIGRATION + '    renamed = {"Order.tags": None}', "Order.tags"),
+        (OLD, "Order.tags"),
+    ],
+    ids=["a new type", "a moved field", "a rollback"],
+)
+def test_the_check_before_a_commit_notices_a_later_switch(newer, gap):
+    old = load(WITH_TAGS)
+    host, order = Host(old.Shop()), old.Order("tea", ["a"])
+    old.Shop.connect(host).save(order)
+    request, admission = old.Shop.save.encode(order), ENCODERS[b"@save"]
+    assert admission.check_again(host, request, 1) == request
+    host.machine = load(newer).Shop()
+
+    with pytest.raises(NotAppliedError, match=f"lacks {gap}"):
+        admission.check_again(host, request, 1)
