@@ -162,10 +162,10 @@ class ReadTrials(FaultGroup):
         self._repair_all()
         return [fault.__name__ for fault in faults]
 
-    def _attempt(self, fault: Callable[[], bool]) -> bool:
+    def _attempt(self, fault: Callable[[], object]) -> bool:
         """Run a trial. If its setup is refused at once, as during a handover, let time pass."""
         began = self._scheduler.now
-        is_reached = fault()
+        is_reached = bool(fault())
         if not is_reached and self._scheduler.now == began:
             self._scheduler.sleep(_PROPAGATION_SECONDS)
         return is_reached
