@@ -173,6 +173,7 @@ from raft.types import (
 from raft.util.imports import wait_for_imports as _wait_for_imports
 from raft.util.system import register_at_fork as _register_at_fork
 from raft.util.version import __version__
+from raft.watching.watch import Watch
 
 if TYPE_CHECKING:
     from raft.bootstrap import (
@@ -371,6 +372,7 @@ __all__ = [
     "UnsupportedProtocolError",
     "VersionedFSM",
     "VoterReplacedObservation",
+    "Watch",
     "WithPartialReads",
     "WriteTimes",
     "WrongServerError",

@@ -235,6 +235,11 @@ METRICS: Mapping[str, Metric] = {
     ),
     "raft.fsm.failedCommands": _counter("commands for which FSM.apply raised an exception"),
     "raft.fsm.pending": _gauge("entries that are committed but not yet applied"),
+    "raft.watches.count": _gauge("distinct questions that are watched on this server"),
+    "raft.watches.delay": _gauge(
+        "how late watches are under steady writes, estimated from the times of their queries",
+        Unit.MILLISECONDS,
+    ),
     "raft.runs.count": _gauge(
         "runs of a durable function in each state", Unit.NUMBER, "function", "state"
     ),

@@ -117,8 +117,11 @@ class Route:
         )
 
     def __str__(self) -> str:
-        test_node = self._test_node() if self._follows_tests else None
-        return str(test_node or self._own_name())
+        return str(self.followed_test_node() or self._own_name())
+
+    def followed_test_node(self) -> Nodes | None:
+        """Return the running test's node if the client uses that, without starting it."""
+        return self._test_node() if self._follows_tests else None
 
     def _test_node(self) -> Nodes | None:
         """Return the running test's fresh node, or the given address if the test serves that."""

@@ -55,7 +55,7 @@ class Admission:
     """
 
     def __init__(self, schema: Schema, by_head: Mapping[bytes, Operation], description: str):
-        self._schema, self._by_head, self.description = schema, by_head, description
+        self.schema, self._by_head, self.description = schema, by_head, description
         self._answers: WeakKeyDictionary[object, _Answer] = WeakKeyDictionary()
         self._inexact: set[Surprise] = set()  # caused by annotations that both sides share
 
@@ -101,7 +101,7 @@ class Admission:
             except GapError as error:
                 gap = error
                 if release and release.seems_newer:
-                    raise self._refusal(operation, gap) from gap
+                    raise self.refusal(operation, gap) from gap
                 reason: Exception = gap
             except InvalidConfigError:  # sending raises that too, unless a test has mocked it
                 return fit(None)
@@ -111,7 +111,7 @@ class Admission:
                 reason = gap or error
             left = deadline.remaining()
             if left is not None and left < 2 * _POLL_INTERVAL:  # too late to learn the outcome
-                raise self._refusal(operation, reason) from reason
+                raise self.refusal(operation, reason) from reason
             THREADS.event().wait(_POLL_INTERVAL)
 
     def check_again(
@@ -125,11 +125,11 @@ class Admission:
         if reply is None or reply["description"] == self.description:
             return request
         operation = self._by_head[request.partition(b" ")[0]]
-        release = OtherRelease(self._schema, self.description, reply["description"])
+        release = OtherRelease(self.schema, self.description, reply["description"])
         try:
             return release.fit_arguments(operation, request, may_shorten=may_shorten)
         except GapError as gap:
-            raise self._refusal(operation, gap) from gap
+            raise self.refusal(operation, gap) from gap
 
     def send(
         self,
@@ -166,12 +166,20 @@ class Admission:
             return result
         answer = self._answers.get(node, _UNCONFIRMED)
         release = answer.release if THREADS.monotonic() < answer.expires_at else None
-        title = f"{self._schema.root.__name__}.{operation.name} has run, but"
+        title = f"{self.schema.root.__name__}.{operation.name} has run, but"
         if release is None:
             try:
                 release = self._active_release(node, _deadline(node, timeout), is_consistent)
             except (RaftError, TimeoutError) as error:
                 raise ResultTimeoutError(f"{title} checking its result failed: {error}") from error
+        self.check_surprises(operation, release, surprises)
+        return result
+
+    def check_surprises(
+        self, operation: Operation, release: OtherRelease | None, surprises: set[Surprise]
+    ) -> None:
+        """Raise `TypeError` if a result of this release would be misread."""
+        title = f"{self.schema.root.__name__}.{operation.name} has run, but"
         for each in surprises:
             if release is None or release.declares_alike(each):
                 # Equal classes omit no field, so that result is from before a switch.
@@ -185,7 +193,6 @@ class Admission:
                     f"{title} this process would misread its result, because the cluster's active"
                     f" release has changed {name}. Restart this process with that release's code"
                 )
-        return result
 
     def _active_release(
         self, node: Any, deadline: Deadline, is_consistent: bool
@@ -193,7 +200,7 @@ class Admission:
         """Return the release that answers a node's queries, or None if the node cannot say."""
         has_releases = _release_state(node, deadline) is not None
         reply = _query_release(node, deadline, is_consistent) if has_releases else None
-        return OtherRelease(self._schema, self.description, reply["description"]) if reply else None
+        return OtherRelease(self.schema, self.description, reply["description"]) if reply else None
 
     def _ask(
         self, node: Any, operation: Operation, deadline: Deadline, is_consistent: bool
@@ -206,7 +213,7 @@ class Admission:
             return None
         release = None
         if reply["description"] != self.description:
-            other = OtherRelease(self._schema, self.description, reply["description"])
+            other = OtherRelease(self.schema, self.description, reply["description"])
             release = other if other.may_be_older else None
 
         # New code answers queries as soon as it has the sealed state, but its switch may still
@@ -219,8 +226,9 @@ class Admission:
             raise TimeoutError("the cluster is switching releases. See `raft doctor`")
         return release
 
-    def _refusal(self, operation: Operation, reason: Exception) -> EnqueueTimeoutError:
-        title = f"{self._schema.root.__name__}.{operation.name} was not sent"
+    def refusal(self, operation: Operation, reason: Exception) -> EnqueueTimeoutError:
+        """Return the error for a call that was held back."""
+        title = f"{self.schema.root.__name__}.{operation.name} was not sent"
         if not isinstance(reason, GapError):
             return EnqueueTimeoutError(f"{title}: {reason}")
         return EnqueueTimeoutError(

@@ -40,10 +40,12 @@ from raft.state.other_release import describe_release
 from raft.state.reader import MALFORMED, StateReader
 from raft.state.schema import DefinitionError, Schema, default_of, describe_undeclared
 from raft.state.search import check_storable
+from raft.state.watched import QueryAdapter
 from raft.state.writer import DigestWriter, StateWriter, to_line, write_state
 from raft.types import Log
 from raft.util.findings import Finding, Kind
 from raft.util.machine_status import Code, MachineStatus, WithStatus
+from raft.watching.watch import Watch
 
 if TYPE_CHECKING:
     from raft.client import RaftClient
@@ -270,6 +272,19 @@ class Method(Generic[_P, _R]):
     def decode(self, result: object) -> _R:
         """Turn the result of those bytes into the value that the method has returned."""
         return cast(_R, _define(self._owner).operations[self._name].read_result(result))
+
+    def watch(self, node: Raft | RaftClient, /, *args: _P.args, **kwargs: _P.kwargs) -> Watch[_R]:
+        """Follow a query's result, as in `Shop.orders.watch(node, "tea")`. Never blocks."""
+        if self._role != _QUERY:
+            raise TypeError(f"{self._name} is a @command. Only a @query can be watched")
+        if not hasattr(node, "query"):
+            raise TypeError(f"watch takes a node or client first, not {type(node).__name__}")
+        definition = _define(self._owner)
+        operation = definition.operations[self._name]
+        question = operation.encode(args, kwargs)
+        watch = node.watch(question)
+        watch._use(QueryAdapter(definition.admission, operation, question))
+        return watch
 
     def __call__(self, machine: StateMachine, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         if caller := _running_role():

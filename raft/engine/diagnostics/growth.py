@@ -28,6 +28,7 @@ def forecasts(core: Core) -> Iterator[Finding]:
     """Yield this server's forecasts. Thread-safe and lock-free."""
     if edit := core.fsm.checks.replay.edits.describe(is_harmful=False):
         yield replace(edit, kind=Kind.FORECAST, summary=f"{FORECAST} {edit.summary}")
+    yield from core.fsm.watches.findings()
     timings, timeout = core.fsm.timings, core.config.heartbeat_timeout
     is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
     is_in_memory = core.fsm.persistent is None

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any
 
 from raft.config import MAX_COMMAND_BYTES
-from raft.encoding.results import dump_answer
 from raft.engine.context import NodeContext
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
@@ -72,7 +71,7 @@ class PeerAnswers:
 
     def add_query(self, question: bytes, future: Future[Any]) -> None:
         """Let a peer answer a client's query, should this node become busy. Thread-safe."""
-        if self._is_enabled and isinstance(question, bytes) and len(question) <= BATCH_BYTES:
+        if self._is_enabled and type(question) is bytes and len(question) <= BATCH_BYTES:
             self._queries[future] = question
             future.add_done_callback(lambda _: self._queries.pop(future))
 
@@ -201,7 +200,9 @@ class PeerAnswers:
         answers, size = [], 0
         for key, question in request.queries[:MAX_ITEMS]:
             is_command = key.startswith(OPERATION_PREFIX)
-            data = machine.stored_answer(key) if is_command else _query_now(machine, question)
+            data = (
+                machine.stored_answer(key) if is_command else self._fsm.queries.answer_now(question)
+            )
             if data:
                 answers.append((key, RESULT + data if len(data) <= MAX_COMMAND_BYTES else b""))
                 size += len(key) + len(data)
@@ -213,12 +214,3 @@ class PeerAnswers:
         return RelayResponse(
             self._leader_client.header, self._state.term, index, answers=tuple(answers)
         )
-
-
-def _query_now(machine: Applier, question: bytes) -> bytes:
-    """Return a query's encoded result, or b"" for a long poll that would have to wait."""
-    result = machine.query(question)
-    if not isinstance(result, Future):
-        return dump_answer(result)
-    result.respond(None)
-    return b""

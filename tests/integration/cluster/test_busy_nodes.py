@@ -139,3 +139,13 @@ def test_an_error_that_would_deny_the_command_is_left_to_the_own_node(cluster, b
             Counter.connect(client).add()
 
         assert type(call.exception(ANSWER)) is FSMError
+
+
+def test_a_watch_follows_writes_during_a_snapshot(cluster, busy):
+    with busy(cluster.followers()[0]) as client:
+        watch = Counter.read.watch(client)
+        assert watch.get() == 0
+
+        Counter.connect(cluster.leader().node).add()
+
+        wait_for(lambda: watch.get() == 1, ANSWER)

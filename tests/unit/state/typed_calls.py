@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import assert_type
 
-from raft import FSM, Raft, RaftClient
+from raft import FSM, Raft, RaftClient, Watch
 from raft.state import StateMachine, command, query
 
 
@@ -29,6 +29,10 @@ class Shop(StateMachine):
     def sold(self) -> int:
         return len(self.orders)
 
+    @query
+    def of(self, item: str) -> list[Order]:
+        return [order for order in self.orders if order.item == item]
+
 
 def right_calls(client: RaftClient, node: Raft) -> FSM:
     assert_type(Shop.connect(client).buy("tea", count=2), Order)
@@ -49,3 +53,17 @@ def wrong_calls(client: RaftClient) -> str:
     Shop(items=[])  # type: ignore[call-arg]
     Shop().total = 1  # type: ignore[attr-defined]
     return shop.sold()  # type: ignore[return-value]
+
+
+async def watches(client: RaftClient) -> None:
+    watch = assert_type(Shop.of.watch(client, "tea"), Watch[list[Order]])
+    assert_type(watch.get(), list[Order])
+    assert_type(watch.wait_for(lambda orders: orders[0].item, timeout=1), list[Order])
+    assert_type(await watch.wait_for_async(bool), list[Order])
+    for orders in watch:
+        assert_type(orders, list[Order])
+    async for orders in watch:
+        assert_type(orders, list[Order])
+    Shop.of.watch(client, 3)  # type: ignore[arg-type]
+    Shop.of.watch(client)  # type: ignore[call-arg]
+    watch.wait_for(str.isdigit)  # type: ignore[arg-type]

@@ -1,0 +1,221 @@
+"""Answers the polls of `watching/poller.py`, by running their questions again after commands.
+
+In one *round*, each distinct question runs at most once, and then the polls are answered. A round
+pauses for commands, and whenever it has used up its share of the FSM thread. Slow questions have
+budgets of their own, so that they do not delay the others. Nothing here is stored.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from hashlib import blake2b
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from raft.compat.texts import FORECAST
+from raft.encoding.results import Raised, dump_answer
+from raft.encoding.values import load_value
+from raft.engine.fsm.state_machine import Applier
+from raft.errors import NotAppliedError, ProtocolError
+from raft.futures import Future
+from raft.runtime import Runtime
+from raft.util.findings import Finding, Kind
+from raft.watching.poller import APPLIED_INDEX, CONFIRM_TIMEOUT, POLL_PREFIX
+
+MAX_QUESTIONS = 10_000
+_SHARE = 0.1  # of the FSM thread's time, for each budget
+# All these are seconds.
+_BURST = 0.5  # the unused share of this much time may be spent at once
+_SLICE = 0.002  # of a round, after which commands go first
+_SLOW_QUERY = 0.02
+_MAX_UNEXPECTED_COST = 0.3  # more may have been a pause of the process, which a budget multiplies
+_POLL_COST = 0.0005  # of the other threads, for one poll's messages and read barrier
+_MAX_RESULT_AGE = 3.0  # a question then runs at the next poll, because it may read the time
+_RETENTION = 1.0  # of a result that no poll lists
+
+
+class _Budget:
+    def __init__(self, runtime: Runtime) -> None:
+        self._now = runtime.monotonic
+        self.available_at = -math.inf
+
+    def charge(self, seconds: float) -> None:
+        self.available_at = max(self.available_at, self._now() - _BURST) + seconds / _SHARE
+
+
+@dataclass(eq=False, slots=True)
+class _Question:
+    request: bytes
+    budget: _Budget | None  # pays for a slow run. None for a quick question
+    listed_at: float
+    index: int = -1  # this and the rest describe the last run
+    digest: bytes = b""
+    data: bytes = b""
+    ran_at: float = -math.inf
+    seconds: float = 0.0
+
+
+class _Poll(NamedTuple):
+    digests: dict[_Question, bytes]  # of the results that the caller has
+    refused: list[bytes]
+    must_answer: bool
+    since: int  # the applied index after its read barrier. An older result is not linearizable
+    future: Future[Any]
+
+
+class Watches:
+    """The polls that wait on this server. FSM thread only, unless a method says otherwise."""
+
+    def __init__(self, runtime: Runtime, machine: Applier) -> None:
+        self._now, self._machine = runtime.monotonic, machine
+        self._quick, self._slow, self._first = (_Budget(runtime) for _ in range(3))
+        self._questions: dict[bytes, _Question] = {}
+        self._polls: list[_Poll] = []
+        self._round: Iterator[float] | None = None
+        self._round_index = -1  # the applied index when the latest round began
+        self._due_at = math.inf  # of the next round, if nothing is applied before
+        advice = f"this node watches {MAX_QUESTIONS:,} distinct questions already. Combine some"
+        self._refusal = b"refused", dump_answer(Raised(NotAppliedError(advice)))
+
+    def add(self, request: bytes) -> Future[Any] | Raised:
+        """Accept a poll, as `FSM.query` accepts a query whose result it defers."""
+        began = self._now()
+        try:
+            must_answer, digests, *_ = load_value(request.removeprefix(POLL_PREFIX))
+            known = [(b"" + question, digest) for question, digest in digests.items()]
+        except (ProtocolError, ValueError, TypeError, AttributeError) as error:
+            return Raised(ProtocolError(f"the poll of a watch is malformed: {error}"))
+        poll = _Poll({}, [], must_answer, self._machine.position.index, Future())
+        for key, digest in known:
+            if key not in self._questions and len(self._questions) < MAX_QUESTIONS:
+                self._questions[key] = _Question(key, self._first, began)
+            if key in self._questions:
+                poll.digests[self._questions[key]] = digest
+            elif digest != self._refusal[0]:
+                poll.refused.append(key)
+        self._polls.append(poll)
+        self._due_at = began
+        self._quick.charge(min(self._now() - began, _SLOW_QUERY) + _POLL_COST)
+        return poll.future
+
+    def reset(self) -> None:
+        """Make the callers poll again, because a restore may go back before their read barriers."""
+        polls, self._polls, self._questions, self._round = self._polls, [], {}, None
+        for poll in polls:
+            poll.future.fail(NotAppliedError("the node is restoring a snapshot"))
+
+    def delay(self) -> float | None:
+        """Return the seconds until `run_slice` is due, or None if nothing is watched."""
+        if not (self._polls or self._questions):
+            return None
+        has_news = self._polls and self._round_index != self._machine.position.index
+        due_at = -math.inf if self._round or has_news else self._due_at
+        return max(0.0, max(due_at, self._quick.available_at) - self._now())
+
+    def run_slice(self) -> None:
+        """Begin or continue a round."""
+        began, paid = self._now(), 0.0
+        self._round = self._round or self._run_round()
+        for seconds in self._round:
+            paid += seconds
+            if self._now() >= began + _SLICE:
+                break
+        else:
+            self._round = None
+        self._quick.charge(min(self._now() - began - paid, _MAX_UNEXPECTED_COST))
+
+    def hurry(self, poll: Future[Any]) -> None:
+        """Try to answer a poll now, within the budget, and without delaying commands for long."""
+        end = self._now() + _SLOW_QUERY
+        while not poll.done() and self.delay() == 0.0 and self._now() < end:
+            self.run_slice()
+
+    def _run_round(self) -> Iterator[float]:
+        """Yield after each step, with its seconds if another budget has paid for them."""
+        now = self._now()
+        index = self._round_index = self._machine.position.index
+        listed = self._forget_unlisted(now)
+        polls, self._due_at = self._polls.copy(), now + 2 * _RETENTION
+        due = [each for each in listed if each.index < index or each.ran_at < now - _MAX_RESULT_AGE]
+        for question in sorted(due, key=attrgetter("ran_at")):
+            if question.budget and question.budget.available_at > self._now():
+                self._due_at = min(self._due_at, question.budget.available_at)
+            else:
+                yield self._run(question)
+        for poll in polls:
+            self._answer(poll)
+            yield 0.0
+        now = self._now()  # a long round must not outlast the retention
+        for question in listed:
+            question.listed_at = now
+
+    def _forget_unlisted(self, now: float) -> list[_Question]:
+        """Drop the polls that have ended, and old results. Return the other polls' questions."""
+        self._polls = [poll for poll in self._polls if not poll.future.done()]
+        listed: dict[_Question, bytes] = {}
+        for poll in self._polls:
+            listed |= poll.digests
+        self._questions = {
+            key: each
+            for key, each in self._questions.items()
+            if each in listed or each.listed_at > now - _RETENTION
+        }
+        return list(listed)
+
+    def _run(self, question: _Question) -> float:
+        question.ran_at, question.index = self._now(), self._machine.position.index
+        is_index = question.request == APPLIED_INDEX
+        result = question.index if is_index else self._machine.query(question.request)
+        if isinstance(result, Future):
+            result.respond(None)
+            result = Raised(TypeError("a query that returns a future cannot be watched"))
+        question.data = dump_answer(result)
+        question.digest = blake2b(question.data, digest_size=16).digest()
+        # A quick question gets a second chance, because other threads may have slowed it down.
+        is_expected = question.budget is not None or question.seconds > _SLOW_QUERY
+        seconds = question.seconds = self._now() - question.ran_at
+        if seconds <= _SLOW_QUERY or not is_expected:
+            question.budget = None
+            return 0.0
+        budget, question.budget = question.budget or self._slow, self._slow
+        budget.charge(seconds if budget is self._slow else min(seconds, _MAX_UNEXPECTED_COST))
+        return seconds
+
+    def _answer(self, poll: _Poll) -> None:
+        changed, skipped = dict.fromkeys(poll.refused, self._refusal), []
+        for question, digest in poll.digests.items():
+            if question.index < poll.since:
+                skipped.append(question.request)
+            elif question.digest != digest:
+                changed[question.request] = question.digest, question.data
+        if changed or poll.must_answer:
+            poll.future.respond([POLL_PREFIX, changed, skipped])
+
+    # ---- any thread ----
+
+    def count(self) -> int:
+        """Return the number of distinct questions."""
+        return len(self._questions)
+
+    def cycle_seconds(self) -> float:
+        """Return the time that one budget needs to pay for one run of every question."""
+        return sum(each.seconds for each in self._questions.copy().values()) / _SHARE
+
+    def findings(self) -> Iterator[Finding]:
+        """Warn if the queries are so slow that their watches may time out."""
+        questions, cycle = self._questions.copy().values(), self.cycle_seconds()
+        if questions and cycle > CONFIRM_TIMEOUT / 2:
+            slowest = max(questions, key=attrgetter("seconds"))
+            # Only a dataclass's question has a name. The rest may be private data.
+            head = slowest.request[:80].partition(b" ")[0].decode(errors="replace")
+            name = f", `{head[1:]}`," if head[:1] == "@" and head[1:].isidentifier() else ""
+            yield Finding(
+                Kind.FORECAST,
+                f"{FORECAST} Watches on this server can be {cycle:.0f} s late, and may time out."
+                f" It watches {len(questions):,} queries, and the slowest{name} takes"
+                f" {slowest.seconds:.3f} s.",
+                steps=["Watch fewer or cheaper queries, such as a counter that commands maintain."],
+                cause="slow watches",
+            )
