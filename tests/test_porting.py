@@ -11,7 +11,9 @@ import pytest
 
 from tests.go_names import ROOT, exported_names, snake_case
 
-TEXT = "".join((ROOT / "docs" / page).read_text() for page in ("porting.md", "go-names.md"))
+TEXT = "".join(
+    (ROOT / page).read_text() for page in ("docs/porting.md", "docs/go-names.md", "INTERNALS.md")
+)
 ENUMS = ("raft.LogType", "raft.ChangeKind", "raft.RaftState", "raft.ServerSuffrage")
 MODULES = (
     "raft",

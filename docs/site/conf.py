@@ -22,7 +22,7 @@ NAVIGATION = {
     "API": "site/api-node site/api-interfaces site/api-client site/api-errors site/api-shared"
     " site/api-functions site/api-monitoring",
     "Contributors": CONTENTS["Contributors"],
-    "Project": "/CHANGELOG /CONTRIBUTING /SECURITY",
+    "Project": "/CHANGELOG /CONTRIBUTING /INTERNALS /SECURITY",
 }
 # Pages that others link to, and that need no place in the navigation.
 LINKED = [

@@ -1,4 +1,4 @@
-# Three nodes and the web page on one machine, to try failures. docs/install.md is the guide.
+# Three nodes and the web page on one machine, to try failures. See docs/containers.md.
 # Commit this file to the root of your repository. Create the secrets once, outside the checkout:
 #
 #   install -d -m 700 ~/.config/shop

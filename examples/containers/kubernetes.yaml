@@ -1,4 +1,4 @@
-# Three nodes with a volume each, and a service for your application. docs/install.md is the guide.
+# Three nodes with a volume each, and a service for your application. See docs/containers.md.
 #
 #   kubectl create secret generic raft --from-literal=secret=$(openssl rand -hex 32)
 #   kubectl apply -f kubernetes.yaml

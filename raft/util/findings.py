@@ -15,7 +15,7 @@ from raft.types import ServerID, sendable_text
 
 
 class Kind(StrEnum):
-    """The category of a finding. Scripts rely on these values, which docs/messages.md lists."""
+    """The category of a finding. Scripts rely on these values, which docs/operating.md lists."""
 
     NO_LEADER = auto()
     NO_MAJORITY = auto()

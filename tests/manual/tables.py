@@ -58,7 +58,7 @@ ARGUMENTS = {
 }
 
 VARIABLES = {
-    "RAFT_APP": "[your state machine](install.md#what-raft_app-can-name). An argument of"
+    "RAFT_APP": "[your state machine](#what-raft_app-can-name). An argument of"
     " `raft serve` or `raft recover` overrides it",
     "HOST": "this server's name",
     "MEMBERS": "the names and addresses of all servers, including this one",
@@ -79,8 +79,8 @@ VARIABLES = {
     " `raftsqlite:sql_machine`",
     "RAFT_SOCKET": "the node's socket file; `data/raft.sock` by default. Clients also accept"
     " `tcp://` addresses, separated by commas",
-    "RAFT_HEALTH": "the address for the [probes](install.md#probes)",
-    "RAFT_CLIENTS": "the address for [remote clients](install.md#tcp-clients). It"
+    "RAFT_HEALTH": "the address for the [probes](containers.md#probes)",
+    "RAFT_CLIENTS": "the address for [remote clients](networks.md#tcp-clients). It"
     " requires `SECRET_FILE` or `RAFT_TLS`",
     "RAFT_AUTHORIZE": "with `RAFT_TLS`, the ids of the clients that a node accepts, or of the nodes"
     " that a client accepts",

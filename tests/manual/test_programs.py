@@ -23,30 +23,33 @@ WHOLE_PAGES = {
 
 PROGRAMS = {
     "e2e/examples/test_readme.py": {
-        "README.md": ["# counter.py", "# web.py", "# shop.py", "# cluster.py"],
-        "state-machines.md": ["import sys"],
+        "README.md": ["# counter.py", "# web.py", "# cluster.py"],
+        "state-machines.md": ["# counter.py"],
     },
     "integration/cluster/test_dataclass.py": {
-        "dataclasses.md": ["# store.py", "# buy.py", "# bank.py", "# flags.py", "# converted.py"],
+        "dataclasses.md": ["# store.py", "# buy.py", "# flags.py"],
+        "dataclass-reference.md": ["# bank.py", "# converted.py"],
     },
-    "integration/contrib/test_on_commit.py": {"dataclasses.md": ["# sales/models.py"]},
+    "integration/contrib/test_on_commit.py": {"dataclass-reference.md": ["# sales/models.py"]},
     "e2e/examples/test_other_programs.py": {
         "interop.md": ["HashicorpTransport"],
         "metrics.md": ["PrometheusSink"],
         "operating.md": ["make_page"],
         "porting.md": ["has_existing_state", "wait_until_leading"],
         "security.md": ["TLSTransport"],
-        "releases.md": ["use_version"],
-        "state-machines.md": ["operation_id", "def digest", "def persist"],
+        "release-reference.md": ["use_version"],
+        "state-machines.md": ["order-17", "def digest", "def persist"],
         "stores.md": ["SegmentLog(", "LogStoreContract"],
         "testing.md": ["Cluster(3)"],
     },
     "e2e/processes/test_service_guide.py": {
-        "servers.md": ["# shop.py", "# web.py", "# views.py", "# tasks.py", "# node.py"],
+        "servers.md": ["# shop.py", "# web.py", "# views.py"],
+        "state-machines.md": ["# tasks.py"],
+        "porting.md": ["# node.py"],
     },
-    "e2e/processes/test_web_guides.py": {"servers.md": ["# visits.py"], "asyncio.md": ["# api.py"]},
+    "e2e/processes/test_web_guides.py": {"asyncio.md": ["# api.py"]},
     "e2e/processes/web_hosts.py": {
-        "servers.md": [
+        "embedded.md": [
             "# embedded.py",
             "# app.py",
             "# wsgi.py",
@@ -104,10 +107,10 @@ def test_each_listed_test_reads_its_page():
         assert f'{page}"' in source or f'"{page.removesuffix(".md")}"' in source, (page, test)
 
 
-def test_the_web_guide_uses_the_dataclass_of_the_readme():
-    (shop,) = (block for block in blocks(PAGES["servers.md"]) if "# shop.py" in block)
+def test_the_installed_manual_has_the_counter_of_the_readme():
+    counter = blocks(PAGES["README.md"])[0]
 
-    assert shop[shop.index("@dataclass") :] in PAGES["README.md"]
+    assert counter.removeprefix("# counter.py") in PAGES["state-machines.md"]
 
 
 def test_each_block_compiles():

@@ -32,7 +32,9 @@ SHORT = {
 }
 """The cases of `make released`, unless RAFT_TEST_FULL is set."""
 
-_PAGE = (ROOT / "docs/upgrading.md").read_text().partition("\n## Rolling back")[2]
+_PAGE = (ROOT / "docs/old-releases.md").read_text()
+_LAST_WITHOUT_RELEASES = re.findall(r"^## Going back to (\S+) or earlier$", _PAGE, re.MULTILINE)[0]
+"""The manual turns releases off only for this version and earlier ones."""
 
 
 def _run(host: Host, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -111,7 +113,7 @@ def with_export(hosts: list[Host], released: Path) -> None:
 
 
 def rebuild(host: Host, other: Host) -> None:
-    """Follow "Rebuilding a server" of docs/backup.md."""
+    """Follow "Rebuilding a server" of docs/messages.md."""
     members = dict(each.split("=") for each in host.environment["MEMBERS"].split(","))
     _succeed(other, "remove", host.name)
     _stop(host)
@@ -145,7 +147,7 @@ def roll_back(name: str, released: Path, kind: str) -> int:
             if name == "0.3.0" and kind.startswith("sqlite"):
                 with_export(hosts, released)
             else:
-                in_place(ledger, hosts, released, has_releases=name != "0.3.0")
+                in_place(ledger, hosts, released, has_releases=name > _LAST_WITHOUT_RELEASES)
             ledger.write(*hosts, rule="a")
             ledger.check(*hosts)
             leader = hosts[0].wait_for(lambda: leader_of(hosts), "a leader")

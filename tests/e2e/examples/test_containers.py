@@ -156,7 +156,7 @@ def test_the_secrets_lie_outside_the_checkout():
 
 def test_the_module_of_the_workers_unit_can_lie_beside_that_of_the_state_machine():
     """`shop.app` cannot be imported where `shop.py` is."""
-    manual = Section("install.md", "Run the node as a service")
+    manual = Section("functions.md", "Run a worker as a service")
     manual.says("need a worker")
     file, unit = manual.code("tasks"), manual.code("[Unit]")
 
@@ -165,7 +165,7 @@ def test_the_module_of_the_workers_unit_can_lie_beside_that_of_the_state_machine
 
 def test_systemd_signals_only_the_main_process_of_a_worker():
     """The default, control-group, would end the child processes of the running steps."""
-    units = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/install.md").read_text(), re.DOTALL)
+    units = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/functions.md").read_text(), re.DOTALL)
     (unit,) = (each for each in units if "/raft work " in each)
 
     assert "\nKillMode=mixed\n" in unit

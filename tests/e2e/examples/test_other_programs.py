@@ -48,7 +48,7 @@ def test_the_test_with_a_cluster_passes():
 
 
 def test_the_state_machine_with_a_version_applies_its_new_command():
-    with Cluster(1, make_fsm=run("releases.md", "use_version")["Shop"]) as cluster:
+    with Cluster(1, make_fsm=run("release-reference.md", "use_version")["Sales"]) as cluster:
         node = cluster.leader().node
 
         assert [node.call(each) for each in (b"buy", b"buy", b"refund")] == [1, 2, 1]
@@ -79,7 +79,7 @@ def test_a_call_with_an_operation_id_counts_once():
     with Cluster(1, make_fsm=lambda: ExactlyOnce(Counter())) as cluster:
         node = cluster.leader().node
         for _ in range(2):
-            run("state-machines.md", "operation_id", node=node)
+            run("state-machines.md", "order-17", node=node)
 
         assert node.call(b"1") == 4
 
@@ -87,7 +87,9 @@ def test_a_call_with_an_operation_id_counts_once():
 @pytest.mark.parametrize("wrap", [ExactlyOnce, lambda machine: machine])
 @pytest.mark.parametrize("count", [0, 2500])
 def test_a_snapshot_in_pieces_is_restored(tmp_path, wrap, count):
-    class Shop(run("state-machines.md", "def persist", json=json, itertools=itertools)["Shop"]):
+    class Shop(
+        run("state-machines.md", "def persist", json=json, itertools=itertools)["Inventory"]
+    ):
         def apply(self, log):
             pass
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -37,82 +36,14 @@ def run(*arguments: str, folder: Path) -> str:
     return done.stdout
 
 
-@pytest.fixture
-def programs(tmp_path: Path) -> None:
-    """Save the programs as docs/state-machines.md says, with ports that nobody uses."""
-    text = (ROOT / "docs/state-machines.md").read_text()
-    for number in "123":
-        text = text.replace(f"127.0.0.1:700{number}", free_address())
-    (three,) = [each for each in python_blocks(text) if "open_node(" in each]
-    (tmp_path / "counter.py").write_text(python_blocks(README)[0])
-    (tmp_path / "three.py").write_text(three)
-
-
-@pytest.mark.timeout(60)
-@pytest.mark.usefixtures("programs")
-def test_three_servers_add_up_together(tmp_path: Path) -> None:
-    servers = {
-        name: subprocess.Popen(
-            [sys.executable, "three.py", name],
-            cwd=tmp_path,
-            env={"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            text=True,
-            bufsize=1,
-        )
-        for name in ("n1", "n2", "n3")
-    }
-
-    def add(name: str, number: int | str) -> str:
-        stdin, stdout = servers[name].stdin, servers[name].stdout
-        assert stdin is not None
-        assert stdout is not None
-        stdin.write(f"{number}\n")
-        return stdout.readline()
-
-    try:
-        for server in servers.values():
-            assert server.stdout is not None
-            assert server.stdout.readline() == "Type numbers.\n"
-        assert [add("n1", 1), add("n2", 2), add("n3", 4)] == [f"total: {n}\n" for n in (1, 3, 7)]
-        servers["n1"].send_signal(signal.SIGINT)
-        servers["n1"].wait(20)
-        assert add("n2", 8) == "total: 15\n"
-        assert add("n3", "") == "invalid literal for int() with base 10: b''\n"
-        servers["n2"].send_signal(signal.SIGINT)
-        servers["n2"].wait(20)
-        refused = add("n3", 16)
-        assert "total" not in refused
-        assert servers["n3"].stdout is not None
-        assert (
-            servers["n3"].stdout.readline()
-            == "No leader is known here, so no command works on this host.\n"
-        )
-    finally:
-        for server in servers.values():
-            server.kill()
-            server.communicate()
-
-
 @pytest.mark.quick
 @pytest.mark.timeout(60)  # two starts with an election each
-def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
-    program = python_blocks(README)[0]
+def test_the_counter_of_the_guide_replays_its_log(tmp_path: Path) -> None:
+    program = python_blocks((ROOT / "docs/state-machines.md").read_text())[0]
     (tmp_path / "counter.py").write_text(program.replace("127.0.0.1:7001", free_address()))
 
     assert run("counter.py", folder=tmp_path) == "3\n"
     assert run("counter.py", folder=tmp_path) == "6\n"
-
-
-@pytest.mark.timeout(60)
-def test_the_dataclass_keeps_its_orders(tmp_path: Path) -> None:
-    program = python_blocks(README)[2]
-    (tmp_path / "shop.py").write_text(program.replace("127.0.0.1:7001", free_address()))
-
-    assert run("shop.py", folder=tmp_path) == "1\n2\n"
-    assert run("shop.py", folder=tmp_path) == "3\n4\n"
 
 
 @pytest.mark.timeout(60)
@@ -129,18 +60,18 @@ def test_the_program_with_the_go_api_forms_a_cluster_of_two_voters(tmp_path: Pat
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="the README needs curl")
-@pytest.mark.timeout(90)
-def test_the_flask_view_answers_the_printed_commands() -> None:
-    paragraph = README.partition("\nRun `pip install flask`")[2].partition("\n\n")[0]
-    serve, flask, curl = re.findall(r"`(.+?)`", paragraph)
+@pytest.mark.timeout(150)
+def test_three_nodes_count_the_requests_of_the_flask_view_across_a_restart() -> None:
+    _install, script = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
     address = free_address()
-    curl = curl.replace("127.0.0.1:5000", address)
-    script = f"{serve}\n{flask} >&2 &\n{curl} --retry 40 --retry-delay 1 --retry-connrefused"
+    script = script.replace("127.0.0.1:5000", address)
+    for number in "123":
+        script = script.replace(f"127.0.0.1:700{number}", free_address())
     with tempfile.TemporaryDirectory() as folder:  # its path is short enough for a socket file
         for name, program in zip(("counter.py", "web.py"), python_blocks(README)[:2], strict=True):
             Path(folder, name).write_text(program)
         done = subprocess.run(
-            ["bash", "-c", f"trap 'kill $(jobs -p); wait' EXIT\n{script} --max-time 20"],
+            ["bash", "-c", script * 2],
             cwd=folder,
             env={
                 "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -152,14 +83,7 @@ def test_the_flask_view_answers_the_printed_commands() -> None:
             text=True,
         )
 
-    assert done.stdout == "1", done.stderr
-
-
-def test_the_line_for_requirements_names_the_wheel_of_this_release() -> None:
-    changelog = (ROOT / "CHANGELOG.md").read_text()
-    version = re.findall(r"^## (\d\S+) ", changelog, re.MULTILINE)[0]
-
-    assert f"\n./vendor/raft_threads-{version}-py3-none-any.whl\n" in README
+    assert done.stdout == "1\n2\n", done.stderr
 
 
 @pytest.mark.timeout(60)  # two starts with an election each

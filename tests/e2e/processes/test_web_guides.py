@@ -1,4 +1,4 @@
-"""Run the `raft.shared` applications in docs/servers.md and docs/asyncio.md as printed."""
+"""Run the `raft.shared` application in docs/asyncio.md as printed."""
 
 from __future__ import annotations
 
@@ -25,30 +25,24 @@ def post(address: str, path: str) -> str:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize(
-    ("page", "where", "more"),
-    [
-        ("servers", "--bind {0}:{1}", {}),
-        ("asyncio", "--host {0} --port {1}", {"/users/Ada": '"Welcome, Ada"'}),
-    ],
-)
 @pytest.mark.usefixtures("unit_release")
-def test_the_application_counts_its_visits(tmp_path, page, where, more):
-    text = (ROOT / f"docs/{page}.md").read_text()
+def test_the_application_counts_its_visits(tmp_path):
+    text = (ROOT / "docs" / "asyncio.md").read_text()
     programs = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL)
     name, program = next(each for each in programs if '"/visit"' in each[1])
     (tmp_path / name).write_text(program)
     (command,) = re.findall(r"`raft serve &` and `(.*?)`", text)
     host, address = Host(tmp_path), free_address()
+    ip, port = address.split(":")
     with subprocess.Popen(
-        [sys.executable, "-m", *command.split(), *where.format(*address.split(":")).split()],
+        [sys.executable, "-m", *command.split(), "--host", ip, "--port", port],
         cwd=tmp_path,
-        env=host.environment | {"HOME": str(tmp_path)},  # gunicorn keeps a socket there
+        env=host.environment,
     ) as server:
         try:
             assert wait_for(lambda: post(address, "/visit"), PATIENCE) == "1"
             assert post(address, "/visit") == "2"
-            assert {path: post(address, path) for path in more} == more
+            assert post(address, "/users/Ada") == '"Welcome, Ada"'
         finally:
             server.terminate()
             server.wait(PATIENCE)

@@ -1,4 +1,4 @@
-"""Run the embedded node of docs/servers.md, as printed, under development and real web servers."""
+"""Run the embedded node of docs/embedded.md, as printed, under development and real web servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts that run the embedded node of docs/servers.md, as printed, in a web server."""
+"""Hosts that run the embedded node of docs/embedded.md, as printed, in a web server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raft import RaftClient
 from raft.testing.cluster import SCALE, wait_for
 
 ROOT = Path(__file__).parents[3]
-GUIDE = (ROOT / "docs" / "servers.md").read_text()
+GUIDE = "".join((ROOT / "docs" / page).read_text() for page in ("servers.md", "embedded.md"))
 PATIENCE = 30.0  # seconds
 BIN = Path(sys.executable).parent
 

@@ -3,7 +3,7 @@
 python -m tests.faults.rollout.run
 python -m tests.faults.rollout.run --order n3 n1 n2
 
-The hosts have default settings, and the startup code and health check of docs/servers.md. As behind
+The hosts have default settings, and the startup code and health check of the manual. As behind
 a load balancer, a host is drained before it stops, and gets requests again once it is healthy. No
 request is retried. Every answer is compared with a ledger of the acknowledged writes.
 

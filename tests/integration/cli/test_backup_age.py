@@ -23,7 +23,7 @@ from raft.metrics import InmemSink
 from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import PATIENCE
 
-GUIDE = Path(__file__).parents[3] / "docs" / "backup.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "install.md"
 HOUR = 3600
 
 

@@ -158,7 +158,7 @@ def halt():
 
 
 def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch, unit_release):
-    page = (DOCS / "state-machines.md").read_text()
+    page = (DOCS / "messages.md").read_text()
     steps = re.search("# When a node has halted(.*?)Deploy the fix", page, re.S)[1]
     setting = halt()
     assert f"`{setting}`" in steps

@@ -2,6 +2,7 @@
 
 import ast
 import re
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -30,7 +31,7 @@ def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_guides_fir
     assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
     assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
     assert re.findall(r"^  (\S+) ", listed, re.MULTILINE) == [*order, "references"]
-    assert listed.splitlines()[2:4] == ["Guides:", "  tutorial          Tutorial"]
+    assert listed.splitlines()[2:4] == ["Start here:", "  tutorial          Tutorial"]
 
 
 @pytest.mark.parametrize(
@@ -41,11 +42,13 @@ def test_a_user_of_the_go_library_finds_a_section_by_a_name(word):
 
 
 def test_a_page_is_shown_by_its_name():
-    assert show(["stores"], {}) == (ROOT / "docs/stores.md").read_text()
+    assert show(["networks"], {}) == (ROOT / "docs/networks.md").read_text()
 
 
 def test_a_section_is_found_by_words_of_its_heading():
-    assert show(["majority", "is", "lost"], {}).startswith("[backup] ## When a majority is lost\n")
+    assert show(["majority", "is", "lost"], {}).startswith(
+        "[messages] ## When a majority is lost\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -64,7 +67,7 @@ def test_whole_words_of_headings_come_first():
 
 
 def test_a_comment_in_a_program_does_not_end_a_section():
-    assert "uWSGI" in show(["inside the web server"], {})
+    assert "def start():" in show(["inside the web server"], {})
 
 
 def test_each_command_has_its_arguments_an_example_and_its_section():
@@ -113,23 +116,39 @@ def test_help_topics_named_in_messages_exist():
         assert show(topic.split(), {}).startswith(TOPICS[topic]), topic
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+def test_help_topics_named_in_released_messages_exist():
+    named = set()
+    for path in ROOT.glob("tests/released/*/sources.tar.xz"):
+        with tarfile.open(path) as archive:
+            for member in archive:
+                if member.name.endswith(".py"):
+                    named |= topics_in(archive.extractfile(member).read().decode())
+
+    assert {"stores", "fixing a broken release"} <= named
+    for topic in named - find_pages().keys():
+        assert show(topic.split(), {}).startswith(TOPICS[topic]), topic
+
+
 TOPICS = {
-    "embedded": "[servers] ## An embedded node inside the web server",
-    "containers": "[install] ## Containers and Kubernetes\n",
+    "embedded": "# An embedded node inside the web server",
+    "containers": "# Containers and Kubernetes\n",
     "transports": "[security] # Security and certificates\n",
-    "old-releases": "[upgrading] ## Upgrading from 0.0.x\n",
+    "old-releases": "# Older versions\n",
+    "faq": "[limits] ## When should I use something else?\n",
     "rolled-back servers": "[limits] ## Servers started from an old copy\n",
     "change the secret": "[security] ### Change the secret\n",
     "change": "[security] ### Change the secret\n",
-    "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
-    "recovering in containers": "[backup] ### Recovering in containers\n",
-    "fixing a broken release": "[releases] ## Fixing a broken release\n",
-    "getting forgotten data back": "[releases] ## Getting forgotten data back\n",
+    "recovering across a deployment": "[messages] ### Recovering across a deployment\n",
+    "recovering in containers": "[containers] ## Recovering in containers\n",
+    "fixing a broken release": "[messages] ## Fixing a broken release\n",
+    "getting forgotten data back": "[messages] ## Getting forgotten data back\n",
     "restoring a backup": "[backup] ## Restoring a backup\n",
-    "when a command raises": "[dataclasses] ### When a command raises\n",
-    "undoing a recovery": "[backup] ### Undoing a recovery\n",
-    "reverting a mistake": "[backup] ## Reverting a mistake\n",
-    "undoing": "[backup] ### Undoing a recovery\n",
+    "when a command raises": "[dataclass-reference] ## When a command raises\n",
+    "undoing a recovery": "[messages] ### Undoing a recovery\n",
+    "reverting a mistake": "[messages] ## Reverting a mistake\n",
+    "undoing": "[messages] ### Undoing a recovery\n",
     "references": "# References\n",
 }
 
@@ -141,7 +160,7 @@ def test_a_topic_of_a_message_or_an_earlier_release_leads_to_its_text(topic, beg
 
 def test_the_pages_of_earlier_releases_are_still_pages():
     released = (
-        "tutorial porting state-machines sqlite sqlite-reference servers testing interop faq shared"
+        "tutorial porting state-machines sqlite sqlite-reference servers testing interop shared"
         " functions replay-rules django-tasks asyncio testing-shared install operating backup"
         " upgrading security metrics performance architecture stores verification references"
     )
@@ -152,10 +171,11 @@ def test_the_pages_of_earlier_releases_are_still_pages():
 @pytest.mark.parametrize(
     ("topic", "present", "absent"),
     [
-        ("containers", "### Connect your application", "## Sizing"),
+        ("containers", "## Connect your application", "## Sizing"),
         ("transports", "### The life of a certificate", "# Monitoring"),
+        ("upgrading", "### Changing the wrapper", "## Changes since 0.1.0"),
         ("web", "[operating] ## The web page", "## Changing settings"),
-        ("compare", "[faq] ## When should I use something else?", "## Can I use just one host?"),
+        ("compare", "[limits] ## When should I use something else?", "## Systems"),
     ],
 )
 def test_a_merged_page_is_shown_with_its_subsections(topic, present, absent, capsys):
@@ -174,7 +194,7 @@ def test_the_markers_of_generated_tables_are_not_shown():
 def test_the_reader_of_an_error_finds_how_to_rebuild_a_server(topic, capsys):
     assert main(["help", topic]) == 0
 
-    assert "#rebuilding-a-server)" in capsys.readouterr().out.partition("\n## ")[0]
+    assert "## Rebuilding a server\n" in capsys.readouterr().out
 
 
 def test_the_docs_of_another_package_are_not_the_manual(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""Follow the recovery procedures of docs/backup.md, with the settings of the manual's unit."""
+"""Follow the recovery procedures of the manual, with the settings of its unit."""
 
 import os
 import re
@@ -21,7 +21,7 @@ from tests.integration.cli.hosts import PATIENCE, Ledger, has_stored
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
-GUIDE = (Path(__file__).parents[3] / "docs" / "backup.md").read_text()
+GUIDE = (Path(__file__).parents[3] / "docs" / "containers.md").read_text()
 
 
 class Journal(Ledger):

@@ -21,8 +21,10 @@ from tests.unit.state.graphs import entry, restored
 from tests.unit.state.versions import load
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/dataclasses.md").read_text()
-STORE, BUY, BANK, FLAGS, _, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+PAGE = "".join(
+    (ROOT / "docs" / page).read_text() for page in ("dataclasses.md", "dataclass-reference.md")
+)
+STORE, BUY, FLAGS, BANK, _, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 @dataclass
@@ -139,7 +141,7 @@ def run_python(folder, *arguments):
 @pytest.mark.slow
 def test_the_programs_of_the_guide_buy_tea():
     exec(STORE, store := {"__name__": __name__})
-    cluster = Cluster(1, make_fsm=lambda: ExactlyOnce(store["Shop"]()))
+    cluster = Cluster(1, make_fsm=lambda: ExactlyOnce(store["Store"]()))
     with cluster, tempfile.TemporaryDirectory() as folder:
         Path(folder, "store.py").write_text(STORE)
         with Endpoint(cluster.leader().node, f"{folder}/s"):
@@ -158,7 +160,7 @@ def test_the_converted_counter_takes_old_snapshots_and_commands():
 def test_raft_serve_prints_a_mistake_in_the_class_without_a_traceback():
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "store.py").write_text(STORE.replace("item: str\n", "item: set\n"))
-        done = run_python(folder, "-m", "raft", "serve", "store:Shop")
+        done = run_python(folder, "-m", "raft", "serve", "store:Store")
 
     assert done.returncode == 1
     (line,) = done.stderr.splitlines()

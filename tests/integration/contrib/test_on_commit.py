@@ -17,7 +17,9 @@ from tests.unit.state.versions import load
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/dataclasses.md").read_text()
+PAGE = "".join(
+    (ROOT / "docs" / page).read_text() for page in ("dataclasses.md", "dataclass-reference.md")
+)
 BLOCKS = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SETUP = """
 from unittest import TestCase, mock
@@ -36,7 +38,7 @@ from sales.models import *
 with connection.schema_editor() as editor:
     editor.create_model(Purchase)
 raises = TestCase().assertRaises
-shop = Shop.connect(client(), timeout=60)
+shop = Store.connect(client(), timeout=60)
 assert shop.sold() == 0
 """
 
@@ -46,7 +48,7 @@ def run(program):
         config.release = "a"
 
     store = BLOCKS["store.py"]
-    cluster = Cluster(1, make_fsm=lambda: ExactlyOnce(load(store).Shop()), configure=configure)
+    cluster = Cluster(1, make_fsm=lambda: ExactlyOnce(load(store).Store()), configure=configure)
     with cluster, tempfile.TemporaryDirectory() as folder:
         node, socket = cluster.leader().node, f"{folder}/s"
         cluster.wait_for(lambda: node.stats()["release_state"] == "active")
@@ -69,7 +71,7 @@ def test_a_command_that_the_release_lacks_rolls_the_transaction_back():
 @transaction.atomic
 def view(count):
     Purchase.objects.create(item="tea")
-    call_on_commit(Shop.buy.encode("tea", count))
+    call_on_commit(Store.buy.encode("tea", count))
 
 raises(raft.NotAppliedError, view, 2)
 view(1)

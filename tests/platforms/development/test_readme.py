@@ -33,10 +33,11 @@ for path in sorted([*root.glob("raft/**/*.py"), *root.glob("raftsqlite/**/*.py")
 
 @pytest.fixture
 def readme(project: Project) -> Project:
-    """Return a project with the README's programs, on ports that are free."""
+    """Return a project with the README's programs and a runnable counter, on free ports."""
     project.copy_programs("README.md")
+    project.copy_programs("docs/state-machines.md")
     first, second = free_addresses(2)
-    for name in "counter.py", "shop.py", "cluster.py":
+    for name in "counter.py", "cluster.py":
         text = (project.folder / name).read_text("utf-8")
         project.write(name, text.replace("127.0.0.1:7001", first).replace("127.0.0.1:7002", second))
     return project
@@ -51,7 +52,13 @@ def test_the_counter_prints_3_and_then_6(readme: Project) -> None:
 
 
 def test_the_dataclass_keeps_its_orders(readme: Project) -> None:
-    assert [readme.python("shop.py") for _ in range(2)] == ["1\n2", "3\n4"]
+    readme.copy_programs("docs/dataclasses.md")
+    node = readme.serve("store:Store")
+    assert readme.python("buy.py") == "tea 1\ntea 3"
+    node.stop()
+    node = readme.serve("store:Store")
+    assert readme.python("buy.py") == "tea 4\ntea 5"  # the operation id is remembered too
+    node.stop()
 
 
 def test_the_cluster_of_two_prints_3(readme: Project) -> None:
@@ -71,5 +78,5 @@ def test_the_flask_view_reaches_the_node(readme: Project) -> None:
 
 def test_the_manual_is_shown(project: Project) -> None:
     assert "raft serve" in project.raft("help", "tutorial")
-    assert "backup" in project.raft("help", "majority")
+    assert "raft recover" in project.raft("help", "majority")
     assert "serve" in project.raft("--help")

@@ -39,7 +39,7 @@ class ComposeCluster(Cluster):
         return self.machine.run(f"docker exec raft-{node}-1 sh -ec {shlex.quote(commands)}")
 
     def start_writer(self) -> None:
-        variables = Section("install.md", "Connect your application").code("RAFT_SOCKET=")
+        variables = Section("containers.md", "Connect your application").code("RAFT_SOCKET=")
         self.machine.run(
             f"""{save("/run/writer.env", variables)}
             chmod a+w {LEDGER_PORT}

@@ -132,7 +132,7 @@ class SystemdCluster(Cluster):
         self.price = 2
         self.edit_price(self.price)
         self.release = self.commit()
-        application = Section("install.md", "Run the node as a service").code("RAFT_APP=")
+        application = Section("functions.md", "Run a worker as a service").code("RAFT_APP=")
         manual = Section("install.md", "Deploy new code")
         path, script = manual.code("/usr/local/bin/"), manual.code("#!/bin/sh")
         deploy = manual.code("deploy-node")
@@ -149,7 +149,7 @@ class SystemdCluster(Cluster):
         self._as_user(host, "cd /srv/shop; " + Section("install.md", "Deploy new code").code("git"))
 
     def add_workers(self) -> str:
-        manual = Section("install.md", "Run the node as a service")
+        manual = Section("functions.md", "Run a worker as a service")
         manual.says("need a worker")
         path, enable = manual.code("/etc/systemd/"), manual.code("sudo systemctl enable")
         unit = manual.code("[Unit]")

@@ -52,7 +52,7 @@ def follower():
 
 
 def test_the_manual_lists_every_kind():
-    page = (Path(__file__).parents[3] / "docs/messages.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/operating.md").read_text()
     table = page.partition("## Kinds of findings")[2].partition("\n## ")[0]
     first_cells = " ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE))
 

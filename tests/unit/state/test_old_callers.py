@@ -13,7 +13,7 @@ from raft.state.admission import DESCRIBE, ENCODERS
 from tests.unit.state.graphs import restored
 from tests.unit.state.versions import Host, Node, load
 
-GUIDE = (Path(__file__).parents[3] / "docs/dataclasses.md").read_text()
+GUIDE = (Path(__file__).parents[3] / "docs/dataclass-reference.md").read_text()
 OLD = """
 @dataclass
 class Order:
