@@ -155,7 +155,10 @@ class ManualHost(Host):
         if (request := self.path("/run/systemctl")).exists():
             action, _, unit = request.read_text().strip().rpartition(" ")
             assert unit == Path(self._unit).stem
-            {"enable --now": self.boot, "start": self.boot, "stop": self.stop_service}[action]()
+            is_running = self.process is not None and self.process.poll() is None
+            if not (action == "start" and is_running):
+                actions = {"enable --now": self.boot, "start": self.boot, "stop": self.stop_service}
+                actions[action]()
             request.unlink()
 
     def stop_service(self) -> None:

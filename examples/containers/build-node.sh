@@ -1,0 +1,19 @@
+#!/bin/sh
+# Build the nodes' image from the last commit that changed a path in `node-files`, and print its tag.
+# Run this in the root of your repository. See docs/containers.md.
+set -euf
+commit=$(git rev-parse --verify "${1:-HEAD}^{commit}")
+files=$(git show "$commit:node-files" 2>/dev/null || true)
+if [ -n "$files" ]; then
+    # In a shallow clone, the oldest commit seems to have changed every file.
+    [ "$(git rev-parse --is-shallow-repository)" = false ] || { echo "run git fetch --unshallow" >&2; exit 1; }
+    for file in $files; do git cat-file -e "$commit:$file"; done  # refuse a mistyped path
+    commit=$(git rev-list -1 "$commit" -- node-files Containerfile $files)
+fi
+commit=$(git rev-parse --short=12 "$commit")
+# A second build could install other packages under the same name, and would restart the nodes.
+if ! docker image inspect "shop:$commit" >/dev/null 2>&1; then
+    git archive "$commit" | docker build --file Containerfile --build-arg "RAFT_RELEASE=$commit" --tag "shop:$commit" - >&2
+fi
+docker tag "shop:$commit" shop:latest
+echo "shop:$commit"
