@@ -35,27 +35,16 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 .PHONY: $(SUITES) suite-of-django-6
 .PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
-##@ Development
+##@ Everyday work
 
-help:  ## list the targets
-	@awk -F ':.*## ' '/^##@ / { printf "%s%s:\n", gap, substr($$0, 5); gap = "\n" } \
-	    /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-
-venv: $(VENV)/.installed-dev  ## make .venv with everything, as `test` and `lint` do by themselves
-
-demo: $(VENV)/.installed-demo  ## tour of a three-process cluster that loses its leader
+demo: $(VENV)/.installed-demo  ## start three servers, kill the leader and add a fourth
 	KEEP=$(KEEP) $(RUN) -m examples.kv.tour $(ARGS)
 
-test: $(VENV)/.installed-dev  ## run the quick tests, JOBS at a time
+test: $(VENV)/.installed-dev  ## run the quick tests; ARGS=PATH selects some
 	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal --quick $(TEST_FLAGS) $(ARGS)
 
 test-slow: $(VENV)/.installed-dev  ## run the slow tests, which `test` leaves out
 	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal -m slow $(ARGS)
-
-coverage: $(VENV)/.installed-dev  ## run the tests and report what none of them runs, with bounds
-	$(RUN) -m coverage run -m pytest $(ARGS)
-	$(RUN) -m coverage report
-	$(RUN) -m tests.coverage_bounds
 
 lint: $(VENV)/.installed-dev  ## check format, lint and types
 	$(RUN) -m ruff format --check .
@@ -67,29 +56,42 @@ format: $(VENV)/.installed-dev  ## format the sources and sort their imports
 	$(RUN) -m ruff check --select I --fix .
 	$(RUN) -m ruff format .
 
+##@ Documentation and housekeeping
+
 tables: $(VENV)/.installed-dev  ## regenerate the manual's tables of commands, variables, settings and metrics
 	$(RUN) -m tests.manual.tables
 
 docs: $(VENV)/.installed-dev  ## build the manual as a site, in build/site; a warning is an error
 	$(RUN) -m sphinx --conf-dir docs/site --doctree-dir build/doctrees --fresh-env --fail-on-warning --quiet . build/site
 
-clean:  ## remove all that these targets have made, .venv included
+coverage: $(VENV)/.installed-dev  ## measure test coverage, and fail if it is too low
+	$(RUN) -m coverage run -m pytest $(ARGS)
+	$(RUN) -m coverage report
+	$(RUN) -m tests.coverage_bounds
+
+help:  ## list the targets
+	@awk -F ':.*## ' '/^##@ / { printf "%s%s:\n", gap, substr($$0, 5); gap = "\n" } \
+	    /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+venv: $(VENV)/.installed-dev  ## create .venv; the other targets do that when they need it
+
+clean:  ## delete .venv, caches and build output
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .ruff_cache .mypy_cache .coverage htmlcov
 	find raft raftsqlite tests benchmarks examples -name __pycache__ -prune -exec rm -rf {} + \
 	    2>/dev/null || true
 
 ##@ Fault injection
 
-simulate: $(VENV)/.installed-dev  ## run SEEDS seeds of simulated clusters, and print their figures
+simulate: $(VENV)/.installed-dev  ## test simulated clusters under random faults (SEEDS=300)
 	$(RUN) -m raft.testing.simulation --count $(SEEDS) --jobs 2 --strict $(ARGS)
 
-combine: $(VENV)/.installed-dev  ## the same with several topics in each seed, and deployments amid faults
+combine: $(VENV)/.installed-dev  ## simulate several kinds of faults together, also during deployments
 	$(RUN) -m tests.faults.simulation.combined.run --count $(SEEDS) --jobs 2 $(ARGS)
 
-bugs: $(VENV)/.installed-dev  ## put known bugs in, one by one: does its test catch each?
+bugs: $(VENV)/.installed-dev  ## inject known bugs, and check that the tests catch each
 	$(RUN) -m tests.faults.simulation.bugs.run $(ARGS)
 
-mutants: $(VENV)/.installed-dev  ## break the deciding rules one by one: do the tests notice?
+mutants: $(VENV)/.installed-dev  ## run mutation tests on the consensus code
 	$(RUN) -m tests.faults.mutants.run $(ARGS)
 
 oracle: $(VENV)/.installed-dev  ## compare random durable functions, replayed at every step, with plain Python
@@ -98,28 +100,28 @@ oracle: $(VENV)/.installed-dev  ## compare random durable functions, replayed at
 sqlite-oracle: $(VENV)/.installed-dev  ## compare SQLiteFSM with plain SQLite, on a current version (needs micromamba)
 	PYTHON=$(RUN) .ci/sqlite-oracle --numprocesses $(JOBS) --dist worksteal $(ARGS)
 
-torture: $(VENV)/.installed-dev  ## real processes under faults for MINUTES; what clients saw is checked
+torture: $(VENV)/.installed-dev  ## check that real processes stay linearizable under faults (MINUTES=4)
 	$(RUN) -m tests.faults.torture.run --minutes $(MINUTES) $(ARGS)
 
-crash-images: $(VENV)/.installed-dev  ## lose power at every point of what the stores write (needs strace)
+crash-images: $(VENV)/.installed-dev  ## check that the stores survive simulated power cuts (needs strace)
 	$(RUN) -m tests.faults.crash.run --images $(IMAGES) $(ARGS)
 
-fuzz: $(VENV)/.installed-dev  ## hostile input for every listener, INPUTS of it for each protocol
+fuzz: $(VENV)/.installed-dev  ## send malformed messages to a node (INPUTS=100000)
 	$(RUN) -m tests.faults.fuzz.run --inputs $(INPUTS) $(ARGS)
 
 stalls: $(VENV)/.installed-dev  ## inject interpreter stalls for MINUTES, and check that they cause no election
 	$(RUN) -m tests.faults.races.stalls --minutes $(MINUTES)
 
-races: $(VENV)/.installed-dev  ## COUNT times starts, transfers and shutdowns against every call
+races: $(VENV)/.installed-dev  ## race API calls against starts, transfers and shutdowns (COUNT=1000)
 	$(RUN) -m tests.faults.races.races --count $(COUNT) $(ARGS)
 
-interrupts: $(VENV)/.installed-dev  ## have signal handlers raise and call at each point of every call
+interrupts: $(VENV)/.installed-dev  ## interrupt API calls with signal handlers
 	$(RUN) -m tests.faults.races.interruptions $(ARGS)
 
-wan: $(VENV)/.installed-dev  ## slow and long networks, made up on this machine (needs root)
+wan: $(VENV)/.installed-dev  ## test on emulated slow and distant networks (needs root)
 	timeout 3600 $(RUN) -m tests.faults.wan.run $(ARGS)
 
-outages: $(VENV)/.installed-dev  ## vanishing hosts and DNS outages: how long do clients pause? (needs root)
+outages: $(VENV)/.installed-dev  ## measure client pauses during host and DNS outages (needs root)
 	timeout 3600 $(RUN) -m tests.faults.outages.run $(ARGS)
 
 ##@ Compatibility and releases
@@ -130,7 +132,7 @@ test-newest:  ## run the quick and medium tests on the newest Python and package
 test-free-threaded:  ## run the mixed load and the tests of threads on Python without the GIL
 	.ci/free-threaded $(ARGS)
 
-interop: $(VENV)/.installed-dev  ## clusters of Go and Python servers, with hashicorp/raft (needs Go)
+interop: $(VENV)/.installed-dev  ## test mixed clusters with hashicorp/raft (needs Go)
 	$(RUN) -m tests.e2e.interop.run $(ARGS)
 
 guest: $(VENV)/.installed-dev  ## run the manual's units and the compose file in a virtual machine (needs root)
@@ -146,11 +148,11 @@ macos: $(VENV)/.installed-dev  ## run the quick and medium tests, and what a dev
 installed: $(VENV)/.created  ## install as the example image does, and test the oldest dependencies
 	PYTHON=$(abspath $(RUN)) .ci/installed $(if $(RAFT_TEST_FULL),,--quick) $(ARGS)
 
-released: $(VENV)/.installed-dev  ## hold data, programs and API to what earlier commits promised
+released: $(VENV)/.installed-dev  ## check compatibility with the data and programs of earlier versions
 	$(RUN) -m tests.released.check $(ARGS)
 
 # The tests of `limits` need five commands within 0.2 s of real time, so they run last and alone.
-suites: $(filter-out suite-of-limits,$(SUITES)) suite-of-django-6  ## run the tests that Django and others have for every cache
+suites: $(filter-out suite-of-limits,$(SUITES)) suite-of-django-6  ## run the cache test suites of Django, cachelib and limits
 	$(RUN) -m tests.integration.contrib.suites limits
 
 $(SUITES): suite-of-%: $(VENV)/.installed-dev
@@ -160,7 +162,7 @@ $(SUITES): suite-of-%: $(VENV)/.installed-dev
 suite-of-django-6: $(VENV)/.installed-dev
 	$(RUN) -m tests.integration.contrib.newer_django $(VENV)/newer
 
-release: $(VENV)/.created  ## build and check what goes to a package index, in dist; it publishes nothing
+release: $(VENV)/.created  ## build and check the wheel and the sdist, without publishing them
 	PYTHON=$(abspath $(RUN)) .ci/release
 
 ##@ Benchmarks
@@ -189,7 +191,7 @@ bench-deployments: $(VENV)/.installed-demo  ## count failed requests and measure
 bench-stores: $(VENV)/.installed-demo  ## measure single operations of the stores
 	$(RUN) -m benchmarks.bench_stores $(ARGS)
 
-bench-parts: $(VENV)/.installed-dev  ## measure the steps that every command takes
+bench-parts: $(VENV)/.installed-dev  ## run microbenchmarks of the write path
 	$(RUN) -m pytest benchmarks/test_parts.py $(ARGS)
 
 # Each stamp stands for one finished installation. It is made anew only when the lists of what to
