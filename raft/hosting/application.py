@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Mapping
 from functools import cache
 from pathlib import Path
@@ -105,6 +106,10 @@ def start_node(
             " state machine instead, as in shop:Shop"
         )
     on_loaded(found)
+    if name and (isinstance(found, Raft) or find_cluster_variable()):
+        # An editable install can make a service import another checkout than its own.
+        module = sys.modules.get(name.partition(":")[0])
+        _log.info("loaded the application name=%s file=%s", name, getattr(module, "__file__", None))
     if isinstance(found, Raft):
         for variable in find_ignored_variables(found, os.environ):
             _log.warning("%s has no effect, because %s builds a node of its own", variable, name)

@@ -536,6 +536,8 @@ def test_a_wrong_restore_is_taken_back(
 
     (kept,) = tmp_path.glob("before-*.raft")
     assert f"the previous state is in {kept}" in said
+    assert "index has jumped by at least 16.7 million" in said
+    assert cluster.leader().node.last_index() > 16_700_000
     operator.run("restore", str(kept))
     assert cluster.assert_same_state() == before
 

@@ -29,6 +29,11 @@ def member(project, monkeypatch):
         monkeypatch.setenv(name, value)
 
 
+def test_a_member_logs_the_file_of_its_application(member, caplog):
+    with caplog.at_level("INFO", "raft.serve"), start_node(SEAT):
+        assert f"loaded the application name={SEAT} file={__file__}" in caplog.messages
+
+
 @pytest.mark.parametrize("is_member", [True, False])
 @pytest.mark.parametrize("name", ["shop:Shop", ""])
 @pytest.mark.usefixtures("unit_release")
