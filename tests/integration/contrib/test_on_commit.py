@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ ROOT = Path(__file__).parents[3]
 PAGE = "".join(
     (ROOT / "docs" / page).read_text() for page in ("dataclasses.md", "dataclass-reference.md")
 )
-BLOCKS = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
+BLOCKS = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
 SETUP = """
 from unittest import TestCase, mock
 import django, raft
@@ -47,7 +48,7 @@ def run(program):
     def configure(config):
         config.release = "a"
 
-    store = BLOCKS["store.py"]
+    store = BLOCKS["store.py"] + textwrap.indent(BLOCKS["add to Store"], "    ")
     cluster = Cluster(1, make_fsm=lambda: ExactlyOnce(load(store).Store()), configure=configure)
     with cluster, tempfile.TemporaryDirectory() as folder:
         node, socket = cluster.leader().node, f"{folder}/s"
