@@ -11,8 +11,8 @@ from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
 from raft.state import StateMachine, command, query
 from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.clients import blocked
 from tests.integration.cluster.helpers import ANSWER
-from tests.integration.cluster.test_failover import blocked
 
 pytestmark = pytest.mark.slow
 BRIEFLY = 0.2  # seconds that a request gets to show that it waits

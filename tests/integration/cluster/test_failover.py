@@ -6,7 +6,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -19,21 +19,12 @@ from raft.ipc import failover, isolation
 from raft.ipc.connection import ClientConnection
 from raft.ipc.protocol import normalize_address
 from raft.service.operations import advise_on_socket
-from raft.shared import Shared, SharedMachine
+from raft.shared import Shared
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
-from raft.testing.fsm import RecordingFSM
 from raft.transport.listening import split_address
+from tests.integration.cluster.clients import SECRET, Machine, blocked, node_of
 from tests.integration.cluster.helpers import ANSWER
 from tests.names import NameServer
-
-SECRET = b"s" * 32
-
-
-class Machine(SharedMachine):
-    def __init__(self) -> None:
-        self.application = RecordingFSM()
-        self.application.query = len
-        super().__init__(self.application)
 
 
 class Port:
@@ -122,27 +113,6 @@ def client(ports: list[Port], monkeypatch: pytest.MonkeyPatch) -> Iterator[RaftC
         wait_for(lambda: len(client._route.own_address().resolver._known) == len(named), ANSWER)
         names.records.clear()  # every move happens during a DNS outage
         yield client
-
-
-@contextmanager
-def blocked(machine, method, monkeypatch):
-    """Make a method of the machine wait until the block ends. Yield an event that it has begun."""
-    has_begun, may_end, original = threading.Event(), threading.Event(), getattr(machine, method)
-
-    def wait_and_run(*arguments):
-        has_begun.set()
-        may_end.wait(ANSWER)
-        return original(*arguments)
-
-    monkeypatch.setattr(machine, method, wait_and_run)
-    try:
-        yield has_begun
-    finally:
-        may_end.set()
-
-
-def node_of(client: RaftClient) -> str:
-    return client.stats()["server_id"]
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from raft.endpoint import Endpoint
 from raft.ipc import failover
 from raft.shared import Shared
 from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.clients import SECRET, Machine, blocked, node_of
 from tests.integration.cluster.helpers import ANSWER
-from tests.integration.cluster.test_failover import SECRET, Machine, blocked, node_of
 
 pytestmark = pytest.mark.slow
 
