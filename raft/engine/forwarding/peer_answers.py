@@ -82,7 +82,7 @@ class PeerAnswers:
             future.fail(NotAppliedError("this server is busy too"))
         if self._is_enabled and self.has_endpoint and self._peers():
             with suppress(NoThreadError):  # the clients then wait for the snapshot
-                self._threads.spawn("ask", partial(self._run, self._snapshots))
+                self._threads.spawn("answers", partial(self._run, self._snapshots))
 
     def stop(self) -> None:
         """Signal the asking thread to exit."""
