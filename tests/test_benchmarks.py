@@ -182,3 +182,15 @@ def test_the_pause_summary_counts_long_rounds_and_compares_moving_with_staying()
 
     assert "and 1 over a quarter" in summary
     assert re.search(r"raft / one address +0.020", summary)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(sys.platform != "linux", reason="the deployment script needs GNU tools")
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_the_routine_benchmark_runs_each_event_without_a_failed_request_or_a_lost_lock():
+    done = bench("routine", "--rounds=1", "--megabytes=0")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"\| restart-leader \| .+ \| [1-9]\d* \| 0 \| 0 \| 1 \| 0 \|", done.stdout)
+    assert "| commit-view |" in done.stdout

@@ -1,0 +1,1 @@
+"""What clients notice of snapshots, backups, restarts and commits, with a large dataclass."""
