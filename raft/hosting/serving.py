@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -81,6 +82,10 @@ def start_service(
         on_error.enter_context(node)
         if application.name and not has_own_node:
             allow_early_port(application.name)
+        if gc.isenabled() and not is_embedded:  # an embedding process may be serving already
+            # The objects of a restored state are young. The collector would scan them once for each
+            # generation, and stop all threads for that, after the clients have returned.
+            gc.collect()
         endpoints.enter_context(Endpoint(node, address))
         port = None
         if credentials is not None:

@@ -38,3 +38,31 @@ def test_a_started_node_has_the_usual_threshold_or_that_of_the_application(tmp_p
                 wait_for(lambda: client.query(b"", 60)[1] == (own or usual))
         finally:
             node.terminate()
+
+
+COUNTING_APPLICATION = """
+import gc
+
+class Machine:
+    apply = restore = lambda self, _: None
+    snapshot = lambda self: b""
+
+    def __init__(self):
+        gc.set_threshold(1_000_000)
+        self.before = gc.get_stats()[2]["collections"]
+
+    def query(self, _):
+        return gc.get_stats()[2]["collections"] - self.before
+"""
+
+
+@pytest.mark.parametrize(("setting", "collections"), [("gc.enable()", 1), ("gc.disable()", 0)])
+def test_an_enabled_collector_scans_the_state_before_clients_come(tmp_path, setting, collections):
+    (tmp_path / "app.py").write_text(COUNTING_APPLICATION + setting)
+    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
+    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
+        try:
+            with RaftClient(tmp_path / "s") as client:
+                assert client.query(b"", 60) == collections
+        finally:
+            node.terminate()
