@@ -47,6 +47,9 @@ MAX_COMMANDS_PER_REQUEST = 512  # maximum commands per forwarding request
 # the prefix.
 _ID_BYTES = 8
 _RETRY_DELAY = 0.02  # seconds before resending a command that the leader did not accept
+# A new leader may refuse commands until it has applied its first entry, which takes milliseconds.
+# So the delay restarts at this value, and doubles.
+_NEW_LEADER_RETRY_DELAY = 0.002
 # Seconds before resending a command that the leader named as the cause of a rejection. It is
 # retried until it times out, and the other commands of its request are resent at once.
 _REJECTED_RETRY_DELAY = 0.1
@@ -96,6 +99,7 @@ class Forwarder:
         # up.
         self._in_doubt: deque[tuple[float, ForwardedCall]] = deque()
         self._wakeup = runtime.gate()
+        self._retry_delay = _RETRY_DELAY
         # Whether a command was queued again after a leader had already accepted it.
         self._has_requeued = False
         self._requeued_in_term = NO_TERM
@@ -212,6 +216,7 @@ class Forwarder:
 
     def wake(self) -> None:
         """Look at the waiting commands now, because there is a new leader or term."""
+        self._retry_delay = _NEW_LEADER_RETRY_DELAY
         self._wakeup.open()
 
     def stop(self) -> None:
@@ -243,7 +248,9 @@ class Forwarder:
                     else left
                 )
             elif not self._forward(batch):
-                self._wakeup.wait(_RETRY_DELAY)
+                pause = self._retry_delay
+                self._retry_delay = min(2 * pause, _RETRY_DELAY)
+                self._wakeup.wait(pause)
         self.relay.close(ShutdownNotAppliedError("the node is shut down"))
 
     def _poll_relay(self) -> float | None:
