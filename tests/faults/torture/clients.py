@@ -10,7 +10,14 @@ from collections import Counter
 from typing import Any
 
 from raft.testing.linearizability import Kind, Operation
-from tests.faults.torture.servers import NoAnswerError, NothingSentError, ServerProcess, World
+from tests.faults.torture.servers import (
+    Line,
+    NoAnswerError,
+    NothingSentError,
+    ServerProcess,
+    SocketLine,
+    World,
+)
 
 KEYS_AT_A_TIME = 4
 OPERATIONS_A_KEY = 120  # about; more make the check slow
@@ -122,13 +129,15 @@ class Client:
             return self._chance.choice(list(servers.values()))
         return leader
 
-    def _send(self, order: dict[str, Any]) -> bool:
+    def _route(self) -> tuple[ServerProcess, Line | SocketLine]:
         if self._chance.random() < self._socket_chance:
             target = self._chance.choice(list(self._world.servers.values()))
-            line = target.socket
-        else:
-            target = self._target()
-            line = self._lines[target.id]
+            return target, target.socket
+        target = self._target()
+        return target, self._lines[target.id]
+
+    def _send(self, order: dict[str, Any]) -> bool:
+        target, line = self._route()
         was_follower = target.is_follower()
         called = time.monotonic_ns()
         try:

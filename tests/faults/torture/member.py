@@ -20,7 +20,7 @@ import os
 import socketserver
 import sys
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -51,6 +51,7 @@ ANSWER_SECONDS = 3.0
 CHANGE_SECONDS = 10.0
 WATCH_SECONDS = 0.2
 STAMP = " was applied by "
+SECRET = b"the secret of the torture test's TCP endpoints"
 LIBC = ctypes.PyDLL(None)  # keeps the interpreter's lock during a call, unlike CDLL
 
 
@@ -70,6 +71,9 @@ class Settings:
     version: int = 0  # of the registers; those of version 0 are not a `VersionedFSM`
     has_bank: bool = False  # the state machine is the `SQLiteFSM` in `bank`
     release: str = ""  # `Config.release`; the registers are then `StampedRegisters`
+    has_slow_snapshots: bool = False  # the registers are `SlowRegisters`, with or without a release
+    tcp_address: str = ""  # of a second endpoint
+    bug: str = ""  # to plant, from `slow_registers.BUGS`
 
     @property
     def address(self) -> str:
@@ -347,6 +351,8 @@ def configuration_of(settings: Settings) -> Config:
         config.leader_lease_timeout = 0.75 * settings.timeout
     if settings.release:
         config.release = settings.release
+    if settings.has_slow_snapshots:
+        config.snapshot_interval, config.snapshot_threshold = 0.8, 1
     return config
 
 
@@ -359,13 +365,25 @@ def transport_kind(settings: Settings) -> type[TCPTransport]:
     return HashicorpTransport
 
 
+def registers_for(settings: Settings) -> Any:
+    """Return the application's state, and plant the chosen bug."""
+    if settings.has_slow_snapshots:
+        from tests.faults.torture.slow_registers import BUGS, SlowRegisters
+
+        if settings.bug:
+            BUGS[settings.bug]()
+        return SlowRegisters()
+    release = settings.release
+    return StampedRegisters(release) if release else registers_of(settings.version)
+
+
 def machine_around(registers: Registers, settings: Settings) -> Any:
     """Return the node's state machine."""
     if settings.has_bank:
         from tests.faults.torture.bank import Bank
 
         return ExactlyOnce(Bank(Path(settings.folder), settings.version, registers.may_go_on))
-    if settings.has_parts:
+    if settings.has_parts or settings.has_slow_snapshots:
         from raft.shared import SharedMachine
 
         return SharedMachine(registers)
@@ -390,13 +408,14 @@ def main(settings: Settings) -> None:
         logs: LogStore = store
         if settings.has_segments:
             logs = opened.enter_context(SegmentLog(folder / "log", store))
-        release = settings.release
-        registers = StampedRegisters(release) if release else registers_of(settings.version)
+        registers = registers_for(settings)
+        tcp_address = settings.tcp_address
         snapshots = FileSnapshotStore(folder, retain=2)
         machine = machine_around(registers, settings)
         with (
             Raft(configuration_of(settings), machine, logs, store, snapshots, transport) as node,
             Endpoint(node, socket_of(folder)),
+            Endpoint(node, tcp_address, secret=SECRET) if tcp_address else nullcontext(),
         ):
             port = serve(Member(settings, node, registers, machine))
             threading.Thread(target=exit_with_node, args=[node], daemon=True).start()

@@ -16,6 +16,9 @@ if one did take effect, it shows up as a read of a value that was never written.
   has the checks.
 - `--releases` deploys and rolls back releases whose `apply` differs, among kills and partitions.
   Each write must keep the result with which it was acknowledged.
+- `--snapshots` runs a dataclass whose snapshots are slow and frequent, so that peers answer for
+  busy nodes. Stale queries must see their client's own writes. Both rounds have three servers, and
+  the second has one of release 0.6.0. `--bug NAME` plants a bug that the checks must find.
 - `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
   control protocol, commands, snapshots and state.
 - `--released [NAME]` runs every second server, and half of the workers, from the sources of that
@@ -34,18 +37,19 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from benchmarks.systems import MissingError
 from raft.testing.linearizability import Kind, UndecidedError, violations
-from tests.faults.torture import bank, parts, porcupine, releases, runs
+from tests.faults.torture import bank, parts, porcupine, releases, runs, snapshots
 from tests.faults.torture.bank_nemesis import BankNemesis
 from tests.faults.torture.clients import Client, Clients, History, read_everything
 from tests.faults.torture.nemesis import Nemesis
 from tests.faults.torture.operations import Operator
 from tests.faults.torture.servers import TortureError, World
+from tests.faults.torture.slow_registers import BUGS
 from tests.faults.torture.sources import RELEASED, states_with
 from tests.faults.torture.tellers import Book, Tellers
 from tests.released.nodes import unpack
@@ -72,6 +76,8 @@ class Round:
     released: Path | None = None  # sources of a released state, for servers of kind `r`
     has_runs: bool = False  # the processes that use the parts run durable functions
     has_releases: bool = False
+    has_slow_snapshots: bool = False
+    bug: str = ""
 
     def run(self, folder: Path, history: History) -> dict[str, Any]:
         """Torture a cluster; return its figures, and fill the history."""
@@ -115,18 +121,54 @@ class Round:
                 print(f"  {work.figures(notes)}")
                 wrong = work.violations(notes, state)
                 nemesis.counts.update(workers.counts)
-            return {
-                "servers": self.kinds,
-                "seconds": round(time.monotonic() - begun),
-                "faults": dict(nemesis.counts),
-                "leaders": len(world.terms),
-                "share with a leader": world.looks_with_leader / max(1, world.looks),
-                "starts": sum(server.starts for server in world.servers.values()),
-                "installs": [server.installs() for server in world.servers.values()],
-                "wrong": nemesis.wrong + wrong + _false_alarms(world),
-                "waits": nemesis.waits,
-                "switches": releases.count_switches(state),
-            }
+            return self._figures(world, nemesis, begun, state, wrong)
+
+    def run_snapshots(self, folder: Path, history: History) -> dict[str, Any]:
+        """Like `run`, but with slow snapshots."""
+        pace = 1.0 if self.timeout else 3.0
+        with World(
+            self.kinds,
+            folder,
+            self.timeout,
+            released=self.released,
+            # Peers compare their releases, or else the hashes of their code.
+            release=releases.FIRST_RELEASE if self.seed % 2 else "",
+            has_slow_snapshots=True,
+            bug=self.bug,
+        ) as world:
+            world.begin()
+            world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
+            begun = time.monotonic()
+            nemesis = snapshots.SnapshotNemesis(world, self.seed, 1.5 * pace, 2.0 * pace)
+            workload = snapshots.Workload(world, history, self.seed)
+            try:
+                nemesis.run(begun + self.seconds)
+                nemesis.end()
+                workload.wait_for_peer_answers()
+            finally:
+                workload.end()
+            print(f"  {workload.figures()}")
+            read_everything(world, history)
+            text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
+            state = json.loads(text)
+            wrong = compare(history, state) + workload.violations()
+            return self._figures(world, nemesis, begun, state, wrong)
+
+    def _figures(
+        self, world: World, nemesis: Nemesis, begun: float, state: Any, wrong: list[str]
+    ) -> dict[str, Any]:
+        return {
+            "servers": self.kinds,
+            "seconds": round(time.monotonic() - begun),
+            "faults": dict(nemesis.counts),
+            "leaders": len(world.terms),
+            "share with a leader": world.looks_with_leader / max(1, world.looks),
+            "starts": sum(server.starts for server in world.servers.values()),
+            "installs": [server.installs() for server in world.servers.values()],
+            "wrong": nemesis.wrong + wrong + _false_alarms(world),
+            "waits": nemesis.waits,
+            "switches": releases.count_switches(state),
+        }
 
     def run_bank(self, folder: Path) -> list[str]:
         """Torture a cluster that runs the bank, print its figures, and return what is wrong."""
@@ -225,7 +267,7 @@ def check_follower_reads(one: Round, history: History) -> None:
     """Raise if followers could have answered reads by some method, but the history has none."""
     if "g" in one.kinds or len(one.kinds) == 1 or one.has_operator:
         return  # the Go protocol has no read index, and an operator may leave no follower
-    for method in ("query",) if one.has_parts else READ_METHODS:
+    for method in ("query",) if one.has_parts or one.has_slow_snapshots else READ_METHODS:
         if not history.follower_reads[method]:
             raise TortureError(f"no follower answered a {method}, so this round shows too little")
 
@@ -260,7 +302,8 @@ def torture(rounds: list[Round], folder: Path, *, needs_porcupine: bool) -> int:
         place = folder / f"round-{number + 1}"
         place.mkdir()
         history = History()
-        figures = one.run(place, history)
+        run = one.run_snapshots if one.has_slow_snapshots else one.run
+        figures = run(place, history)
         report(figures, history)
         found += figures["wrong"] + check(history, place, needs_porcupine=needs_porcupine)
         if not found:
@@ -293,7 +336,7 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make torture", description=__doc__.splitlines()[0])
     parser.add_argument("--minutes", type=float, default=4.0)
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
-    parser.add_argument("--servers", type=int, nargs="+", default=[3, 5])
+    parser.add_argument("--servers", type=int, nargs="+", help="the size of each round's cluster")
     others = parser.add_mutually_exclusive_group()
     others.add_argument(
         "--mixed", action="store_true", help="have every other server run hashicorp/raft"
@@ -307,6 +350,8 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     )
     others.add_argument("--sqlite", action="store_true", help="run a bank on SQLiteFSM")
     others.add_argument("--releases", action="store_true", help="deploy and roll back changed code")
+    others.add_argument("--snapshots", action="store_true", help="take slow, frequent snapshots")
+    parser.add_argument("--bug", choices=BUGS, help="plant a bug, which --snapshots must find")
     parser.add_argument(
         "--default-timeouts", action="store_true", help="not the short ones of a test"
     )
@@ -322,6 +367,15 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--porcupine", action="store_true", help="fail without Go")
     options = parser.parse_args(arguments)
+    options.servers = options.servers or ([3, 3] if options.snapshots else [3, 5])
+    if options.bug and not options.snapshots:
+        parser.error("--bug needs --snapshots")
+    if options.snapshots and min(options.servers) < 3:
+        parser.error("--snapshots needs at least three servers")
+    if options.snapshots and (
+        options.members or options.shared or options.runs or options.stale_reads
+    ):
+        parser.error("--snapshots cannot be used with --members, --shared, --runs or --stale-reads")
     if options.sqlite and (options.members or options.shared or options.runs):
         parser.error("--sqlite cannot be used with --members, --shared or --runs")
     if options.releases and (options.members or options.shared or options.runs):
@@ -369,9 +423,14 @@ def main() -> int:
             released,
             options.runs,
             options.releases,
+            options.snapshots,
+            options.bug or "",
         )
         for seed, count in enumerate(options.servers, options.seed)
     ]
+    if options.snapshots and len(rounds) > 1:
+        old = unpack(RELEASED / snapshots.OLD_RELEASE / "sources.tar.xz", folder)
+        rounds[-1] = replace(rounds[-1], kinds=rounds[-1].kinds[:-1] + "r", released=old)
     try:
         if options.sqlite:
             found = torture_bank(rounds, folder)

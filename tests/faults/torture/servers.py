@@ -168,6 +168,7 @@ class ServerProcess:
         self.is_go = command != PYTHON
         self.client_port: int | None = None
         self.address = socket_of(self.folder)
+        self.tcp_address = settings.tcp_address
         self.socket = (DictLine if settings.has_parts else SocketLine)(self.folder)
         self.line: Callable[[], Line | SocketLine] = lambda: (
             DictLine(self.folder) if settings.has_parts else Line(self)
@@ -342,6 +343,8 @@ class World:
         record: Path | None = None,
         released: Path | None = None,
         release: str = "",
+        has_slow_snapshots: bool = False,
+        bug: str = "",
     ) -> None:
         """Prepare one server for each letter of `kinds`.
 
@@ -369,6 +372,9 @@ class World:
                 has_parts,
                 has_bank=has_bank,
                 release=release,
+                has_slow_snapshots=has_slow_snapshots,
+                tcp_address=f"tcp://{free_address()}" if has_slow_snapshots else "",
+                bug=bug if kind == "p" else "",
             )
             sources = released if kind == "r" and released else ROOT
             self.servers[name] = ServerProcess(settings, commands[kind], library, sources)
