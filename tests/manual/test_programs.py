@@ -30,7 +30,9 @@ PROGRAMS = {
         "dataclasses.md": ["# store.py", "# buy.py", "# flags.py"],
         "dataclass-reference.md": ["# bank.py", "# converted.py"],
     },
-    "integration/contrib/test_on_commit.py": {"dataclass-reference.md": ["# sales/models.py"]},
+    "integration/contrib/test_on_commit.py": {
+        "dataclass-reference.md": ["# sales/models.py", "# add to Store"]
+    },
     "e2e/examples/test_other_programs.py": {
         "interop.md": ["HashicorpTransport"],
         "metrics.md": ["PrometheusSink"],

@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[3]
 PAGE = "".join(
     (ROOT / "docs" / page).read_text() for page in ("dataclasses.md", "dataclass-reference.md")
 )
-STORE, BUY, FLAGS, BANK, _, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+STORE, BUY, FLAGS, BANK, *_, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 @dataclass

@@ -230,7 +230,7 @@ def test_an_oversized_query_or_answer_fails_alone(host, monkeypatch):
     assert isinstance(query.exception(0), AnswerLostError)
 
 
-@pytest.mark.parametrize("limit", ["_MAX_ITEMS", "_BATCH_BYTES"])
+@pytest.mark.parametrize("limit", ["MAX_ITEMS", "BATCH_BYTES"])
 def test_queries_and_answers_are_split_into_bounded_messages(host, monkeypatch, limit):
     monkeypatch.setattr(relay, limit, 1)
     host.client.query(b"?", first := Future())
