@@ -64,6 +64,17 @@ def test_only_the_first_stale_query_waits_for_the_new_node_to_catch_up(site, mon
     assert len(barriers) == 1
 
 
+def test_a_timeout_does_not_count_as_having_caught_up(site, monkeypatch):
+    previous = site.client._connection
+    site.go_home()
+    wait_for(lambda: not previous.is_open, ANSWER)
+    monkeypatch.setattr(site.home.node._core.follower_reads, "add", lambda *_: None)
+
+    for _ in range(2):
+        with pytest.raises(TimeoutError):
+            site.client.query(b"abc", 0.05, is_consistent=False)
+
+
 def test_that_query_works_without_a_leader(site):
     site.go_home()
     site.cluster.disconnect(site.home)
