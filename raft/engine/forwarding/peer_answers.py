@@ -96,17 +96,20 @@ class PeerAnswers:
         while not self._stopped.wait(pause) and number == self._snapshots and self._is_busy():
             is_served = any(self._ask(peer, due_at) for peer in self._peers())
             pause = _POLL_INTERVAL if is_served else _RETRY_INTERVAL
-        if self._fsm.queries.floor > self._state.commit_index:
-            self._after_read_barrier(self._lower_floor)  # the leader then announces its commits
 
     def _is_busy(self) -> bool:
         fsm = self._fsm
         return fsm.is_capturing or fsm.backlog() * fsm.seconds_per_entry > _TOLERATED_WAIT
 
-    def _lower_floor(self, barrier: AnyFuture[int]) -> None:
-        """Keep stale queries working without a leader. Own writes are within the commit index."""
-        if barrier.exception(0) is not None:
-            self._fsm.queries.limit_floor(lambda: self._state.commit_index)
+    def _await_commit(self, index: int) -> bool:
+        """Return True once this node has a committed entry, and can apply it without a leader."""
+        if self._state.commit_index < index:
+            self._after_read_barrier(lambda _: None)  # the leader then announces its commits
+        deadline = Deadline(self._runtime, self._config.election_timeout)
+        while self._state.commit_index < index:
+            if deadline.is_over() or self._stopped.wait(_POLL_INTERVAL):
+                return False
+        return True
 
     def _peers(self) -> list[Server]:
         """Return the other voters, with the leader first, unless it has failed to answer."""
@@ -133,6 +136,8 @@ class PeerAnswers:
         now = self._runtime.monotonic()
         if not (isinstance(response, RelayResponse) and response.first_index):
             self._failed_at[peer.id] = now
+            return False
+        if not self._await_commit(response.first_index):
             return False
         self._fsm.queries.raise_floor(response.first_index)  # before a client can see that state
         answers = dict(response.answers)

@@ -102,8 +102,6 @@ def test_a_stale_query_sees_a_write_that_only_a_peer_has_applied(cluster, busy):
     with ThreadPoolExecutor() as pool:
         with busy(member) as client:
             Counter.connect(client).add()
-            # The peer's answer also covers an entry that this node never learns to be committed.
-            member.node._core.fsm.queries.raise_floor(member.node.last_index() + 1)
             cluster.disconnect(member)
             read = pool.submit(Counter.connect(client, is_consistent=False).read)
             wait_for(lambda: member.node._core.fsm.queries._waiting, ANSWER)
@@ -149,3 +147,15 @@ def test_a_watch_follows_writes_during_a_snapshot(cluster, busy):
         Counter.connect(cluster.leader().node).add()
 
         wait_for(lambda: watch.get() == 1, ANSWER)
+
+
+def test_a_node_shows_no_state_that_its_own_log_cannot_reach(cluster, busy, monkeypatch):
+    member = cluster.followers()[0]
+    member.node.read_barrier().result(ANSWER)
+    with blocked(member.logs, "store_logs", monkeypatch):
+        with busy(member) as client:
+            Counter.connect(cluster.leader().node).add()
+            with pytest.raises(TimeoutError):
+                Counter.connect(client, is_consistent=False, timeout=BRIEFLY).read()
+
+        assert Counter.connect(client, is_consistent=False).read() == 0
