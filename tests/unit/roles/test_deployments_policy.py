@@ -210,6 +210,16 @@ def test_commands_and_restores_wait_until_a_new_leader_knows_how_its_log_ends():
     assert cluster.policy.deadline() == math.inf
 
 
+def test_a_new_leader_looks_for_its_applied_no_op_often_but_only_at_first():
+    cluster = Cluster(OLD, OLD, OLD)
+    cluster.state.applied_index -= 1
+    cluster.tick()
+    assert cluster.policy.deadline() - cluster.runtime.now < 0.005
+
+    cluster.tick(1)
+    assert cluster.policy.deadline() - cluster.runtime.now > 0.01
+
+
 def test_commands_wait_as_soon_as_the_seal_is_appended():
     cluster = Cluster(OLD, NEW, NEW)
     cluster.tick()
