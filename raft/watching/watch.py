@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import os
 import weakref
@@ -121,18 +122,10 @@ class Watch(Generic[T]):
         return (await self._wait_async(_Goal(condition, timeout))).value
 
     def __iter__(self) -> Iterator[T]:
-        goal = _Goal()
-        while True:
-            result, value = self._wait(goal)
-            goal = _Goal(last_digest=result.digest)
-            yield value
+        return _Changes(self)
 
-    async def __aiter__(self) -> AsyncIterator[T]:
-        goal = _Goal()
-        while True:
-            result, value = await self._wait_async(goal)
-            goal = _Goal(last_digest=result.digest)
-            yield value
+    def __aiter__(self) -> AsyncIterator[T]:
+        return _Changes(self)
 
     def _poller(self) -> Poller:
         """Return the poller to use now. A forked child and a test's node each need their own."""
@@ -177,6 +170,8 @@ class Watch(Generic[T]):
         self, goal: _Goal, wake: Callable[[], None]
     ) -> Generator[float | _Found[T], None, None]:
         """Yield the seconds for which to wait for `wake`, and finally the outcome."""
+        if inspect.iscoroutinefunction(goal.condition):
+            raise TypeError("a condition must be a plain function, not an `async def`")
         self._source.before_waiting()
         until = math.inf if goal.timeout is None else self._now() + goal.timeout
         while True:
@@ -225,6 +220,23 @@ class Watch(Generic[T]):
             if now >= end:
                 raise gap or _unconfirmed_error(poller)
             yield end - now
+
+
+class _Changes(Iterator[T], AsyncIterator[T]):
+    """Iterates over a watch. A generator would end silently after an error or a cancellation."""
+
+    def __init__(self, watch: Watch[T]) -> None:
+        self._watch, self._goal = watch, _Goal()
+
+    def __next__(self) -> T:
+        return self._advance(self._watch._wait(self._goal))
+
+    async def __anext__(self) -> T:
+        return self._advance(await self._watch._wait_async(self._goal))
+
+    def _advance(self, found: _Found[T]) -> T:
+        self._goal = _Goal(last_digest=found.result.digest)
+        return found.value
 
 
 def _unconfirmed_error(poller: Poller) -> ResultTimeoutError:
