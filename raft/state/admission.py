@@ -28,10 +28,9 @@ from raft.state.methods import DEPLOYMENT_ADVICE, Operation
 from raft.state.other_release import GapError, OtherRelease
 from raft.state.reader import Surprise
 from raft.state.schema import Schema
+from raft.util.machine_status import DESCRIBE
 from raft.util.release_state import ReleaseState
 
-# No method has this name. The answer is a dict, to which later versions may add keys.
-DESCRIBE = b"@:release {}"
 _POLL_INTERVAL = 0.1  # seconds between the questions of a call that waits
 _REFRESH_INTERVAL = 1.0  # seconds for which other calls rely on an answer that differs
 

@@ -31,7 +31,7 @@ from typing import (
 
 from raft.interfaces import FSMSnapshot, SnapshotSink
 from raft.logs import get_logger
-from raft.state.admission import DESCRIBE, ENCODERS, Admission
+from raft.state.admission import ENCODERS, Admission
 from raft.state.conversion import MIGRATIONS, TYPES, Conversion, Migrations, describe_types
 from raft.state.defaults import describe_defaults
 from raft.state.methods import DEPLOYMENT_ADVICE, IS_DEFERRED, Operation
@@ -44,7 +44,7 @@ from raft.state.watched import QueryAdapter
 from raft.state.writer import DigestWriter, StateWriter, to_line, write_state
 from raft.types import Log
 from raft.util.findings import Finding, Kind
-from raft.util.machine_status import Code, MachineStatus, WithStatus
+from raft.util.machine_status import DESCRIBE, Code, MachineStatus, WithStatus
 from raft.watching.watch import Watch
 
 if TYPE_CHECKING:
@@ -148,6 +148,7 @@ class StateMachine(WithStatus):
             raise AttributeError("`now` exists only during a command or a query")
         _, nanoseconds, _ = _running.get()
         if nanoseconds is None:
+            self._raft_status.has_read_clock = True
             return datetime.now(UTC)
         return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=nanoseconds // 1000)
 

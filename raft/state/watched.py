@@ -11,9 +11,10 @@ from typing import Any
 
 from raft.encoding.results import decode_answer
 from raft.errors import RaftError
-from raft.state.admission import DESCRIBE, Admission
+from raft.state.admission import Admission
 from raft.state.methods import Operation
 from raft.state.other_release import GapError, OtherRelease
+from raft.util.machine_status import DESCRIBE
 from raft.watching.poller import Result
 from raft.watching.watch import Adapter
 

@@ -12,6 +12,8 @@ from typing import NamedTuple
 from raft.util import system
 from raft.util.findings import Finding
 
+# Asks what a release declares. The answer is a dict, to which later versions may add keys.
+DESCRIBE = b"@:release {}"
 _MAX_DIGEST_SECONDS = 0.1
 
 
@@ -20,6 +22,7 @@ class MachineStatus:
 
     has_node = False
     has_applied = False  # True after a command, until the next restore
+    has_read_clock = False  # a query sets it, so that its watch knows that the result may age
     is_development = False  # such a node starts with data that it cannot convert
     is_small = True  # while it is, that node compares the state around a command that raises
     is_serving = False  # False until the node's startup has checked the code

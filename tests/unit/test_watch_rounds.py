@@ -18,6 +18,7 @@ class Node:
     def __init__(self):
         self.now, self.busy, self.runs = 0.0, 0.0, Counter()
         self.position, self.stall = SimpleNamespace(index=1), 0.0
+        self.program = SimpleNamespace(status=SimpleNamespace())
         self.watches = watches.Watches(SimpleNamespace(monotonic=lambda: self.now), self)
 
     def query(self, question):
@@ -61,7 +62,7 @@ def test_a_question_runs_again_without_writes_because_it_may_read_the_time(node)
     assert node.runs[b"a 0"] == 2
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(100, 0.001), (5, 0.1), (1, 2)])
+@pytest.mark.parametrize(("count", "seconds"), [(25, 0.001), (5, 0.1), (1, 2)])
 def test_watches_get_a_tenth_of_the_thread_and_none_starves(node, count, seconds):
     while node.now < 2000 * seconds + 30:
         node.now += seconds
@@ -77,6 +78,16 @@ def test_a_slow_question_neither_delays_a_quick_one_nor_gives_an_old_result(node
 
         assert {results[b"quick 0"], *results.values()} == {node.position.index}
         assert node.now - began < 0.25
+
+
+def test_many_costly_questions_do_not_starve_a_cheap_one(node):
+    pages = [b"%d 0.005" % number for number in range(300)]
+    while node.now < 60:
+        began = node.now
+
+        assert b"flags 0" in node.write_and_poll(b"flags 0", *pages)
+        assert node.now - began < 0.5
+    assert min(node.runs[each] for each in pages) > 1
 
 
 def test_a_stall_of_the_process_is_not_multiplied(node):

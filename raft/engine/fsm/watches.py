@@ -1,8 +1,8 @@
 """Answers the polls of `watching/poller.py`, by running their questions again after commands.
 
 In one *round*, each distinct question runs at most once, and then the polls are answered. A round
-pauses for commands, and whenever it has used up its share of the FSM thread. Slow questions have
-budgets of their own, so that they do not delay the others. Nothing here is stored.
+pauses for commands, and whenever it has used up its share of the FSM thread. New and costly
+questions have budgets of their own, and skip a round instead of delaying it. Nothing is stored.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _SHARE = 0.1  # of the FSM thread's time, for each budget
 # All these are seconds.
 _BURST = 0.5  # the unused share of this much time may be spent at once
 _SLICE = 0.002  # of a round, after which commands go first
-_SLOW_QUERY = 0.02
+_QUICK_TOTAL = 0.03  # the cheapest questions that fit into this run in every round
 _MAX_UNEXPECTED_COST = 0.3  # more may have been a pause of the process, which a budget multiplies
 _POLL_COST = 0.0005  # of the other threads, for one poll's messages and read barrier
 _MAX_RESULT_AGE = 3.0  # a question then runs at the next poll, because it may read the time
@@ -48,13 +48,14 @@ class _Budget:
 @dataclass(eq=False, slots=True)
 class _Question:
     request: bytes
-    budget: _Budget | None  # pays for a slow run. None for a quick question
     listed_at: float
     index: int = -1  # this and the rest describe the last run
     digest: bytes = b""
     data: bytes = b""
     ran_at: float = -math.inf
+    has_read_clock: bool = False
     seconds: float = 0.0
+    cost: float = 0.0  # the lesser of the last two durations, as other threads can prolong one
 
 
 class _Poll(NamedTuple):
@@ -70,6 +71,7 @@ class Watches:
 
     def __init__(self, runtime: Runtime, machine: Applier) -> None:
         self._now, self._machine = runtime.monotonic, machine
+        self._status = machine.program.status
         self._quick, self._slow, self._first = (_Budget(runtime) for _ in range(3))
         self._questions: dict[bytes, _Question] = {}
         self._polls: list[_Poll] = []
@@ -90,14 +92,14 @@ class Watches:
         poll = _Poll({}, [], must_answer, self._machine.position.index, Future())
         for key, digest in known:
             if key not in self._questions and len(self._questions) < MAX_QUESTIONS:
-                self._questions[key] = _Question(key, self._first, began)
+                self._questions[key] = _Question(key, began)
             if key in self._questions:
                 poll.digests[self._questions[key]] = digest
             elif digest != self._refusal[0]:
                 poll.refused.append(key)
         self._polls.append(poll)
         self._due_at = began
-        self._quick.charge(min(self._now() - began, _SLOW_QUERY) + _POLL_COST)
+        self._quick.charge(min(self._now() - began, _QUICK_TOTAL) + _POLL_COST)
         return poll.future
 
     def reset(self) -> None:
@@ -128,7 +130,7 @@ class Watches:
 
     def hurry(self, poll: Future[Any]) -> None:
         """Try to answer a poll now, within the budget, and without delaying commands for long."""
-        end = self._now() + _SLOW_QUERY
+        end = self._now() + _QUICK_TOTAL
         while not poll.done() and self.delay() == 0.0 and self._now() < end:
             self.run_slice()
 
@@ -138,12 +140,21 @@ class Watches:
         index = self._round_index = self._machine.position.index
         listed = self._forget_unlisted(now)
         polls, self._due_at = self._polls.copy(), now + 2 * _RETENTION
-        due = [each for each in listed if each.index < index or each.ran_at < now - _MAX_RESULT_AGE]
-        for question in sorted(due, key=attrgetter("ran_at")):
-            if question.budget and question.budget.available_at > self._now():
-                self._due_at = min(self._due_at, question.budget.available_at)
+        is_confirming = any(poll.must_answer for poll in polls)
+        for question, budget in self._assign_budgets(listed):
+            is_old = question.index < index or question.ran_at < now - _MAX_RESULT_AGE
+            if not (is_old or (is_confirming and question.has_read_clock)):
+                continue
+            if budget is self._quick:
+                self._run(question)
+                yield 0.0
+            elif budget.available_at > self._now():
+                self._due_at = min(self._due_at, budget.available_at)
             else:
-                yield self._run(question)
+                limit = max(2 * question.seconds, _MAX_UNEXPECTED_COST)
+                self._run(question)
+                budget.charge(min(question.seconds, limit))
+                yield question.seconds
         for poll in polls:
             self._answer(poll)
             yield 0.0
@@ -164,7 +175,18 @@ class Watches:
         }
         return list(listed)
 
-    def _run(self, question: _Question) -> float:
+    def _assign_budgets(self, questions: list[_Question]) -> list[tuple[_Question, _Budget]]:
+        """Return each question with the budget that pays for it, least recently run first."""
+        assigned, total = [], 0.0
+        for question in sorted(questions, key=attrgetter("cost")):
+            total += question.cost
+            budget = self._quick if total <= _QUICK_TOTAL else self._slow
+            assigned.append((question, budget if question.digest else self._first))
+        return sorted(assigned, key=lambda each: each[0].ran_at)
+
+    def _run(self, question: _Question) -> None:
+        previous = question.seconds if question.digest else math.inf
+        self._status.has_read_clock = False
         question.ran_at, question.index = self._now(), self._machine.position.index
         is_index = question.request == APPLIED_INDEX
         result = question.index if is_index else self._machine.query(question.request)
@@ -173,15 +195,9 @@ class Watches:
             result = Raised(TypeError("a query that returns a future cannot be watched"))
         question.data = dump_answer(result)
         question.digest = blake2b(question.data, digest_size=16).digest()
-        # A quick question gets a second chance, because other threads may have slowed it down.
-        is_expected = question.budget is not None or question.seconds > _SLOW_QUERY
-        seconds = question.seconds = self._now() - question.ran_at
-        if seconds <= _SLOW_QUERY or not is_expected:
-            question.budget = None
-            return 0.0
-        budget, question.budget = question.budget or self._slow, self._slow
-        budget.charge(seconds if budget is self._slow else min(seconds, _MAX_UNEXPECTED_COST))
-        return seconds
+        question.has_read_clock = self._status.has_read_clock
+        question.seconds = self._now() - question.ran_at
+        question.cost = min(question.seconds, previous)
 
     def _answer(self, poll: _Poll) -> None:
         changed, skipped = dict.fromkeys(poll.refused, self._refusal), []
@@ -201,13 +217,13 @@ class Watches:
 
     def cycle_seconds(self) -> float:
         """Return the time that one budget needs to pay for one run of every question."""
-        return sum(each.seconds for each in self._questions.copy().values()) / _SHARE
+        return sum(each.cost for each in self._questions.copy().values()) / _SHARE
 
     def findings(self) -> Iterator[Finding]:
         """Warn if the queries are so slow that their watches may time out."""
         questions, cycle = self._questions.copy().values(), self.cycle_seconds()
         if questions and cycle > CONFIRM_TIMEOUT / 2:
-            slowest = max(questions, key=attrgetter("seconds"))
+            slowest = max(questions, key=attrgetter("cost"))
             # Only a dataclass's question has a name. The rest may be private data.
             head = slowest.request[:80].partition(b" ")[0].decode(errors="replace")
             name = f", `{head[1:]}`," if head[:1] == "@" and head[1:].isidentifier() else ""
@@ -215,7 +231,7 @@ class Watches:
                 Kind.FORECAST,
                 f"{FORECAST} Watches on this server can be {cycle:.0f} s late, and may time out."
                 f" It watches {len(questions):,} queries, and the slowest{name} takes"
-                f" {slowest.seconds:.3f} s.",
+                f" {slowest.cost:.3f} s.",
                 steps=["Watch fewer or cheaper queries, such as a counter that commands maintain."],
                 cause="slow watches",
             )

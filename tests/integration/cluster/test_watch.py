@@ -249,6 +249,29 @@ def test_at_a_switch_a_new_query_begins_and_a_misread_one_raises(tmp_path):
                 old.get()
 
 
+def test_an_iterator_outlasts_an_error_and_a_cancellation(source, shop):
+    async def main():
+        orders = aiter(Shop.last.watch(source))
+        with pytest.raises(IndexError):
+            await anext(orders)
+        for item in "tea", "rye":
+            shop.buy(item)
+            assert (await anext(orders)).item == item
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(orders), 0.05)
+
+    asyncio.run(main())
+
+
+def test_a_query_that_reads_the_time_runs_again_for_each_wait():
+    kind = load(SOURCE + "\n    @query\n    def time(self):\n        return self.now\n").Shop
+    with Cluster(1, make_fsm=kind) as cluster:
+        node = cluster.leader().node
+        watch = kind.time.watch(node)
+
+        assert watch.wait_for(bool) <= kind.connect(node).time() <= watch.wait_for(bool)
+
+
 def test_mistakes_are_reported_at_once(client):
     with pytest.raises(TypeError, match="Only a @query"):
         Shop.buy.watch(client, "tea")
