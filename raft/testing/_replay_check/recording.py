@@ -28,6 +28,7 @@ from raft.testing._replay_check.replicas import Step, find_mistake
 from raft.testing._replay_check.traces import Trace
 from raft.testing.determinism import NotDeterministicError, close_replica, new_replica
 from raft.types import Log, LogType
+from raft.util.machine_status import DESCRIBE
 from raft.util.variables import read_variable
 
 _MAX_STEPS = 200
@@ -101,7 +102,7 @@ class Recording:
         def record_query(question: bytes) -> Any:
             is_repeated = [step.request for step in self._steps[-1:]] == [question]
             is_shared = type(question) is bytes and question.startswith(_LIBRARY_PREFIX)
-            is_skipped = is_repeated or is_shared
+            is_skipped = is_repeated or is_shared or question == DESCRIBE
             return self._record([] if is_skipped else [question], lambda: query(question))
 
         vars(self._machine).update(apply=record_commands, query=record_query)

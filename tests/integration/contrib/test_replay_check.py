@@ -420,3 +420,23 @@ def test_a_view_that_shares_the_state_fails():
 def test_a_restore_that_seeks_fails_as_on_a_node():
     with pytest.raises(NotDeterministicError, match="not seekable"):
         use(SeekingBlog)
+
+
+def test_a_watch_sees_the_tests_writes_and_passes_the_replay():
+    @dataclass
+    class Flags(StateMachine):
+        names: list[str] = field(default_factory=list)
+
+        @command
+        def add(self, name: str) -> None:
+            self.names.append(name)
+
+        @query
+        def count(self) -> int:
+            return len(self.names)
+
+    with checked(lambda _: Flags()) as node:
+        watch = Flags.count.watch(node)
+        for count in range(5):
+            assert watch.get() == count
+            Flags.connect(node).add("a")
