@@ -32,6 +32,7 @@ from raft.util.machine_status import DESCRIBE
 from raft.util.release_state import ReleaseState
 
 _POLL_INTERVAL = 0.1  # seconds between the questions of a call that waits
+_CHECK_TIMEOUT = 1.0  # seconds. It is short because an open transaction may hold locks
 _REFRESH_INTERVAL = 1.0  # seconds for which other calls rely on an answer that differs
 
 # By a request's first word: the admission of the class that has last made one with `encode`.
@@ -129,6 +130,34 @@ class Admission:
             return release.fit_arguments(operation, request, may_shorten=may_shorten)
         except GapError as gap:
             raise self.refusal(operation, gap) from gap
+
+    def check_before_commit(
+        self, node: RaftClient, request: bytes, timeout: float, operation_id: str | None
+    ) -> None:
+        """Raise `EnqueueTimeoutError` if the release that will run a command may refuse it.
+
+        That release is unknown during a switch, so wait for up to `timeout`. In an outage, return
+        within a second, because it may be over after the commit.
+        """
+        deadline, operation = Deadline(THREADS, timeout), self._by_head[request.partition(b" ")[0]]
+        is_deploying = False
+        while not deadline.is_over():
+            try:
+                state = _release_state(node, Deadline(THREADS, _CHECK_TIMEOUT))
+                is_deploying |= state in (ReleaseState.SEALED, ReleaseState.STANDBY)
+                if state is None:
+                    return
+                if state != ReleaseState.SEALED:
+                    self.admit(node, request, _CHECK_TIMEOUT, operation_id=operation_id)
+                    self.check_again(node, request, _CHECK_TIMEOUT, may_shorten=not operation_id)
+                    return
+            except RaftError as error:
+                if isinstance(error.__cause__, GapError):
+                    raise
+                if not (is_deploying or _has_leader(node)):
+                    return
+            THREADS.event().wait(_POLL_INTERVAL)
+        raise self.refusal(operation, TimeoutError("the cluster is switching releases, or is busy"))
 
     def send(
         self,
@@ -239,6 +268,12 @@ class Admission:
 
 def _deadline(node: Any, timeout: float | None) -> Deadline:
     return node._deadline(timeout) if isinstance(node, RaftClient) else Deadline(THREADS, timeout)
+
+
+def _has_leader(node: RaftClient) -> bool:
+    with suppress(RaftError):
+        return bool(node._read(0.0, "leader_with_id")[1])
+    return False
 
 
 def _release_state(node: Any, deadline: Deadline) -> ReleaseState | None:

@@ -93,3 +93,24 @@ send_purchases()
 print(Purchase.objects.get().refusal, shop.sold())
 """
     assert run(program) == "rye is sold out 2\n"
+
+
+def test_the_check_outlasts_a_switch_or_raises_but_lets_an_outage_pass():
+    program = """
+@transaction.atomic
+def view():
+    Purchase.objects.create(item="tea")
+    call_on_commit(Store.buy.encode("tea"))
+    mock.patch.stopall()
+
+STATE = "raft.state.admission._release_state"
+state = mock.patch(STATE, side_effect=["sealed", "sealed", *["active"] * 9]).start()
+view()
+assert state.call_count > 2
+mock.patch("raft.RaftClient._read", side_effect=raft.EnqueueTimeoutError).start()
+view()
+with mock.patch(STATE, return_value="sealed"), mock.patch("raft.contrib.django._SEND_TIMEOUT", 0.3):
+    raises(raft.NotAppliedError, view)
+print(Purchase.objects.count(), shop.sold())
+"""
+    assert run(program) == "2 2\n"
