@@ -16,6 +16,7 @@ PAGES = {path.name: path.read_text() for path in [ROOT / "README.md", *ROOT.glob
 WHOLE_PAGES = {
     "tutorial.md": "e2e/examples/test_tutorial.py",
     "sqlite.md": "e2e/examples/test_sqlite_guide.py",
+    "watch.md": "e2e/examples/test_watch_guide.py",
     "shared.md": "integration/shared/test_guide.py",
     "functions.md": "integration/shared/test_guide.py",
     "replay-rules.md": "integration/shared/test_guide.py",
