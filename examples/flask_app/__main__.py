@@ -2,4 +2,10 @@
 
 from examples.hosts import run
 
-run("waitress", "--listen={http}", "--threads=8", "examples.flask_app.app:app")
+run(
+    "waitress",
+    "--listen={http}",
+    "--threads=32",
+    "examples.flask_app.app:app",
+    hint="Open /live on one host, then make a change on another.",
+)
