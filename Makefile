@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-watch bench-pauses bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 ##@ Everyday work
 
@@ -178,6 +178,9 @@ bench-web: $(VENV)/.installed-demo  ## compare a web worker's reads and writes w
 
 bench-web-distant: $(VENV)/.installed-demo  ## the same loads with one follower 10 ms away; compare with ARGS="--checkout DIR"
 	$(RUN) -m benchmarks.web --distant-follower 10 $(ARGS)
+
+bench-watch: $(VENV)/.installed-demo  ## compare the delay of a watch with etcd's, and measure what watchers cost
+	$(RUN) -m benchmarks.watch $(ARGS)
 
 bench-pauses: $(VENV)/.installed-demo  ## compare a client's longest pause with etcd's, when a server fails
 	$(RUN) -m benchmarks.pauses $(ARGS)
