@@ -90,6 +90,14 @@ def test_many_costly_questions_do_not_starve_a_cheap_one(node):
     assert min(node.runs[each] for each in pages) > 1
 
 
+@pytest.mark.parametrize(("count", "is_wanted"), [(0, False), (10, True), (100, False)])
+def test_a_node_asks_for_news_of_commits_only_if_its_rounds_are_short(node, count, is_wanted):
+    for _ in range(2):
+        node.write_and_poll(*(b"%d 0.0001" % number for number in range(count)))
+
+    assert node.watches.wants_commits() == is_wanted
+
+
 def test_a_stall_of_the_process_is_not_multiplied(node):
     node.write_and_poll(b"a 0")
     node.stall = 5.0

@@ -33,6 +33,7 @@ _QUICK_TOTAL = 0.03  # the cheapest questions that fit into this run in every ro
 _MAX_UNEXPECTED_COST = 0.3  # more may have been a pause of the process, which a budget multiplies
 _POLL_COST = 0.0005  # of the other threads, for one poll's messages and read barrier
 _MAX_RESULT_AGE = 3.0  # a question then runs at the next poll, because it may read the time
+_USUAL_COMMIT_DELAY = 0.05  # on a follower. Rounds that take longer gain little from earlier news
 _RETENTION = 1.0  # of a result that no poll lists
 
 
@@ -77,6 +78,7 @@ class Watches:
         self._polls: list[_Poll] = []
         self._round: Iterator[float] | None = None
         self._round_index = -1  # the applied index when the latest round began
+        self._round_cost = 0.0
         self._due_at = math.inf  # of the next round, if nothing is applied before
         advice = f"this node watches {MAX_QUESTIONS:,} distinct questions already. Combine some"
         self._refusal = b"refused", dump_answer(Raised(NotAppliedError(advice)))
@@ -182,6 +184,7 @@ class Watches:
             total += question.cost
             budget = self._quick if total <= _QUICK_TOTAL else self._slow
             assigned.append((question, budget if question.digest else self._first))
+        self._round_cost = total if questions else self._round_cost
         return sorted(assigned, key=lambda each: each[0].ran_at)
 
     def _run(self, question: _Question) -> None:
@@ -214,6 +217,10 @@ class Watches:
     def count(self) -> int:
         """Return the number of distinct questions."""
         return len(self._questions)
+
+    def wants_commits(self) -> bool:
+        """Return True if the leader should announce each commit, which costs it a message."""
+        return bool(self._questions) and self._round_cost / _SHARE < _USUAL_COMMIT_DELAY
 
     def cycle_seconds(self) -> float:
         """Return the time that one budget needs to pay for one run of every question."""
