@@ -155,8 +155,8 @@ class MarkedFSM(RecordingFSM):
         return count + CODE_FACTOR * self.code
 
     def query(self, question: bytes) -> bytes:
-        """Return the whole state."""
-        return pack_state(self.mark, self._logs)
+        """Return the whole state, or with the question b"last" only its newest command."""
+        return pack_state(self.mark, self._logs[-1:] if question == b"last" else self._logs)
 
     def snapshot(self) -> FSMSnapshot:
         """Return a snapshot of the current state."""

@@ -22,6 +22,7 @@ from tests.faults.simulation.bugs import (
     reviewed,
     service,
     snapshots,
+    watches,
 )
 
 # Runs about these topics look for some bugs, and usual runs for the others.
@@ -45,6 +46,7 @@ BUGS = (
     *forwarding.BUGS,
     *leases.BUGS,
     *reviewed.BUGS,
+    *watches.BUGS,
     *TOPICS,
 )
 

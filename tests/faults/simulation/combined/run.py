@@ -12,11 +12,15 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 
 from raft.testing.simulation.campaign import _log_to_stdout, summary
-from raft.testing.simulation.scenario import Result, SeedFailedError
-from tests.faults.simulation.combined.scenario import COMMAND, draw_topics, replay_command, run_seed
+from raft.testing.simulation.releases import fewer_heartbeats
+from raft.testing.simulation.scenario import Result, SeedFailedError, run_scenario
+from raft.testing.simulation.sizes import scaled_byte_limits
+from tests.faults.simulation.combined.scenario import COMMAND, CombinedScenario, draw_topics
+from tests.faults.simulation.combined.watch_trials import WatchScenario
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -28,12 +32,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
     parser.add_argument("--slow", action="store_true", help="give every seed slow hosts")
+    parser.add_argument("--watches", action="store_true", help="add watchers, and faults for them")
     parser.add_argument("--verbose", action="store_true", help="print the log, with one job")
     options = parser.parse_args(arguments)
     _log_to_stdout(options.verbose)
     seeds = range(options.first, options.first + options.count)
     began, results, failed = time.monotonic(), [], []
-    outcomes = _run_seeds(seeds, options.jobs, is_slow=options.slow)
+    variant = {"is_slow": options.slow, "has_watches": options.watches}
+    outcomes = _run_seeds(seeds, options.jobs, **variant)
     for seed, outcome in zip(seeds, outcomes, strict=True):
         topics = "+".join(draw_topics(seed, is_slow=options.slow))
         if isinstance(outcome, Result):
@@ -44,12 +50,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"FAILED seed={seed} topics={topics}\n{outcome}", flush=True)
     print(summary(results, len(failed), time.monotonic() - began))
     for seed in failed:
-        print(f"failed: {replay_command(seed, is_slow=options.slow)}")
+        print(f"failed: {replay_command(seed, **variant)}")
     return 1 if failed else 0
 
 
-def _run_seeds(seeds: range, jobs: int, *, is_slow: bool) -> Iterator[Result | str]:
-    try_seed = partial(_try_seed, is_slow=is_slow)
+def run_seed(seed: int, *, is_slow: bool = False, has_watches: bool = False) -> Result:
+    """Run one seed and return its statistics, or raise `SeedFailedError`."""
+    topics = draw_topics(seed, is_slow=is_slow)
+    scenario = WatchScenario if has_watches else CombinedScenario
+    command = replay_command(seed, is_slow=is_slow, has_watches=has_watches)
+    with fewer_heartbeats(), scaled_byte_limits() if "service" in topics else nullcontext():
+        return run_scenario(scenario(seed, topics), command)
+
+
+def replay_command(seed: int, *, is_slow: bool, has_watches: bool) -> str:
+    """Return the shell command that repeats a run."""
+    return f"{COMMAND} --first {seed}{' --slow' * is_slow}{' --watches' * has_watches}"
+
+
+def _run_seeds(seeds: range, jobs: int, **variant: bool) -> Iterator[Result | str]:
+    try_seed = partial(_try_seed, **variant)
     if jobs == 1:
         yield from map(try_seed, seeds)
         return
@@ -58,9 +78,9 @@ def _run_seeds(seeds: range, jobs: int, *, is_slow: bool) -> Iterator[Result | s
         yield from pool.map(try_seed, seeds)
 
 
-def _try_seed(seed: int, *, is_slow: bool) -> Result | str:
+def _try_seed(seed: int, **variant: bool) -> Result | str:
     try:
-        return run_seed(seed, is_slow=is_slow)
+        return run_seed(seed, **variant)
     except SeedFailedError as error:
         return str(error)
 

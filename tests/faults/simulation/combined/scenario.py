@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
-from contextlib import nullcontext
 
 from raft.config import Config
 from raft.node import Raft
@@ -29,10 +28,9 @@ from raft.testing.simulation.isolation import ResourceFaults
 from raft.testing.simulation.liveness import LivenessTrials
 from raft.testing.simulation.nemesis import Nemesis, Topic
 from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.runtime import Scheduler, SimulationError
-from raft.testing.simulation.scenario import Result, Scenario, WrongEndError, run_scenario
-from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
+from raft.testing.simulation.scenario import Scenario, WrongEndError
+from raft.testing.simulation.sizes import scale_down
 from raft.testing.simulation.state_faults import StateFaults
 from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.dialing import DialingTransport
@@ -73,18 +71,6 @@ def draw_topics(seed: int, *, is_slow: bool = False) -> list[str]:
     while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
         topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
     return [*topics, "slow"] if is_slow or rng.random() < _SLOW_PROBABILITY else topics
-
-
-def run_seed(seed: int, *, is_slow: bool = False) -> Result:
-    """Run one seed and return its statistics, or raise `SeedFailedError`."""
-    topics = draw_topics(seed, is_slow=is_slow)
-    with fewer_heartbeats(), scaled_byte_limits() if "service" in topics else nullcontext():
-        return run_scenario(CombinedScenario(seed, topics), replay_command(seed, is_slow=is_slow))
-
-
-def replay_command(seed: int, *, is_slow: bool) -> str:
-    """Return the shell command that repeats a run."""
-    return f"{COMMAND} --first {seed}{' --slow' if is_slow else ''}"
 
 
 def _deck(groups: Iterable[FaultGroup]) -> list[Fault]:
@@ -195,6 +181,8 @@ class CombinedNemesis(Nemesis):
 class CombinedScenario(Scenario):
     """Has the clients of `--releases`, and also demands that no member complains in the end."""
 
+    nemesis_class = CombinedNemesis
+
     def __init__(self, seed: int, topics: list[str]) -> None:
         self._topics = topics
         scheduler, nodes = Scheduler(seed), _CLUSTER_SIZES[seed % len(_CLUSTER_SIZES)]
@@ -213,7 +201,7 @@ class CombinedScenario(Scenario):
     def _make_nemesis(self, *, is_forgetful: bool) -> Nemesis:
         if "reads" in self._topics:  # its trials stop clocks, which lease reads do not tolerate
             self.cluster.lease_rng = None
-        return CombinedNemesis(self.cluster, self._topics, is_forgetful=is_forgetful)
+        return self.nemesis_class(self.cluster, self._topics, is_forgetful=is_forgetful)
 
     def run(self) -> None:
         """Run the scenario, and then the trial after which no invariant holds."""

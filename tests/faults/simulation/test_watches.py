@@ -1,0 +1,53 @@
+"""Run watchers under one fault at a time, and under all. `make bugs` shows that these can fail."""
+
+import pytest
+
+from raft.testing.simulation.releases import fewer_heartbeats
+from raft.testing.simulation.scenario import SeedFailedError, run_scenario
+from tests.faults.simulation.combined.run import run_seed
+from tests.faults.simulation.combined.watch_trials import WatchNemesis, WatchScenario
+from tests.faults.simulation.worlds import occurs
+
+
+def run_with_only(fault, seed, times=3):
+    """Return the counts of a run that repeats one fault."""
+
+    class OneFault(WatchNemesis):
+        def run(self, until):
+            for _ in range(times):
+                self.end()
+                self._scheduler.sleep(2.0)
+                self._inject(*self._decks[fault])
+
+        def wipe_majority(self):
+            pass
+
+    class Scenario(WatchScenario):
+        nemesis_class = OneFault
+
+    try:
+        with fewer_heartbeats():
+            return run_scenario(Scenario(seed, []), "this test").strikes
+    except SeedFailedError as error:
+        pytest.fail(f"seed {seed}: {error.__cause__}")  # `make bugs` prints only the first line
+
+
+def test_a_watch_that_is_cut_off_raises_and_then_resumes():
+    assert occurs(lambda seed: run_with_only("cut_off_for_long", seed, 1)["watch_timeouts"], 1, 10)
+
+
+def test_a_watch_never_shows_a_cancelled_restore():
+    fault = "restore_in_vain"
+
+    assert occurs(lambda seed: run_with_only(fault, seed)[fault], 2, 10)
+
+
+def test_a_watch_does_not_fall_back_with_a_failed_restore():
+    fault = "fall_back_to_older_snapshot"
+
+    assert occurs(lambda seed: run_with_only(fault, seed)[fault], 2, 10)
+
+
+@pytest.mark.parametrize("seed", [2, 7, 11])
+def test_watches_keep_their_guarantees_amid_other_topics(seed):
+    assert run_seed(seed, has_watches=True).strikes["watch_results"] > 100
