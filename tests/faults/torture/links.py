@@ -37,6 +37,7 @@ class Way:
         self.is_open = asyncio.Event()
         self.is_open.set()
         self.delay = 0.0  # seconds for each piece
+        self.closes_at = b""
 
     async def carry(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, record: Path | None
@@ -46,6 +47,8 @@ class Way:
             if record is not None:
                 with record.open("ab") as file:
                     file.write(data)
+            if self.closes_at and self.closes_at in data:
+                self.is_open.clear()
             if self.delay:
                 await asyncio.sleep(self.delay)
             await self.is_open.wait()
@@ -120,12 +123,14 @@ class Proxies:
         if what == "heal":
             for way in self._ways.values():
                 way.is_open.set()
-                way.delay = 0.0
+                way.delay, way.closes_at = 0.0, b""
             return None
         for pair in map(tuple, order["pairs"]):
             way = self._ways[pair]
             if what == "close":
                 way.is_open.clear()
+            elif what == "close_at":
+                way.closes_at = order["text"].encode()
             elif what == "slow":
                 way.delay = order["delay"]
             elif what == "cut":
@@ -166,6 +171,10 @@ class Links:
     def close(self, pairs: Iterable[Pair]) -> None:
         """Hold up all that travels these ways."""
         self._order(do="close", pairs=list(pairs))
+
+    def close_at(self, pairs: Iterable[Pair], text: str) -> None:
+        """Close each of these ways just before it would carry `text`."""
+        self._order(do="close_at", pairs=list(pairs), text=text)
 
     def slow(self, pairs: Iterable[Pair], delay: float) -> None:
         """Let each piece take so many seconds more."""

@@ -20,8 +20,9 @@ import os
 import socketserver
 import sys
 import threading
-from contextlib import ExitStack, nullcontext, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -390,6 +391,33 @@ def machine_around(registers: Registers, settings: Settings) -> Any:
     return registers if settings.has_go else ExactlyOnce(registers)
 
 
+@contextmanager
+def stores_of(settings: Settings) -> Iterator[tuple[LogStore, SQLiteStore, FileSnapshotStore]]:
+    """Open a server's log, stable store and snapshots."""
+    folder = Path(settings.folder)
+    with ExitStack() as opened:
+        store = opened.enter_context(SQLiteStore(folder / "raft.db"))
+        logs: LogStore = store
+        if settings.has_segments:
+            logs = opened.enter_context(SegmentLog(folder / "log", store))
+        yield logs, store, FileSnapshotStore(folder, retain=2)
+
+
+def last_entry(settings: Settings) -> tuple[int, int]:
+    """Return the term and index at which the data of a stopped server ends."""
+    with stores_of(settings) as (logs, _, snapshots):
+        tail = [logs.get_log(logs.last_index())] if logs.last_index() else []
+        return max((each.term, each.index) for each in [*snapshots.list(), *tail])
+
+
+def recover(settings: Settings, servers: list[str]) -> None:
+    """Force a configuration on a stopped server."""
+    machine = machine_around(registers_for(replace(settings, bug="")), settings)
+    members = Configuration([Server(name, f"{name}:1") for name in servers])
+    with stores_of(settings) as stores:
+        raft.recover_cluster(configuration_of(settings), machine, *stores, members)
+
+
 def main(settings: Settings) -> None:
     """Be one server until standard input ends."""
     logging.basicConfig(
@@ -403,14 +431,9 @@ def main(settings: Settings) -> None:
     transport = transport_kind(settings)(
         settings.bind, advertise=settings.address, server_address_provider=Links(settings.links)
     )
-    with ExitStack() as opened:
-        store = opened.enter_context(SQLiteStore(folder / "raft.db"))
-        logs: LogStore = store
-        if settings.has_segments:
-            logs = opened.enter_context(SegmentLog(folder / "log", store))
+    with stores_of(settings) as (logs, store, snapshots):
         registers = registers_for(settings)
         tcp_address = settings.tcp_address
-        snapshots = FileSnapshotStore(folder, retain=2)
         machine = machine_around(registers, settings)
         with (
             Raft(configuration_of(settings), machine, logs, store, snapshots, transport) as node,

@@ -19,6 +19,7 @@ if one did take effect, it shows up as a read of a value that was never written.
 - `--snapshots` runs a dataclass whose snapshots are slow and frequent, so that peers answer for
   busy nodes. Stale queries must see their client's own writes. Both rounds have three servers, and
   the second has one of release 0.6.0. `--bug NAME` plants a bug that the checks must find.
+  The first round also has watchers, and ends with the trials in `watchers`.
 - `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
   control protocol, commands, snapshots and state.
 - `--released [NAME]` runs every second server, and half of the workers, from the sources of that
@@ -37,6 +38,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -52,6 +54,7 @@ from tests.faults.torture.servers import TortureError, World
 from tests.faults.torture.slow_registers import BUGS
 from tests.faults.torture.sources import RELEASED, states_with
 from tests.faults.torture.tellers import Book, Tellers
+from tests.faults.torture.watchers import Watchers
 from tests.released.nodes import unpack
 
 CLIENTS = 10
@@ -140,19 +143,33 @@ class Round:
             world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
             begun = time.monotonic()
             nemesis = snapshots.SnapshotNemesis(world, self.seed, 1.5 * pace, 2.0 * pace)
-            workload = snapshots.Workload(world, history, self.seed)
-            try:
-                nemesis.run(begun + self.seconds)
-                nemesis.end()
-                workload.wait_for_peer_answers()
-            finally:
-                workload.end()
-            print(f"  {workload.figures()}")
-            read_everything(world, history)
+            if self.released:  # the old server refuses watches
+                state, wrong = self._use_registers(world, nemesis, history)
+                return self._figures(world, nemesis, begun, state, wrong)
+            watchers = Watchers(world, folder, self.seed)
+            with watchers.running():
+                state, wrong = self._use_registers(world, nemesis, history, watchers.no_writes)
+                watchers.run_trials()
+            print(f"  {watchers.figures()}")
+            return self._figures(world, nemesis, begun, state, wrong + watchers.violations())
+
+    def _use_registers(
+        self, world: World, nemesis: Nemesis, history: History, at_rest: Any = None
+    ) -> tuple[Any, list[str]]:
+        """Return the final state, read inside the context `at_rest`, and what is wrong."""
+        workload = snapshots.Workload(world, history, self.seed)
+        try:
+            nemesis.run(time.monotonic() + self.seconds)
+            nemesis.end()
+            workload.wait_for_peer_answers()
+        finally:
+            workload.end()
+        print(f"  {workload.figures()}")
+        read_everything(world, history)
+        with at_rest or nullcontext():
             text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
-            state = json.loads(text)
-            wrong = compare(history, state) + workload.violations()
-            return self._figures(world, nemesis, begun, state, wrong)
+        state = json.loads(text)
+        return state, compare(history, state) + workload.violations()
 
     def _figures(
         self, world: World, nemesis: Nemesis, begun: float, state: Any, wrong: list[str]

@@ -191,6 +191,10 @@ class ServerProcess:
     def __str__(self) -> str:
         return self.id
 
+    def settings(self) -> Settings:
+        """Return the settings of the next start."""
+        return replace(self._settings, version=self.version, release=self.release)
+
     def start(self) -> bool:
         """Start a process if there is none; False when it did not come up."""
         if self._process is not None:
@@ -198,10 +202,9 @@ class ServerProcess:
                 return True
             self.kill()
         self.starts += 1
-        settings = replace(self._settings, version=self.version, release=self.release)
         with self._log.open("ab") as log:
             process = subprocess.Popen(
-                [*self._command, json.dumps(asdict(settings))],
+                [*self._command, json.dumps(asdict(self.settings()))],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,

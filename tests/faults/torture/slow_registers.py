@@ -25,6 +25,20 @@ class SlowRegisters(StateMachine):
     """Registers whose snapshot occupies the FSM thread like that of a large state."""
 
     values: dict[str, str] = field(default_factory=dict)  # as in `member.Registers`
+    counter: int = 0  # for `watchers`
+
+    @command
+    def set_counter(self, value: int) -> None:
+        self.counter = value
+
+    @command
+    def increment(self) -> int:
+        self.counter += 1
+        return self.counter
+
+    @query
+    def count(self) -> int:
+        return self.counter
 
     @command
     def write(self, key: str, value: str) -> bool:
@@ -73,4 +87,13 @@ def _skip_peer_barrier() -> None:
     patch(target, pass_at_once).start()
 
 
-BUGS = {"no-floor": _ignore_floor, "no-peer-barrier": _skip_peer_barrier}
+def _skip_watch_reset() -> None:
+    """Let a waiting poll see a restore that is not committed."""
+    patch("raft.engine.fsm.watches.Watches.reset", lambda _: None).start()
+
+
+BUGS = {
+    "no-watch-reset": _skip_watch_reset,
+    "no-floor": _ignore_floor,
+    "no-peer-barrier": _skip_peer_barrier,
+}
