@@ -2,6 +2,7 @@
 
 import pytest
 
+from raft.engine.fsm.runner import FsmRunner
 from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined.run import run_seed
@@ -40,6 +41,21 @@ def test_a_watch_never_shows_a_cancelled_restore():
     fault = "restore_in_vain"
 
     assert occurs(lambda seed: run_with_only(fault, seed)[fault], 2, 10)
+
+
+@pytest.mark.parametrize("seed", [1, 12])  # five servers, so that a follower gets the restore too
+def test_a_restore_does_not_overtake_a_queued_query(monkeypatch, seed):
+    wait = FsmRunner._wait
+
+    def wait_and_stall(self):
+        has_work = wait(self)
+        if self.queries.has_pending() and self._state.leader()[1] != self._config.local_id:
+            self._runtime.event().wait(0.2)
+        return has_work
+
+    monkeypatch.setattr(FsmRunner, "_wait", wait_and_stall)
+
+    assert run_with_only("restore_in_vain", seed)["restore_in_vain"]
 
 
 def test_a_watch_does_not_fall_back_with_a_failed_restore():
