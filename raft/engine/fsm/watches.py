@@ -31,7 +31,9 @@ _BURST = 0.5  # the unused share of this much time may be spent at once
 _SLICE = 0.002  # of a round, after which commands go first
 _QUICK_TOTAL = 0.03  # the cheapest questions that fit into this run in every round
 _MAX_UNEXPECTED_COST = 0.3  # more may have been a pause of the process, which a budget multiplies
-_POLL_COST = 0.0005  # of the other threads, for one poll's messages and read barrier
+# The work of other threads and of the caller, who shares this host: for one poll's messages and
+# read barrier, and for each question that it lists.
+_POLL_COST, _LISTING_COST = 0.0005, 0.00002
 _MAX_RESULT_AGE = 3.0  # a question then runs at the next poll, because it may read the time
 _USUAL_COMMIT_DELAY = 0.05  # on a follower. Rounds that take longer gain little from earlier news
 _RETENTION = 1.0  # of a result that no poll lists
@@ -101,7 +103,7 @@ class Watches:
                 poll.refused.append(key)
         self._polls.append(poll)
         self._due_at = began
-        self._quick.charge(min(self._now() - began, _QUICK_TOTAL) + _POLL_COST)
+        self._quick.charge(min(_POLL_COST + _LISTING_COST * len(known), _QUICK_TOTAL))
         return poll.future
 
     def reset(self) -> None:
