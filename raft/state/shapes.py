@@ -41,25 +41,39 @@ def shape_of(annotation: Any, hints: Callable[[Any], Any], outer: tuple[Any, ...
     if annotation is Any or annotation in outer:  # a recursive type is followed only once
         return _ANYTHING
     inner = partial(shape_of, hints=hints, outer=(*outer, annotation))
-    kind, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    kind = typing.get_origin(annotation) or annotation
+    arguments = typing.get_args(annotation)
     if kind in (UnionType, typing.Union):
-        return sorted((each for argument in arguments for each in inner(argument)), key=str)
+        alternatives = [each for argument in arguments for each in inner(argument)]
+        return sorted(alternatives, key=str)
     if kind is typing.Literal:
-        return [
-            [type(i).__name__] if isinstance(i, Enum) else [_LITERAL, ascii(i)] for i in arguments
-        ]
+        return [_literal_alternative(value) for value in arguments]
     if kind in _WRAPPERS and arguments:
         return inner(arguments[0])
-    if not isinstance(kind, type):  # None, a NewType, a `type` statement or a TypeVar
-        meaning = getattr(kind, "__supertype__", getattr(kind, "__value__", Any))
-        return inner(NoneType if kind is None else meaning)
+    if not isinstance(kind, type):
+        return inner(_resolve_alias(kind))
     if typing.is_typeddict(kind):
         return [[_TYPED_DICT, {key: inner(each) for key, each in hints(kind).items()}]]
-    if kind.__module__ in ("collections.abc", "numbers") and kind not in _ABSTRACT_TYPES:
+    is_abstract = kind.__module__ in ("collections.abc", "numbers")
+    if is_abstract and kind not in _ABSTRACT_TYPES:
         return _ANYTHING
-    is_fixed = kind is tuple and arguments and arguments[-1] is not ...
-    name = _FIXED_TUPLE if is_fixed else built_in_tag(kind) or kind.__name__
-    return [[name, *(inner(each) for each in arguments if each is not ...)]]
+    items = [inner(each) for each in arguments if each is not ...]
+    if kind is tuple and arguments and arguments[-1] is not ...:
+        return [[_FIXED_TUPLE, *items]]
+    return [[built_in_tag(kind) or kind.__name__, *items]]
+
+
+def _literal_alternative(value: object) -> list[Any]:
+    return [type(value).__name__] if isinstance(value, Enum) else [_LITERAL, ascii(value)]
+
+
+def _resolve_alias(annotation: Any) -> Any:
+    """Return the meaning of None, a `NewType` or a `type` statement. A `TypeVar` means `Any`."""
+    if annotation is None:
+        return NoneType
+    if hasattr(annotation, "__supertype__"):
+        return annotation.__supertype__
+    return getattr(annotation, "__value__", Any)
 
 
 def rename_classes(shape: Any, renamed: Mapping[str, str | None]) -> Any:

@@ -89,14 +89,15 @@ class ReplayCheck:
             self._has_varied = True
         self.suspects = sorted(set(self.suspects) - set(indexes))
 
-    def finish(self, end: int) -> None:
-        """Judge a replay that has reached `end`, the last entry that was applied before it."""
-        record, found = self._record, self._record.findings
+    def _excuse_harmless_changes(self) -> None:
+        """Drop the suspects whose changed results are no evidence of a changed state."""
         if self.is_development:
             self.edits.report_to_developer(self.suspects)
             self._excuse(self.suspects)
-        elif found.results_vary and not self._is_confirmed:
-            varied = [i for i in self.suspects if RAISED not in record.slot(i)[2:]]
+        elif self._is_confirmed:
+            return
+        elif self._record.findings.results_vary:
+            varied = [index for index in self.suspects if not self._has_ever_raised(index)]
             self._excuse(varied)
             if varied:
                 self._logger.warning(
@@ -104,17 +105,27 @@ class ReplayCheck:
                     " whether the state has changed index=%d",
                     varied[0],
                 )
-        elif self.suspects and not self._is_confirmed and self._has_initial_state():
+        elif self.suspects and self._has_initial_state():
             self._logger.warning(
                 "the replay has changed results, but not the state. That is harmless if the state"
                 " machine keeps its data elsewhere, and skips the commands that it has index=%d",
                 self.suspects[0],
             )
             self._excuse([i for i in self.suspects if not self._has_begun_to_raise(i)])
+
+    def _has_ever_raised(self, index: int) -> bool:
+        _, _, replayed, acknowledged = self._record.slot(index)
+        return RAISED in (replayed, acknowledged)
+
+    def finish(self, end: int) -> None:
+        """Judge a replay that has reached `end`, the last entry that was applied before it."""
+        record, found = self._record, self._record.findings
+        self._excuse_harmless_changes()
         if self.has_compared:
             found.results_vary = self._has_varied
         has_copy = found.edited_from and found.copy_name  # from before the first edit
-        if self.suspects and not (found.changed or has_copy):
+        is_first_change = self.suspects and not found.changed
+        if is_first_change and not has_copy:
             found.copy_name, found.copy_end = self._copy_stores(), end
         if self._is_repeated or not found.changed:  # or else a snapshot has the changed state
             found.changed = self.suspects[0] if self.suspects else NO_INDEX

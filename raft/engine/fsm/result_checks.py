@@ -224,30 +224,42 @@ class ResultChecks:
         )
 
     def _replay_entry(self, log: Log, mark: int) -> None:
-        record = self.record
-        index, appended_at, before, acknowledged = record.slot(log.index)
-        if index == log.index and appended_at != log.appended_at:  # the record is of another log
-            self._clear(index := log.index - 1)
-        if index != log.index:
-            before = acknowledged = 0
-        if self.replay.checks_every_result and log.type is LogType.COMMAND:
-            acknowledged = acknowledged or before
-        found = record.findings
-        is_skipped = log.type is LogType.COMMAND and self._was_skipped(log.index, mark)
+        """Compare a replayed entry's mark with the recorded one, and update the record."""
+        slot_index, earlier_mark, acknowledged = self._recorded_marks(log)
+        is_command, found = log.type is LogType.COMMAND, self.record.findings
+        if is_command and self.replay.checks_every_result:
+            acknowledged = acknowledged or earlier_mark
+
+        is_skipped = is_command and self._was_skipped(log.index, mark)
         # Right after a clean stop, the state shows whether the machine has really skipped it.
         is_provable = found.stopped >= self.startup_index and found.stopped_state > BUSY
         if acknowledged and (is_provable or not is_skipped):
             self.replay.compare(log, mark, acknowledged)
         if is_skipped:
-            mark = before
-        if mark and log.index == found.disputed and found.disputed_mark != STATES_DIFFER:
+            mark = earlier_mark
+
+        is_disputed = log.index == found.disputed and found.disputed_mark != STATES_DIFFER
+        if mark and is_disputed:
             found.disputed_mark = mark
-        if before and differ(before, mark):
+        if earlier_mark and differ(earlier_mark, mark):
             found.checked = min(found.checked, log.index - 1)
-        if index > log.index or not mark:
+
+        is_slot_reused = slot_index > log.index  # by a later entry
+        if is_slot_reused or not mark:
             self._start = log.index
-        if index < log.index or (index == log.index and mark != before):
-            record.add([log], [mark], [acknowledged])
+        is_recorded = slot_index == log.index and mark == earlier_mark
+        if not (is_slot_reused or is_recorded):
+            self.record.add([log], [mark], [acknowledged])
+
+    def _recorded_marks(self, log: Log) -> tuple[int, int, int]:
+        """Return the index in an entry's slot, and the entry's last and acknowledged marks or 0."""
+        slot_index, appended_at, earlier_mark, acknowledged = self.record.slot(log.index)
+        if slot_index != log.index:
+            return slot_index, 0, 0
+        if appended_at != log.appended_at:  # the record is of another log
+            self._clear(log.index - 1)
+            return log.index - 1, 0, 0
+        return slot_index, earlier_mark, acknowledged
 
     def _on_barrier(self, log: Log) -> bool:
         """Handle a barrier. Return False if it is not about results, or is being replayed."""
