@@ -8,9 +8,9 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from raft.service.cluster_view import ClusterView, ServerRow
+from raft.status.merged_findings import MergedFinding
 from raft.types import Peer, one_line
 from raft.util.durations import format_duration
-from raft.util.merged_findings import MergedFinding
 
 _COLUMNS = ("SERVER", "ADDRESS", "ROLE", "VOTE", "LAST CONTACT", "LAG", "RELEASE", "PROBLEM")
 _LINK_COLUMNS = ("ROUND TRIP", "ACTIVITY")

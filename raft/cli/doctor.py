@@ -32,9 +32,9 @@ from raft.service.cluster_view import ClusterView, ask_leader
 from raft.service.operations import diagnose_socket, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.inspection import diagnose_functions
+from raft.status.findings import Finding, Kind
+from raft.status.merged_findings import MergedFinding, merge_findings
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
-from raft.util.findings import Finding, Kind
-from raft.util.merged_findings import MergedFinding, merge_findings
 
 _SAMPLE_INTERVAL = 1.0  # seconds between the two samples of a node's stats
 _WRITE_TIMEOUT = 3.0  # seconds to wait for the test write

@@ -56,8 +56,8 @@ from raft.runtime import THREADS
 from raft.service.application import Application, application_name
 from raft.service.config_variable import read_release
 from raft.snapshots import FileSnapshotStore
+from raft.status.release_state import ReleaseState
 from raft.types import NO_ENTRY, NO_INDEX, Log, LogType, SnapshotMeta
-from raft.util.release_state import ReleaseState
 from raftsqlite.fsm.folder import StateFolder
 
 _log = get_logger(__name__)

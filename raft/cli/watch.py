@@ -21,8 +21,8 @@ from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
 from raft.service.cluster_view import ClusterView, ask_leader
+from raft.status.findings import problem_texts
 from raft.types import escape_unprintable
-from raft.util.findings import problem_texts
 
 _REFRESH_INTERVAL = 1.0  # seconds between refreshes
 _SLEEP_EVENT = threading.Event()  # never set; only a signal interrupts a wait on this event

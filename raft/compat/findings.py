@@ -20,8 +20,8 @@ from raft.compat.texts import (
     SNAPSHOT_FAILED,
     STANDS_BY,
 )
+from raft.status.findings import Finding, Kind
 from raft.types import ServerID
-from raft.util.findings import Finding, Kind
 
 _FIRST_WORDS_OF_STEPS = (
     "Add|Ask|Check|Compare|Correct|Deploy|Find|Finish|Fix|For|Give|Hash|If|Install|Issue|Keep|Look|Make"

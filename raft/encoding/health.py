@@ -10,8 +10,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict
 
+from raft.status.findings import Finding
 from raft.types import ServerID, sendable_text
-from raft.util.findings import Finding
 
 MAX_LAG_ENTRIES = 1000
 """A peer or the state machine is reported as lagging if it is more entries behind than this."""

@@ -16,10 +16,10 @@ from raft.compat.findings import parse_report, reports_silence
 from raft.encoding.health import MAX_LAG_ENTRIES, Health
 from raft.errors import RaftError
 from raft.service.operations import parse_releases
+from raft.status.findings import Finding, Kind
+from raft.status.merged_findings import MergedFinding, merge_findings
+from raft.status.release_state import ReleaseState
 from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
-from raft.util.findings import Finding, Kind
-from raft.util.merged_findings import MergedFinding, merge_findings
-from raft.util.release_state import ReleaseState
 
 _OF_THE_CLUSTER = (Kind.BACKUP_OVERDUE, Kind.MIGRATION_FAILED)  # all servers report these alike
 

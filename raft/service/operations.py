@@ -15,8 +15,8 @@ from raft.client import _CREDENTIALS_ADVICE, RaftClient
 from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
 from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
+from raft.status.findings import Finding, Kind
 from raft.types import Configuration, Peer, one_line
-from raft.util.findings import Finding, Kind
 from raft.util.variables import read_variable
 
 _POLL_INTERVAL = 0.2  # seconds

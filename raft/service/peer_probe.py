@@ -14,9 +14,9 @@ from raft.compat.texts import names_a_leader
 from raft.errors import ClusterMismatchError, ConnectionLostError, PeerUnreachableError, RaftError
 from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
+from raft.status.findings import Finding, Kind
 from raft.transport.network import NetworkTransport
 from raft.types import NO_INDEX, NO_TERM, ServerAddress, ServerID
-from raft.util.findings import Finding, Kind
 
 _PROBE_TIMEOUT = 2.0  # seconds to wait for each server's response
 

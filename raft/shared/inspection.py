@@ -13,8 +13,8 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.dicts import SharedDict
 from raft.shared.durable.worker.schedules import find_zone
 from raft.shared.fsm.commands import RemoveSchedule
+from raft.status.findings import Finding, Kind
 from raft.types import sanitize_for_log
-from raft.util.findings import Finding, Kind
 
 LOCK_PREFIXES = ("lock/", "semaphore/")
 """Namespace prefixes of the primitives that an operator may forcibly release."""

@@ -28,8 +28,8 @@ from raft.state.methods import DEPLOYMENT_ADVICE, Operation
 from raft.state.other_release import GapError, OtherRelease
 from raft.state.reader import Surprise
 from raft.state.schema import Schema
-from raft.util.machine_status import DESCRIBE
-from raft.util.release_state import ReleaseState
+from raft.status.machine_status import DESCRIBE
+from raft.status.release_state import ReleaseState
 
 _POLL_INTERVAL = 0.1  # seconds between the questions of a call that waits
 _CHECK_TIMEOUT = 1.0  # seconds. It is short because an open transaction may hold locks

@@ -19,9 +19,9 @@ from raft.state.schema import Schema
 from raft.state.search import check_storable
 from raft.state.shapes import Misfit, Shape, describe_shape, find_misfits, rename_classes
 from raft.state.writer import StateWriter, write_state
+from raft.status.machine_status import MachineStatus
 from raft.types import sanitize_for_log
 from raft.util import system
-from raft.util.machine_status import MachineStatus
 
 # Keys of the second line. No class can have these names, so 0.5.0 ignores them.
 TYPES, MIGRATIONS = ":types", ":migrations"

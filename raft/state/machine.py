@@ -42,9 +42,9 @@ from raft.state.schema import DefinitionError, Schema, default_of, describe_unde
 from raft.state.search import check_storable
 from raft.state.watched import QueryAdapter
 from raft.state.writer import DigestWriter, StateWriter, to_line, write_state
+from raft.status.findings import Finding, Kind
+from raft.status.machine_status import DESCRIBE, Code, MachineStatus, WithStatus
 from raft.types import Log
-from raft.util.findings import Finding, Kind
-from raft.util.machine_status import DESCRIBE, Code, MachineStatus, WithStatus
 from raft.watching.watch import Watch
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from raft.logs import get_logger
 from raft.state.schema import Schema
 from raft.state.writer import DigestWriter
-from raft.util.machine_status import MachineStatus
+from raft.status.machine_status import MachineStatus
 
 _SMALL_STATE_BYTES = 16 * 1024
 

@@ -14,7 +14,7 @@ from raft.errors import RaftError
 from raft.state.admission import Admission
 from raft.state.methods import Operation
 from raft.state.other_release import GapError, OtherRelease
-from raft.util.machine_status import DESCRIBE
+from raft.status.machine_status import DESCRIBE
 from raft.watching.poller import Result
 from raft.watching.watch import Adapter
 

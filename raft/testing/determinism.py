@@ -37,8 +37,8 @@ from raft.interfaces import (
 from raft.logs import Logger
 from raft.persistent import NodeLink, PersistentFSM, Position
 from raft.runtime import THREADS
+from raft.status.machine_status import WithStatus
 from raft.types import NO_INDEX, NO_TERM, Configuration, Log, SnapshotMeta
-from raft.util.machine_status import WithStatus
 
 Commands = Callable[[random.Random], bytes]
 View = Callable[[Any], object]

@@ -18,10 +18,10 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from raft.errors import InvalidConfigError
+from raft.status.findings import Finding, Kind
 from raft.transport.pem import crl_expiry, diagnose_pem_file, is_encrypted, latest_valid_from
 from raft.types import ServerID
 from raft.util.files import warn_if_secret_exposed
-from raft.util.findings import Finding, Kind
 
 _URI_PREFIX = "raft:server:"
 _MAX_HANDSHAKE_ROUNDS = (

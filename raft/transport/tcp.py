@@ -13,6 +13,7 @@ from raft.errors import InvalidConfigError, PeerUnreachableError, TransportError
 from raft.interfaces import ServerAddressProvider
 from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline, Runtime, Throttle
+from raft.status.findings import Finding, Kind
 from raft.transport import forks
 from raft.transport.dialing import Resolver, connect, set_socket_options
 from raft.transport.listening import join_address, listen_with_retry, split_address
@@ -26,7 +27,6 @@ from raft.transport.network import (
 from raft.transport.secret import SecretStream, check_secrets
 from raft.transport.stream import SocketStream
 from raft.types import ServerAddress, check_address
-from raft.util.findings import Finding, Kind
 
 logger = get_logger(__name__)
 

@@ -1,1 +1,1 @@
-"""File helpers and lock-free waiting. Nothing here knows about Raft."""
+"""Helpers for files, the operating system and lock-free waiting, with no rule of Raft in them."""

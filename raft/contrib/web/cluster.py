@@ -16,10 +16,10 @@ from raft.errors import RaftError
 from raft.runtime import THREADS, start_thread
 from raft.service.cluster_view import ClusterView, Report, ServerRow, ask_leader
 from raft.service.operations import check_remaining_quorum
+from raft.status.findings import Finding, Kind
+from raft.status.merged_findings import MergedFinding
+from raft.status.release_state import ReleaseState
 from raft.types import LeadershipEvent, Peer
-from raft.util.findings import Finding, Kind
-from raft.util.merged_findings import MergedFinding
-from raft.util.release_state import ReleaseState
 
 T = TypeVar("T")
 

@@ -16,9 +16,9 @@ from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.stats import seconds_until_tls_expiry
 from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
+from raft.status.findings import Finding, Kind
+from raft.status.merged_findings import merge_findings
 from raft.types import RaftState, ServerID
-from raft.util.findings import Finding, Kind
-from raft.util.merged_findings import merge_findings
 
 # Seconds between two reports. hashicorp/raft reports the log's age at the same interval.
 _REPORT_INTERVAL = 10.0

@@ -10,8 +10,8 @@ from dataclasses import replace
 
 from raft.compat.texts import FORECAST
 from raft.engine.core import Core
-from raft.util.findings import Finding, Kind
-from raft.util.machine_status import WithStatus
+from raft.status.findings import Finding, Kind
+from raft.status.machine_status import WithStatus
 
 _VIEW_TIMEOUT = 5.0  # seconds, as in the manual's views. `call` and `query` wait twice as long
 _WARNING_FRACTION = 0.5  # of a limit

@@ -16,8 +16,8 @@ from raft.engine.current_leadership import Leadership
 from raft.engine.diagnostics.divergence import find_diverged
 from raft.engine.diagnostics.explain import is_ready
 from raft.engine.diagnostics.peer_reports import Link, PeerReports
+from raft.status.findings import Finding, Kind
 from raft.types import ServerID
-from raft.util.findings import Finding, Kind
 from raft.util.version import __version__
 
 

@@ -14,8 +14,8 @@ from raft.engine.diagnostics.stats import describe_peers
 from raft.engine.election_history import DISK_LOSS_REASON
 from raft.engine.state import PublishedState
 from raft.messages import RPCHeader
+from raft.status.findings import Finding, Kind
 from raft.types import Peer, ServerAddress, ServerID
-from raft.util.findings import Finding, Kind
 from raft.util.network_errors import advise
 
 # A candidate that is still running requests votes again within this many election timeouts.

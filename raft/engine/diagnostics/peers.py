@@ -17,9 +17,9 @@ from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.diagnostics.stats import describe_peers
 from raft.errors import ClusterMismatchError
+from raft.status.findings import Finding, Kind
 from raft.types import Peer, ServerSuffrage, sanitize_for_log
 from raft.util.durations import format_duration
-from raft.util.findings import Finding, Kind
 from raft.util.network_errors import RemoteConflictError, RemoteStorageError, advise
 
 BROKEN_LINKS = "broken links"  # the cause of all findings of the kind `CONNECTION`

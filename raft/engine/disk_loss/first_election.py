@@ -22,8 +22,8 @@ from raft.engine.log.raft_log import RaftLog
 from raft.engine.membership.configurations import Membership
 from raft.interfaces import Transport
 from raft.runtime import Deadline
+from raft.status.findings import Finding, Kind
 from raft.types import EntryID, ServerID
-from raft.util.findings import Finding, Kind
 
 # Released servers give their reasons only as text, so `request_vote.py` must keep this wording.
 _LONGER_LOG = "log ends earlier than ours"

@@ -24,8 +24,8 @@ from raft.engine.disk_loss.commit_history import (
 from raft.engine.disk_loss.entry_types import operation_id_of, scan_with_types
 from raft.errors import CommittedConflictError, LogNotFoundError, describe_error
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
+from raft.status.findings import Finding, Kind
 from raft.types import NO_INDEX, EntryID, Log, ServerID
-from raft.util.findings import Finding, Kind
 
 _MAX_FILES_NAMED = 3  # a report must fit into a message header
 

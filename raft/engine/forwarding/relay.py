@@ -41,9 +41,9 @@ from raft.messages import (
     Response,
 )
 from raft.sessions import Refused
+from raft.status.release_state import ReleaseState
 from raft.types import NO_TERM, Server, ServerID
 from raft.util.lockfree import drain
-from raft.util.release_state import ReleaseState
 
 # The first byte of an answer: a result follows, a session's `Refused`, or a reason to ask again.
 RESULT, _REFUSED, _RETRY = b"0", b"1", b"2"

@@ -14,7 +14,7 @@ from raft.config import Config
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.fsm.releases import Report
 from raft.errors import RaftError
-from raft.util.release_state import ReleaseState
+from raft.status.release_state import ReleaseState
 
 _POLL_FRACTION = 0.1  # of `heartbeat_timeout`
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raft.engine.fsm.result_record import ResultRecord
 from raft.engine.fsm.state_hash import StateHasher, are_comparable
 from raft.logs import Logger
-from raft.util.findings import Finding, Kind
+from raft.status.findings import Finding, Kind
 
 
 class Edit(NamedTuple):

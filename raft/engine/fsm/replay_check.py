@@ -19,8 +19,8 @@ from raft.engine.fsm.marks import RAISED, differ
 from raft.engine.fsm.result_record import ResultRecord
 from raft.engine.fsm.state_hash import UNAVAILABLE, StateHasher, are_comparable
 from raft.logs import Logger
+from raft.status.findings import Finding, Kind
 from raft.types import NO_INDEX, Log, ServerID
-from raft.util.findings import Finding, Kind
 
 
 class ReplayCheck:

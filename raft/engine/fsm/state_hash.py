@@ -24,7 +24,7 @@ from raft.futures import AnyFuture
 from raft.interfaces import FSM, SnapshotStore, fsm_layers, take_fsm_snapshot
 from raft.persistent import PersistentFSM
 from raft.runtime import reraise_if_thread_exit
-from raft.util.machine_status import status_of
+from raft.status.machine_status import status_of
 
 # These stand in for a hash. `BUSY` means that a later attempt may succeed.
 UNAVAILABLE, PENDING, BUSY = range(3)

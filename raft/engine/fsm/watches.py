@@ -21,7 +21,7 @@ from raft.engine.fsm.state_machine import Applier
 from raft.errors import NotAppliedError, ProtocolError
 from raft.futures import Future
 from raft.runtime import Runtime
-from raft.util.findings import Finding, Kind
+from raft.status.findings import Finding, Kind
 from raft.watching.poller import APPLIED_INDEX, CONFIRM_TIMEOUT, POLL_PREFIX
 
 MAX_QUESTIONS = 10_000

@@ -9,7 +9,7 @@ from raft.engine.fsm.releases import SEALED
 from raft.engine.inbox_messages import ReportChanged
 from raft.errors import RaftError
 from raft.futures import SnapshotFuture
-from raft.util.release_state import ReleaseState
+from raft.status.release_state import ReleaseState
 
 _POLL_INTERVAL = 0.02  # seconds
 _LEADER_TIMEOUTS = 4  # election timeouts to wait for a leader

@@ -15,7 +15,7 @@ from raft.engine.lifecycle.code_hash import hash_code
 from raft.engine.state import read_value
 from raft.errors import InvalidConfigError
 from raft.interfaces import StableStore
-from raft.util.machine_status import Code, WithStatus
+from raft.status.machine_status import Code, WithStatus
 
 _KEY = b"MachineCode"
 _KEPT_RELEASES = 8

@@ -15,8 +15,8 @@ from raft.errors import SnapshotError
 from raft.interfaces import fsm_layers, take_fsm_snapshot
 from raft.logs import get_logger
 from raft.runtime import Runtime
+from raft.status.machine_status import status_of
 from raft.types import SnapshotMeta
-from raft.util.machine_status import status_of
 
 # The snapshots of equal states may differ in size, but do not grow this many times in a row.
 _MAX_GROWING_RESTORES = 10

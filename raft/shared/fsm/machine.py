@@ -64,8 +64,8 @@ from raft.shared.fsm.run_commands import (
 )
 from raft.shared.fsm.schedules import SCHEDULE_ROW
 from raft.shared.fsm.work_exchange import ExchangeWork
+from raft.status.findings import Finding, Kind
 from raft.types import Log, LogType
-from raft.util.findings import Finding, Kind
 
 # Size limit of the shared state. Every server holds the whole state in memory.
 _MAX_STATE_BYTES = 1 << 30

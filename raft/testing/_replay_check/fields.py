@@ -22,8 +22,8 @@ from typing import Any
 
 from raft.interfaces import FSM, PartsFSM, fsm_layers
 from raft.sessions import ExactlyOnce
+from raft.status.machine_status import status_of
 from raft.testing.determinism import restore_bytes, with_newest_rules
-from raft.util.machine_status import status_of
 
 _MAX_DEPTH = 12  # also ends the walk through objects that refer to each other
 _MAX_PATH_LENGTH = 4

@@ -23,12 +23,12 @@ from raft.interfaces import FSM, ConfigurationStore
 from raft.node import Raft
 from raft.persistent import PersistentFSM
 from raft.sessions import ExactlyOnce
+from raft.status.machine_status import DESCRIBE
 from raft.testing._replay_check.fields import application_of, attributes
 from raft.testing._replay_check.replicas import Step, find_mistake
 from raft.testing._replay_check.traces import Trace
 from raft.testing.determinism import NotDeterministicError, close_replica, new_replica
 from raft.types import Log, LogType
-from raft.util.machine_status import DESCRIBE
 from raft.util.variables import read_variable
 
 _MAX_STEPS = 200

@@ -21,6 +21,7 @@ from raft.engine.fsm.validation import is_comparable
 from raft.interfaces import FSM
 from raft.persistent import PersistentFSM
 from raft.runtime import THREADS, start_thread
+from raft.status.machine_status import WithStatus
 from raft.testing._replay_check.fields import (
     LostFields,
     differing_fields,
@@ -31,7 +32,6 @@ from raft.testing._replay_check.fields import (
 from raft.testing._replay_check.traces import Trace
 from raft.testing.determinism import Failure, outcome_of, persisted, short, snapshot_bytes
 from raft.types import Log
-from raft.util.machine_status import WithStatus
 
 _TIME_LIMIT = 5.0  # seconds after which no further step is replayed, as with a large state
 _DIGEST_TIMEOUT = 60.0  # seconds

@@ -31,7 +31,7 @@ import errno, math, os, socket, threading, zlib
 import raft
 from raft.engine.diagnostics import explain, gauges, growth, monitor
 from raft.runtime import THREADS
-from raft.util.findings import Finding
+from raft.status.findings import Finding
 
 gauges.Gauges.__init__.__defaults__ = (0.2,)  # seconds between reports
 # A busy test machine is no incident.

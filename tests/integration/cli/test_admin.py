@@ -27,10 +27,10 @@ from raft.endpoint import Endpoint
 from raft.errors import CatchUpInProgressError, EnqueueTimeoutError, SnapshotError
 from raft.ipc.protocol import HANDSHAKE_TIMEOUT
 from raft.service.operations import advise_on_socket
+from raft.status.findings import Finding, Kind
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.invariants import Invariants
 from raft.types import ReplicaComparison, ServerSuffrage
-from raft.util.findings import Finding, Kind
 from tests.integration.cluster.helpers import ANSWER, apply_count
 
 

@@ -19,8 +19,8 @@ from raft.errors import RaftError
 from raft.shared import Shared, SharedMachine
 from raft.shared.client.connection import SharedConnection
 from raft.shared.fsm.commands import AcquireLease, DeleteKeys, Enqueue, SetKeys, SetTTL
+from raft.status.findings import Finding, Kind
 from raft.testing.cluster import Cluster
-from raft.util.findings import Finding, Kind
 from tests.integration.cli.hosts import Hosts, Ledger
 
 Run = Callable[..., tuple[int, str, str]]

@@ -15,8 +15,8 @@ from raft import Config, ExactlyOnce, SnapshotError, open_node
 from raft.endpoint import Endpoint
 from raft.service.dev_node import open_dev_node
 from raft.state import StateMachine, command, query
+from raft.status import machine_status
 from raft.testing import Cluster
-from raft.util import machine_status
 from tests.unit.state.graphs import entry, restored
 from tests.unit.state.versions import load
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from raft.engine.core import Core
 from raft.engine.diagnostics.explain import find_problems, local_findings
 from raft.engine.diagnostics.peers import join_findings
+from raft.status.findings import problem_texts
 from raft.testing.script import ScriptedNode, servers
 from raft.types import Configuration, Peer, RaftState, ServerSuffrage
-from raft.util.findings import problem_texts
 from tests.unit.fake_leadership import FakeLeadership
 
 

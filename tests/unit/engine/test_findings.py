@@ -20,9 +20,9 @@ from raft.engine.roles.follower import Follower
 from raft.errors import ConnectionLostError, PeerUnreachableError, ProtocolError, RPCTimeoutError
 from raft.messages import AppendEntriesRequest, RPCHeader
 from raft.service.crash_record import CrashRecord
+from raft.status.findings import Finding, Kind
+from raft.status.merged_findings import merge_findings
 from raft.testing.script import Asked, ScriptedNode, header, servers
-from raft.util.findings import Finding, Kind
-from raft.util.merged_findings import merge_findings
 from raft.util.network_errors import RemoteConflictError, is_unreachable
 from tests.unit.engine.cores import leader_with, node_with
 

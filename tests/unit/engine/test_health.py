@@ -10,7 +10,7 @@ from raft.engine.diagnostics.growth import forecasts
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.fsm.timings import Timings
 from raft.messages import RPCHeader
-from raft.util.merged_findings import merge_findings
+from raft.status.merged_findings import merge_findings
 from tests.unit.engine.cores import describe_local_problems, explain, leader_with
 
 

@@ -10,8 +10,8 @@ from raft.engine.diagnostics.explain import is_ready, update_advertised_health
 from raft.engine.fsm.releases import OtherReleaseError, Report
 from raft.engine.fsm.versions import Versions
 from raft.errors import TooOldError
+from raft.status.findings import Finding, Kind
 from raft.testing.script import ScriptedNode, header
-from raft.util.findings import Finding, Kind
 from tests.unit.engine.cores import explain, leader_with
 from tests.unit.fake_node import Fake
 

@@ -11,7 +11,7 @@ from raft.engine.fsm.versions import Versions, make_version_entry, parse_version
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership import sql_coordinator
 from raft.messages import RPCHeader
-from raft.util.findings import Finding, Kind
+from raft.status.findings import Finding, Kind
 from tests.unit.fake_node import Fake, FakeCore
 
 ALL, PASSED = ("n1", "n2", "n3"), 6

@@ -15,8 +15,8 @@ from raft.engine.fsm.state_hash import BUSY, PENDING, UNAVAILABLE, are_comparabl
 from raft.engine.inbox_messages import Apply
 from raft.metrics import count
 from raft.observer import ReplicaDivergedObservation
+from raft.status.findings import Finding, Kind
 from raft.types import NO_INDEX, LogType, ServerID
-from raft.util.findings import Finding, Kind
 
 _INTERVAL = 0.25  # minimum seconds between looks at the reports
 _POLL_INTERVAL, _POLL_SECONDS = 0.05, 1.0  # a barrier's answers are awaited more eagerly

@@ -20,8 +20,8 @@ from raft.engine.fsm import releases
 from raft.engine.roles.leadership.peers import Peers
 from raft.messages import RPCHeader
 from raft.runtime import Throttle
+from raft.status.findings import Finding, Kind
 from raft.types import NO_INDEX, Peer, ServerID
-from raft.util.findings import Finding, Kind
 
 _GRACE_TIMEOUTS = 5  # election timeouts for which a server that would count alike is awaited
 

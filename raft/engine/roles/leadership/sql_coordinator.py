@@ -28,9 +28,9 @@ from raft.engine.roles.leadership.consent import Consent
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.sql_aborts import SQLAborts
 from raft.messages import RPCHeader
+from raft.status.findings import Finding, Kind
 from raft.types import NO_INDEX, LogType, ServerID
 from raft.util.durations import format_duration
-from raft.util.findings import Finding, Kind
 
 _POLL_INTERVAL = 0.01  # seconds between checks while commands are held back
 # Once a majority has rehearsed, the others get this multiple of its time, plus a grace period.

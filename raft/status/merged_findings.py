@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raft.status.findings import Finding, Kind
 from raft.types import ServerID, one_line
-from raft.util.findings import Finding, Kind
 
 # A finding of these kinds is left out if one of its servers also has one of the listed kinds.
 _EXPLAINED_BY: dict[str, tuple[Kind, ...]] = {

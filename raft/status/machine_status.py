@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from raft.status.findings import Finding
 from raft.util import system
-from raft.util.findings import Finding
 
 # Asks what a release declares. The answer is a dict, to which later versions may add keys.
 DESCRIBE = b"@:release {}"

@@ -1,0 +1,1 @@
+"""The records in which a server reports its condition: findings, its release and its machine."""
