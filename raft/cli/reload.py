@@ -10,7 +10,7 @@ import threading
 from contextlib import suppress
 from typing import NoReturn
 
-from raft.hosting.application import check_may_reload
+from raft.hosting.node_start import check_may_reload
 from raft.util import system
 
 _log = logging.getLogger("raft.serve")

@@ -23,7 +23,7 @@ from raft.cli.reload import is_abandoned, is_supervised, supervise
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError
-from raft.hosting.application import ReloadError
+from raft.hosting.node_start import ReloadError
 from raft.hosting.serving import start_service
 from raft.ipc.credentials import read_credentials
 from raft.node import Raft

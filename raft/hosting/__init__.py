@@ -1,1 +1,4 @@
-"""Runs and repairs this host's node as its variables describe it, for commands and for scripts."""
+"""The entry points that run or repair this host's node: `raft serve`, `embed` and `open_stores`.
+
+They put the parts of `service/` together, and only the command and `raft` itself import them.
+"""

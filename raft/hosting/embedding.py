@@ -14,7 +14,7 @@ from typing import Any
 
 from raft.engine.lifecycle import interception
 from raft.errors import ForkedProcessError, InvalidConfigError, RaftError, StoreLockedError
-from raft.hosting.application import start_node
+from raft.hosting.node_start import start_node
 from raft.hosting.serving import start_service
 from raft.ipc.discovery import default_address
 from raft.ipc.protocol import socket_path

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError
-from raft.hosting.application import start_node
 from raft.hosting.early_port import allow_early_port, open_port_early
+from raft.hosting.node_start import start_node
 from raft.hosting.probes import serve_probes
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import LOCAL_SOCKET, local_address

@@ -26,8 +26,8 @@ from raft.errors import (
     TooOldError,
 )
 from raft.folder import open_log_store
-from raft.hosting.application import start_node
 from raft.hosting.inspection import inspect_data_directory
+from raft.hosting.node_start import start_node
 from raft.hosting.peer_checks import check_may_bootstrap, check_quorum_lost
 from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore, WithAddressCheck
 from raft.logs import get_logger

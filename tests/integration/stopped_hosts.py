@@ -13,8 +13,8 @@ import pytest
 from examples.ports import free_address
 from raft import RaftError
 from raft.cli.main import main
-from raft.hosting.application import start_node
 from raft.hosting.inspection import inspect_data_directory
+from raft.hosting.node_start import start_node
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
 from tests.integration.cli.hosts import PATIENCE, REPAIR_ARGUMENTS, REPAIR_SCRIPT, TIMEOUT

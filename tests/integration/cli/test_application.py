@@ -9,7 +9,7 @@ import pytest
 from examples.ports import free_address
 from raft import ExactlyOnce, InvalidConfigError, RaftError
 from raft.cli.main import main
-from raft.hosting.application import ReloadError, start_node
+from raft.hosting.node_start import ReloadError, start_node
 from raft.shared import Shared
 from raftsqlite import reading
 from tests.integration.cluster.helpers import ANSWER

@@ -11,7 +11,7 @@ from raft import InvalidConfigError, RaftError
 from raft.cli.main import main
 from raft.contrib.django import environment
 from raft.endpoint import Endpoint
-from raft.hosting.application import start_node
+from raft.hosting.node_start import start_node
 from raft.logs import flush
 from raft.service.config_variable import read_config
 from tests.integration.cluster.helpers import ANSWER

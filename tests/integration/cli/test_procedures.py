@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from examples.ports import free_address
-from raft.hosting.application import start_node
+from raft.hosting.node_start import start_node
 from raft.shared import Shared, SharedMachine
 from tests.integration.cli.hosts import PATIENCE, TIMEOUT, Ledger
 

@@ -11,8 +11,8 @@ import pytest
 from raft import InvalidConfigError, SnapshotError, TooOldError
 from raft.cli.main import main
 from raft.endpoint import Endpoint
-from raft.hosting.application import start_node
 from raft.hosting.inspection import inspect_data_directory
+from raft.hosting.node_start import start_node
 from raft.shared import Shared
 from raft.shared.fsm.commands import ReleaseLeases, encode
 from raft.testing.cluster import wait_for

@@ -15,7 +15,7 @@ from examples.ports import free_address
 from raft.cli.certificates import Authority
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, TransportError
-from raft.hosting.application import start_node
+from raft.hosting.node_start import start_node
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import find_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
