@@ -1,1 +1,1 @@
-"""What clients notice of snapshots, backups, restarts and commits, with a large dataclass."""
+"""Measures client latency during snapshots, backups, restarts and commits of a large dataclass."""

@@ -20,8 +20,10 @@ from raft.engine.lifecycle import interception
 from raft.errors import InvalidConfigError
 from raft.ipc.credentials import BLANK_SECRET_MESSAGE, STRAY_CHARACTER, read_secret_or_tls
 from raft.logs import get_logger
+from raft.runtime import THREADS
+from raft.service.http_port import HTTPPort
 from raft.transport import TCPTransport, TLSTransport
-from raft.transport.listening import split_address
+from raft.transport.listening import listen_with_retry, split_address
 from raft.transport.secret import is_blank
 from raft.types import ServerAddress, ServerID, check_name
 from raft.util.durations import parse_duration
@@ -29,6 +31,7 @@ from raft.util.variables import QUOTES, read_variable, split_list
 
 _log = get_logger(__name__)
 
+_METRICS_BIND_TIMEOUT = 3.0  # seconds for which the previous process may outlive its node
 _BIND_TIMEOUT = 30.0  # seconds to wait for a previous process to release the address
 
 
@@ -239,10 +242,9 @@ def prepare_metrics(
     if not address:
         return None, lambda: None
     try:
-        from prometheus_client import MetricsHandler
+        from prometheus_client import make_wsgi_app
 
         from raft.prometheus import PrometheusSink
-        from raft.service.metrics_port import start_metrics_server  # slow to import
     except ImportError as error:
         raise InvalidConfigError(
             f"RAFT_METRICS is set, but the Prometheus client cannot be imported: {error}."
@@ -252,7 +254,9 @@ def prepare_metrics(
 
     def serve() -> None:
         try:
-            start_metrics_server(address, MetricsHandler.factory(sink.registry))
+            listening = listen_with_retry(address, _METRICS_BIND_TIMEOUT, THREADS)
+            # The name has no `raft-` prefix, because this thread outlives the node.
+            HTTPPort(listening, make_wsgi_app(sink.registry), "metrics-port")
         except OSError as error:
             raise InvalidConfigError(
                 f"RAFT_METRICS: cannot listen at {address}: {error}. Choose an address that is"

@@ -5,7 +5,6 @@ import socket
 import stat
 import threading
 from contextlib import ExitStack, suppress
-from http.server import BaseHTTPRequestHandler
 
 import pytest
 
@@ -13,7 +12,6 @@ from examples.ports import free_address
 from raft import RaftClient
 from raft.endpoint import Endpoint
 from raft.hosting.probes import serve_probes
-from raft.service.metrics_port import start_metrics_server
 from raft.testing.cluster import wait_for
 from raft.transport import forks
 from raft.transport.listening import listen, split_address
@@ -89,28 +87,17 @@ def test_a_child_holds_no_socket_of_peers_or_clients(tmp_path, sockets, uses_tls
     assert clients[0].query(b"")[1:] == ["before", "before", "after", "after"]
 
 
-class EmptyPage(BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.send_response_only(200)
-        self.end_headers()
-
-
 def status_of_request(sock):
     sock.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
     with sock.makefile("rb") as response:
         return int(response.read().split()[1])
 
 
-@pytest.mark.parametrize("port", ["health", "metrics"])
-def test_a_child_holds_no_http_socket_and_leaves_those_of_its_parent_open(sockets, port):
+def test_a_child_holds_no_http_socket_and_leaves_those_of_its_parent_open(sockets):
     address = free_address()
-    if port == "health":
-        sockets.enter_context(serve_probes(address, lambda: True))
-    else:
-        server = sockets.enter_context(start_metrics_server(address, EmptyPage))
-        sockets.callback(server.shutdown)
+    sockets.enter_context(serve_probes(address, lambda: True))  # metrics have the same server
     waiting = sockets.connect(address)
-    wait_for(lambda: sockets.count() == {"health": 4, "metrics": 2}[port], PATIENCE)
+    wait_for(lambda: sockets.count() == 4, PATIENCE)
 
     assert sockets.count_in_child() == 0
 

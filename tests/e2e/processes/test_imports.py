@@ -45,7 +45,7 @@ def test_a_node_loads_no_other_command_and_nothing_while_it_runs(tmp_path):
                 client.save_backup(tmp_path / "backup")
                 client.explain()
 
-                unused = {"raft.shared", "raft.cli.doctor", "raft.service.metrics_port"}
+                unused = {"raft.shared", "raft.cli.doctor", "http.server"}
                 assert not unused & set(at_start)
                 assert client.query(b"", 60) == at_start
         finally:

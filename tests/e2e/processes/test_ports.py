@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -16,9 +17,10 @@ from raft.cli.main import main
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
 from raft.hosting.probes import serve_probes
+from raft.service.http_port import HTTPPort
 from raft.shared import Shared
 from raft.testing.cluster import wait_for
-from raft.transport.listening import split_address
+from raft.transport.listening import listen, split_address
 from tests.e2e.processes.hosts import PATIENCE, Host
 from tests.e2e.processes.probes import probe
 from tests.names import needs_ipv6
@@ -68,6 +70,25 @@ def test_silent_and_wrong_requests_keep_no_probe_waiting():
         assert probe(address, "/readyz?verbose") == probe(address, "/livez", "HEAD") == 200
         assert probe(address, "/") == 404
     assert probe(address, "/livez") == 0
+
+
+def test_a_large_page_arrives_beside_a_stalled_reader_and_a_failure():
+    def page(request, start_response):
+        start_response("200 OK", [("Echo", request.get("HTTP_ACCEPT_ENCODING", ""))])
+        return [bytes(int(request["QUERY_STRING"]))]
+
+    address = free_address()
+    with (
+        closing(HTTPPort(listen(address), page, "page")),
+        socket.create_connection(split_address(address)) as stalled,
+        closing(HTTPConnection(address, timeout=PATIENCE)) as connection,
+    ):
+        stalled.sendall(b"GET /?20000000 HTTP/1.1\r\n\r\n")
+        assert probe(address, "/?nonsense") == 500
+
+        connection.request("GET", "/?20000000", headers={"Accept-Encoding": "gzip"})
+        with connection.getresponse() as response:
+            assert (response.getheader("Echo"), len(response.read())) == ("gzip", 20_000_000)
 
 
 def test_an_address_that_is_taken_gets_advice(monkeypatch):

@@ -19,9 +19,9 @@ from raft.hosting.node_start import start_node
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import find_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
-from raft.service import metrics_port
 from raft.service.dev_node import open_dev_node
 from raft.service.environment import read_server, warn_of_unused_variables
+from raft.service.http_port import HTTPPort
 from raft.shared import SharedMachine, make_node
 from raft.testing.cluster import wait_for
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
@@ -116,19 +116,18 @@ def test_a_server_listens_elsewhere_than_it_is_dialed(n2: dict[str, str], addres
 
 @pytest.mark.slow
 def test_metrics_are_served(n2: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    servers, start, at = [], metrics_port.start_metrics_server, free_address()
-    monkeypatch.setattr(metrics_port, "start_metrics_server", lambda *a: servers.append(start(*a)))
+    servers, at = [], free_address()
+    monkeypatch.setattr(
+        "raft.service.environment.HTTPPort", lambda *a: servers.append(HTTPPort(*a))
+    )
 
     def scrape() -> bytes:
         with closing(HTTPConnection(at, timeout=ANSWER)) as connection:
             connection.request("GET", "/metrics")
             return connection.getresponse().read()
 
-    with make_node(n2 | {"RAFT_METRICS": at}), servers[0] as server:
-        try:
-            assert wait_for(lambda: b'node_id="n2"' in scrape())
-        finally:
-            server.shutdown()
+    with make_node(n2 | {"RAFT_METRICS": at}), closing(servers[0]):
+        assert wait_for(lambda: b'node_id="n2"' in scrape())
 
 
 def test_a_node_does_not_run_without_the_metrics_that_were_wanted(n2: dict[str, str]) -> None:
