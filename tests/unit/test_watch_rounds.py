@@ -62,13 +62,13 @@ def test_a_question_runs_again_without_writes_because_it_may_read_the_time(node)
     assert node.runs[b"a 0"] == 2
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(25, 0.001), (5, 0.1), (1, 2)])
-def test_watches_get_a_tenth_of_the_thread_and_none_starves(node, count, seconds):
+@pytest.mark.parametrize(("count", "seconds"), [(12, 0.001), (5, 0.1), (1, 2)])
+def test_watches_get_at_most_a_tenth_of_the_thread_and_none_starves(node, count, seconds):
     while node.now < 2000 * seconds + 30:
         node.now += seconds
         node.write_and_poll(*(b"%d %f" % (i, seconds) for i in range(count)))
 
-    assert 0.05 < node.busy / node.now < 0.11
+    assert 0.04 < node.busy / node.now < 0.11
     assert max(node.runs.values()) - min(node.runs.values()) < count  # first runs take turns
 
 

@@ -26,11 +26,13 @@ from raft.watching.poller import APPLIED_INDEX, CONFIRM_TIMEOUT, POLL_PREFIX
 
 MAX_QUESTIONS = 10_000
 _SHARE = 0.1  # of the FSM thread's time, for each budget
+# Quick rounds get less, because the many watchers that they wake compete with writers too.
+_QUICK_SHARE = _SHARE / 2
 # All these are seconds.
 _BURST = 0.5  # the unused share of this much time may be spent at once
 _SLICE = 0.002  # of a round, after which commands go first
-_QUICK_TOTAL = 0.03  # the cheapest questions that fit into this run in every round
-_MAX_UNEXPECTED_COST = 0.3  # more may have been a pause of the process, which a budget multiplies
+_QUICK_TOTAL = 0.015  # the cheapest questions that fit into this run in every round
+_MAX_UNEXPECTED_COST = 0.15  # more may be a pause of the process, which a budget would multiply
 # The work of other threads and of the caller, who shares this host: for one poll's messages and
 # read barrier, and for each question that it lists.
 _POLL_COST, _LISTING_COST = 0.0005, 0.00002
@@ -40,12 +42,12 @@ _RETENTION = 1.0  # of a result that no poll lists
 
 
 class _Budget:
-    def __init__(self, runtime: Runtime) -> None:
-        self._now = runtime.monotonic
+    def __init__(self, runtime: Runtime, share: float = _SHARE) -> None:
+        self._now, self._share = runtime.monotonic, share
         self.available_at = -math.inf
 
     def charge(self, seconds: float) -> None:
-        self.available_at = max(self.available_at, self._now() - _BURST) + seconds / _SHARE
+        self.available_at = max(self.available_at, self._now() - _BURST) + seconds / self._share
 
 
 @dataclass(eq=False, slots=True)
@@ -75,7 +77,8 @@ class Watches:
     def __init__(self, runtime: Runtime, machine: Applier) -> None:
         self._now, self._machine = runtime.monotonic, machine
         self._status = machine.program.status
-        self._quick, self._slow, self._first = (_Budget(runtime) for _ in range(3))
+        self._quick = _Budget(runtime, _QUICK_SHARE)
+        self._slow, self._first = _Budget(runtime), _Budget(runtime)
         self._questions: dict[bytes, _Question] = {}
         self._polls: list[_Poll] = []
         self._round: Iterator[float] | None = None
@@ -222,7 +225,7 @@ class Watches:
 
     def wants_commits(self) -> bool:
         """Return True if the leader should announce each commit, which costs it a message."""
-        return bool(self._questions) and self._round_cost / _SHARE < _USUAL_COMMIT_DELAY
+        return bool(self._questions) and self._round_cost / _QUICK_SHARE < _USUAL_COMMIT_DELAY
 
     def cycle_seconds(self) -> float:
         """Return the time that one budget needs to pay for one run of every question."""
