@@ -98,6 +98,17 @@ def test_a_node_asks_for_news_of_commits_only_if_its_rounds_are_short(node, coun
     assert node.watches.wants_commits() == is_wanted
 
 
+def test_a_steady_stream_of_polls_does_not_keep_rounds_from_running(node):
+    polls = []
+    for _ in range(2000):
+        polls.append(node.poll(b"a 0"))
+        node.now += 0.002
+        if node.watches.delay() == 0:
+            node.watches.run_slice()
+
+    assert all(poll.done() for poll in polls[:-500])
+
+
 def test_a_stall_of_the_process_is_not_multiplied(node):
     node.write_and_poll(b"a 0")
     node.stall = 5.0

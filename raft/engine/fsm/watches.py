@@ -84,6 +84,7 @@ class Watches:
         self._round: Iterator[float] | None = None
         self._round_index = -1  # the applied index when the latest round began
         self._round_cost = 0.0
+        self._unpaid = 0.0  # for polls. Charging them on arrival could put off every round for good
         self._due_at = math.inf  # of the next round, if nothing is applied before
         advice = f"this node watches {MAX_QUESTIONS:,} distinct questions already. Combine some"
         self._refusal = b"refused", dump_answer(Raised(NotAppliedError(advice)))
@@ -106,7 +107,7 @@ class Watches:
                 poll.refused.append(key)
         self._polls.append(poll)
         self._due_at = began
-        self._quick.charge(min(_POLL_COST + _LISTING_COST * len(known), _QUICK_TOTAL))
+        self._unpaid += _POLL_COST + _LISTING_COST * len(known)
         return poll.future
 
     def reset(self) -> None:
@@ -132,7 +133,8 @@ class Watches:
             if self._now() >= began + _SLICE:
                 break
         else:
-            self._round = None
+            self._quick.charge(min(self._unpaid, 2 * _QUICK_TOTAL))
+            self._round, self._unpaid = None, 0.0
         self._quick.charge(min(self._now() - began - paid, _MAX_UNEXPECTED_COST))
 
     def hurry(self, poll: Future[Any]) -> None:
