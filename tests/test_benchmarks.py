@@ -194,3 +194,17 @@ def test_the_routine_benchmark_runs_each_event_without_a_failed_request_or_a_los
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"\| restart-leader \| .+ \| [1-9]\d* \| 0 \| 0 \| 1 \| 0 \|", done.stdout)
     assert re.search(r"\| commit-view \| .+ \| [1-9]\d* \| 0 \| 0 \| 0 \| 0 \|", done.stdout)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+def test_bench_watch_reports_each_target_for_this_library_and_the_control(tmp_path):
+    sizes = ["--rounds=1", "--seconds=0.05", "--watchers=6", "--churn=50"]
+
+    done = bench("watch", "--peers", tmp_path, *sizes)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "etcd is skipped" in done.stdout
+    assert len(re.findall(r"at (?:most|least) [\d.]+\) +[\d.,]+ +[\d.,]+\n", done.stdout)) == 7
+    assert re.search(r"50 watches: client .* threads; node .* threads", done.stdout)

@@ -6,7 +6,7 @@ import pytest
 
 from examples.hosts import three_hosts
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.test_web import Visitor
+from tests.e2e.processes.visitor import Visitor
 from tests.e2e.processes.web import PATIENCE, WEB, leader
 from tests.integration.cluster.browser import PROGRAM, Browser
 

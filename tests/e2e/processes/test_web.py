@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import re
-import time
-import urllib.error
-import urllib.parse
-import urllib.request
-from http.cookiejar import CookieJar
 from pathlib import Path
 
 import pytest
 
-from examples.hosts import Host, three_hosts
+from examples.hosts import three_hosts
 from tests.amounts import amount
-from tests.e2e.processes.web import PATIENCE, play
+from tests.e2e.processes.visitor import Visitor
+from tests.e2e.processes.web import play
 
 
 @pytest.mark.timeout(180)
@@ -23,35 +18,6 @@ def test_no_request_fails_or_counts_twice_while_nodes_are_killed_and_rolled(tmp_
 
     assert load.failures == {}
     assert count == len(load.waits), "each write that a client has sent counts once"
-
-
-class Visitor:
-    """A browser: keeps cookies, and sends what a form has hidden."""
-
-    def __init__(self) -> None:
-        cookies = urllib.request.HTTPCookieProcessor(CookieJar())
-        self._open = urllib.request.build_opener(cookies).open
-
-    def look(self, host: Host) -> str:
-        """Return the page, as soon as there is one."""
-        until = time.monotonic() + PATIENCE
-        while True:
-            try:
-                with self._open(f"http://{host.http}/", timeout=PATIENCE) as answer:
-                    return str(answer.read(), "utf-8")
-            except urllib.error.URLError:
-                if time.monotonic() > until:
-                    raise
-                time.sleep(0.05)
-
-    def send(self, host: Host, path: str, **fields: str) -> str:
-        """Send a form of the page; return the page after it."""
-        hidden = re.findall(
-            r'type="hidden" name="(csrf\w+|operation)" value="(.*?)"', self.look(host)
-        )
-        data = urllib.parse.urlencode(dict(hidden) | fields).encode()
-        with self._open(f"http://{host.http}/{path}", data, PATIENCE) as answer:
-            return str(answer.read(), "utf-8")
 
 
 @pytest.mark.timeout(120)
