@@ -662,9 +662,7 @@ def back_up_and_rebuild(hosts, lost):
     advice = message(hosts, "n1", "n1 does not follow")
     host, command = advice.find("backup")
     hosts.read(host, "may be stale", command)
-    steps = (
-        read_manual(hosts, advice).partition("\n## Rebuilding a server\n")[2].replace("n3", "n1")
-    )
+    steps = read_manual(hosts, advice).partition("## Rebuilding a server\n")[2].replace("n3", "n1")
     steps = Message(hosts, "n2", steps.replace("10.0.0.3:7000", hosts.members["n1"]))
     steps.run("remove")
     hosts.stop("n1")
