@@ -218,6 +218,7 @@ def calls_of(node: Raft) -> dict[str, Callable[[], Any]]:
         "read_barrier": lambda: node.read_barrier(wait).exception(wait),
         "query": lambda: node.query(b"x", wait),
         "query as it is": lambda: node.query(b"x", wait, is_consistent=False),
+        "watch": lambda: node.watch(b"x").get(),
         "compare_replicas": lambda: node.compare_replicas(wait),
         "time_write": lambda: node.time_write(wait),
         "leadership_transfer": lambda: node.leadership_transfer_to_server("n1", "n1:1").exception(),
@@ -321,6 +322,7 @@ def a_client(stack: ExitStack, folder: Path) -> World:
         "barrier": lambda: client.barrier(SOON).result(SOON),
         "read_barrier": lambda: client.read_barrier(SOON).result(SOON),
         "query": lambda: client.query(b"x", SOON),
+        "watch": lambda: client.watch(b"x").get(),
         "reload_config": lambda: client.reload_config(client.reloadable_config()),
         "reload_all": lambda: client.reload_all({"trailing_logs": 100}),
         "reload": lambda: client.reload(None),  # type: ignore[arg-type]
