@@ -174,7 +174,7 @@ def test_the_last_records_of_a_program_are_written(say):
 
 
 FORK = """
-import ctypes, faulthandler, logging, os
+import _thread, ctypes, faulthandler, logging, os, time
 from raft import logs
 
 class Handler(logging.Handler):
@@ -188,6 +188,8 @@ logging.getLogger("raft").addHandler(Handler())
 log = logs.get_logger("raft")
 log.warning("the parent's, ")
 os.read(out, 1)  # nobody else may want the interpreter during such a fork
+while _thread._count() > 1:  # the thread that has started the writer has yet to exit
+    time.sleep(0.001)
 child = ctypes.PyDLL(None).fork()
 if child == 0:
     faulthandler.dump_traceback_later(3, exit=True)
