@@ -84,7 +84,7 @@ class Watches:
         self._round: Iterator[float] | None = None
         self._round_index = -1  # the applied index when the latest round began
         self._round_cost = 0.0
-        self._unpaid = 0.0  # for polls. Charging them on arrival could put off every round for good
+        self._unpaid = 0.0  # for polls. Charging them on arrival could starve the rounds
         self._due_at = math.inf  # of the next round, if nothing is applied before
         advice = f"this node watches {MAX_QUESTIONS:,} distinct questions already. Combine some"
         self._refusal = b"refused", dump_answer(Raised(NotAppliedError(advice)))
