@@ -226,7 +226,7 @@ demote = partial(take_vote, "demote", "demote_voter")
 
 # ---- the table ----
 
-IS_RUNNING = "is (already )?running at|has answered at"
+IS_RUNNING = "is (already )?running at"
 IS_N4 = "server n4 answers"
 IS_TAKEN = "duplicate address|already uses the address"
 NO_MAJORITY = "without n2 no command would work"
@@ -251,7 +251,12 @@ MISTAKES = [
     Row(
         "add a used id as a non-voter", cluster(new_is("n3")), add_nonvoter("n3", "new"), IS_RUNNING
     ),
-    Row("add a used id before its start", cluster(), add("n3", "new", timeout=BRIEFLY), IS_RUNNING),
+    Row(
+        "add a used id before its start",
+        cluster(),
+        add("n3", "new", catch_up=True, timeout=BRIEFLY),
+        f"{IS_RUNNING}|n3 does not answer",
+    ),
     Row("add a mistyped id", cluster(new_is("n4")), add("n44", "new"), IS_N4),
     Row("grow with a mistyped id", cluster(new_is("n4"), voters=1), add("n44", "new"), IS_N4),
     Row(

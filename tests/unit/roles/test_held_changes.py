@@ -53,13 +53,13 @@ def members(leader):
 
 
 def answer_at(leader, address, outcome):
-    """Let requests to `address` fail with an exception, or succeed with a header."""
+    """Let requests to `address` fail with an exception, succeed with a header, or hang (None)."""
     respond = leader.transport.respond
 
     def respond_by_address(call):
         if call.address != address:
             return respond(call)
-        if isinstance(outcome, Exception):
+        if outcome is None or isinstance(outcome, Exception):
             return outcome
         if isinstance(call.request, AppendEntriesRequest):
             return AppendEntriesResponse(outcome, TERM, 0, success=True)
@@ -337,17 +337,13 @@ def stop(leader, member):
 
 @EACH_CALL
 @EACH_MEMBER
-@pytest.mark.parametrize("delay", [0, 1.0])
 @pytest.mark.parametrize("difference", [{"incarnation": "empty"}, {"address": "new:1"}])
-def test_a_running_member_keeps_its_id(kind, catch_up, member, delay, difference):
-    """The second server may start later, and may have an exact copy of the data directory."""
+def test_a_running_member_keeps_its_id(kind, catch_up, member, difference):
+    """The second server may have an exact copy of the data directory."""
     leader, own = running(member)
-    clone = replace(own, **difference)
-    answer_at(leader, "new:1", PeerUnreachableError("refused") if delay else clone)
+    answer_at(leader, "new:1", replace(own, **difference))
 
     future = leader.change(kind, member, "new:1", catch_up=catch_up)
-    leader.runtime.advance(delay)
-    answer_at(leader, "new:1", clone)
     leader.runtime.advance(0.3)
 
     with pytest.raises(NotAppliedError, match=f"{member} is running at {member}:1"):
@@ -367,25 +363,66 @@ def test_a_running_member_may_get_another_address_that_leads_to_it(kind, catch_u
     assert (future.result(0), members(leader).server(member).address) == (None, "alias:1")
 
 
-def test_a_member_that_stops_during_the_hold_is_not_moved_to_a_silent_address():
+@EACH_MEMBER
+@pytest.mark.parametrize("kind", [ADD, ADD_NONVOTER])
+def test_a_running_member_may_get_its_new_address_before_it_restarts_there(kind, member):
+    leader, _ = running(member)
+    answer_at(leader, "new:1", PeerUnreachableError("refused"))
+
+    future = leader.change(kind, member, "new:1")
+    leader.runtime.advance(0.1)
+
+    assert (future.result(0), members(leader).server(member).address) == (None, "new:1")
+
+
+def test_a_running_voter_that_the_majority_needs_is_not_moved_to_a_silent_address():
     leader, _ = running("n3")
+    stop(leader, "n2")
+    leader.runtime.advance(0.5)
     answer_at(leader, "new:1", PeerUnreachableError("refused"))
 
     future = leader.change(ADD, "n3", "new:1", timeout=1.0)
-    leader.runtime.advance(0.3)
-    stop(leader, "n3")
-    leader.runtime.advance(0.8)
+    leader.runtime.advance(1.1)
 
-    with pytest.raises(EnqueueTimeoutError, match="but has answered at n3:1"):
+    with pytest.raises(EnqueueTimeoutError, match="the others would be no majority"):
         future.result(0)
     assert members(leader) == WITH_NONVOTER
 
 
-def test_a_member_may_restart_at_its_new_address_after_the_call():
+@pytest.mark.parametrize("silence", [PeerUnreachableError("refused"), None])
+def test_two_moves_in_a_row_do_not_cut_off_a_majority(silence):
+    leader, _ = running("n3")
+    answer_at(leader, "new:2", silence)
+    answer_at(leader, "new:3", PeerUnreachableError("refused"))
+
+    first = leader.change(ADD, "n2", "new:2")
+    second = leader.change(ADD, "n3", "new:3", timeout=1.0)
+    leader.runtime.advance(1.5)
+
+    assert first.result(0) is None
+    assert isinstance(second.error(0), EnqueueTimeoutError)
+    assert members(leader).server("n3").address == "n3:1"
+
+
+def test_a_second_server_that_starts_during_the_hold_does_not_get_the_id():
     leader, own = running("n3")
     answer_at(leader, "new:1", PeerUnreachableError("refused"))
 
-    future = leader.change(ADD, "n3", "new:1")
+    future = leader.change(ADD, "n3", "new:1", catch_up=True)
+    leader.runtime.advance(1.0)
+    answer_at(leader, "new:1", replace(own, incarnation="empty"))
+    leader.runtime.advance(0.3)
+
+    with pytest.raises(NotAppliedError, match="n3 is running at n3:1"):
+        future.result(0)
+    assert members(leader) == WITH_NONVOTER
+
+
+def test_a_member_may_restart_at_its_new_address_during_the_hold():
+    leader, own = running("n3")
+    answer_at(leader, "new:1", PeerUnreachableError("refused"))
+
+    future = leader.change(ADD, "n3", "new:1", catch_up=True)
     leader.runtime.advance(0.3)
     stop(leader, "n3")
     answer_at(leader, "new:1", replace(own, address="new:1"))

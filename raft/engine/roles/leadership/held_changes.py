@@ -7,8 +7,9 @@ id, or of another cluster, answers there. The response also matters in these cas
   soon as it is appended, so a wrong address would stop the cluster, and nobody could undo it.
 - The server is a member already, and is to have a vote. It may have lost its data since the leader
   last heard from it, and its vote would then be ignored (see `engine/disk_loss/`).
-- A member is to move, but still answers at its present address. Unless both addresses lead to the
-  same process, the change would cut it off, and give its place to a second server with its id.
+- A member is to move, but different processes answer at its present and its new address. The change
+  would give its place to a second server with its id. A silent address proves nothing: as in Go, a
+  program may announce the move first, and then restart the member there.
 
 Nothing is appended for a held change, so it can always fail without an effect.
 
@@ -176,7 +177,9 @@ class HeldChanges:
         """Return True until a heartbeat shows whether a member that is to move is still running."""
         server_id = probe.message.server_id
         last = self._peers.reachable_headers().get(server_id)
-        if last is None or not self._is_move(probe.message) or probe.has_reached(last):
+        if last is None or not self._is_move(probe.message):
+            return False
+        if probe.incarnation is None or probe.has_reached(last):
             return False
         return self._peers.header_since(server_id, probe.since) is None
 
@@ -200,8 +203,8 @@ class HeldChanges:
 
     def _needs_response(self, probe: VoterProbe) -> bool:
         latest, message = self._core.membership.latest, probe.message
-        if self._running_member(probe) is not None:
-            return len(latest.servers) > 1  # nobody dials a sole server
+        if message.server_id == self._core.local_id:
+            return False  # a leader dials the others, so it keeps its majority at any address
         if latest.has_vote(message.server_id):
             return message.catch_up or self._is_needed_for_quorum(message)
         gets_vote = message.kind is ChangeKind.ADD_VOTER and not message.catch_up
@@ -251,12 +254,6 @@ class HeldChanges:
             error: RaftError
             if probe.incarnation is not None:
                 error = EnqueueTimeoutError("timed out waiting for a stable configuration")
-            elif self._running_member(probe) is not None:
-                present = self._core.state.address_of(probe.message.server_id)
-                error = EnqueueTimeoutError(
-                    f"{silent}, but has answered at {present}. Nothing was changed. Stop it before"
-                    " you move it, or give the new server another id"
-                )
             elif probe.message.catch_up or self._is_wiped(probe):
                 error = CatchUpError(f"{silent}, so its vote may not count. {cure}")
             else:
