@@ -129,6 +129,7 @@ class Membership:
         self.latest_index = NO_INDEX
         # For each server, the index of the configuration that last made it a voter.
         self._voting_since: dict[ServerID, int] = {}
+        self._removed: dict[ServerAddress, ServerID] = {}
 
     def voting_since(self, server_id: ServerID) -> int:
         """Return the index of the entry that last made a server a voter.
@@ -137,7 +138,18 @@ class Membership:
         """
         return self._voting_since.get(server_id, NO_INDEX)
 
+    def removed_from(self, address: ServerAddress) -> ServerID:
+        """Return the server that was last removed at an address, unless it is a member again.
+
+        Return "" if there is none, or if its removal is unknown because it was compacted.
+        """
+        server_id = self._removed.get(address, "")
+        return "" if self.latest.server(server_id) else server_id
+
     def _set_latest(self, index: int, configuration: Configuration) -> None:
+        for server in self.latest.servers:
+            if configuration.server(server.id) is None:
+                self._removed[server.address] = server.id
         for server in configuration.voters():
             if not self.latest.has_vote(server.id):
                 self._voting_since[server.id] = index

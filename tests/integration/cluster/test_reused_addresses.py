@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from examples.ports import free_address
-from raft import Config, Configuration, Raft, Server
+from raft import Config, Configuration, NotAppliedError, Raft, Server
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, wait_for
@@ -65,3 +65,43 @@ def test_a_voter_gets_a_new_address_and_then_restarts_there(servers, name):
     servers.start(name, address)
 
     servers.check_that_majority_includes(name)
+
+
+@pytest.mark.parametrize("leader", ["n1", "n3"])
+def test_a_new_id_is_added_at_the_address_of_a_removed_server_that_still_runs(servers, leader):
+    address = servers.addresses["n2"]
+    servers.nodes["n1"].remove_server("n2").result(ANSWER)
+    if leader != "n1":
+        servers.nodes["n1"].leadership_transfer().result(ANSWER)
+    servers.nodes[leader].call(b"leads", ANSWER)
+
+    servers.nodes[leader].add_voter("n4", address).result(ANSWER)
+    servers.stop("n2")
+    servers.start("n4", address)
+
+    servers.check_that_majority_includes("n4")
+
+
+def test_a_mistyped_id_is_refused_at_the_address_of_a_removed_server(servers):
+    leader, address = servers.nodes["n1"], servers.addresses["n2"]
+    leader.remove_server("n2").result(ANSWER)
+    servers.stop("n2")
+    servers.start("n4", address)
+
+    with pytest.raises(NotAppliedError, match="n44 was not added: server n4 answers"):
+        leader.add_voter("n44", address).result(ANSWER)
+
+
+def test_a_voter_that_the_majority_needs_is_added_once_it_has_replaced_the_removed_one(servers):
+    leader, address = servers.nodes["n1"], servers.addresses["n2"]
+    for name in ("n3", "n2"):
+        leader.remove_server(name).result(ANSWER)
+
+    added = leader.add_voter("n4", address)
+    wait_for(lambda: any("n2 was removed, but still runs" in each for each in leader.explain()))
+    leader.call(b"meanwhile", ANSWER)
+    servers.stop("n2")
+    servers.start("n4", address)
+
+    added.result(ANSWER)
+    servers.check_that_majority_includes("n4")

@@ -7,7 +7,7 @@ from typing import cast
 
 from raft.engine.core import Core
 from raft.engine.inbox_messages import ChangeConfiguration, LeaderCallback
-from raft.errors import RaftError
+from raft.errors import PeerUnreachableError, RaftError, WrongServerError
 from raft.interfaces import WithPreVote
 from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RPCHeader
 from raft.runtime import Deadline
@@ -34,6 +34,7 @@ class VoterProbe:
         self.error: Exception | None = None  # why the latest attempt has failed
         self._stopped = core.runtime.event()
         self._earlier: list[VoterProbe] = []
+        self._removed_id = core.membership.removed_from(message.address)
         # With its record, a voter notices that it was rolled back, and reports a new incarnation.
         records = core.incarnations.records_for_rollback_check(message.server_id)
         self._request = AppendEntriesRequest(core.header, core.state.term, notes=records)
@@ -67,7 +68,7 @@ class VoterProbe:
         while not self._stopped.is_set():
             timeout = core.config.heartbeat_timeout
             try:
-                header = self._ask(timeout)
+                header = self._ask_unless_removed(timeout)
             except (RaftError, OSError) as error:
                 result = partial(self._on_failure, error)
             else:
@@ -75,6 +76,24 @@ class VoterProbe:
                 self._stopped.set()
             core.inbox.post(LeaderCallback(self._request.term, result))
             self._stopped.wait(timeout / _ATTEMPTS_PER_HEARTBEAT_TIMEOUT)
+
+    def _ask_unless_removed(self, timeout: float) -> RPCHeader:
+        """Ask the server, but take an answer of the one that was removed there for silence.
+
+        That answer shows no mistake: as in Go, its host may get the new id after the change.
+        """
+        try:
+            return self._ask(timeout)
+        except WrongServerError:
+            if not self._removed_id:
+                raise
+        core, address = self._core, self.message.address
+        request = AppendEntriesRequest(core.header, self._request.term)
+        try:
+            core.transport.append_entries(self._removed_id, address, request, timeout)
+        except WrongServerError:
+            return self._ask(timeout)  # the host may have got the new id just now
+        raise PeerUnreachableError(f"{self._removed_id} was removed, but still runs there")
 
     def _ask(self, timeout: float) -> RPCHeader:
         core, target = self._core, (self.message.server_id, self.message.address)
