@@ -1,4 +1,4 @@
-"""Forecasts: warnings that the state is outgrowing its machine, before any request fails.
+"""Forecasts: warnings before any request fails, as when the state is outgrowing its machine.
 
 A forecast is no problem yet. So `Raft.explain` omits it, and it changes no exit status.
 """
@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from raft.compat.texts import FORECAST
 from raft.engine.core import Core
+from raft.engine.diagnostics.members import explain_lone_seed
 from raft.status.findings import Finding, Kind
 from raft.status.machine_status import WithStatus
 
@@ -24,10 +25,15 @@ _PIECES_ADVICE = "Write the state in pieces, in `persist` (`raft help state-mach
 _DIGEST_ADVICE = "Hash the state in pieces on another thread (`raft help state-machines`)."
 
 
+def _as_forecast(finding: Finding) -> Finding:
+    return replace(finding, kind=Kind.FORECAST, summary=f"{FORECAST} {finding.summary}")
+
+
 def forecasts(core: Core) -> Iterator[Finding]:
     """Yield this server's forecasts. Thread-safe and lock-free."""
     if edit := core.fsm.checks.replay.edits.describe(is_harmful=False):
-        yield replace(edit, kind=Kind.FORECAST, summary=f"{FORECAST} {edit.summary}")
+        yield _as_forecast(edit)
+    yield from map(_as_forecast, explain_lone_seed(core))
     yield from core.fsm.watches.findings()
     timings, timeout = core.fsm.timings, core.config.heartbeat_timeout
     is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)

@@ -76,7 +76,6 @@ def address_problems(core: Core) -> Iterator[Finding]:
             ],
             servers=[own.id],
         )
-    yield from explain_lone_seed(core)
     asker = _recent_outside_candidate(core)
     if asker and now.leader_id not in ("", asker.id) and now.configuration.server(asker.id) is None:
         yield Finding(

@@ -68,12 +68,21 @@ def test_empty_servers_begin_no_cluster_beside_a_recovered_one(hosts):
 def test_the_first_server_is_warned_while_it_lists_only_itself(hosts, caplog):
     grow(hosts)
 
-    hosts.read("n2", "MEMBERS lists only n1")
+    for name in hosts.members:
+        hosts.read(name, "MEMBERS lists only n1")
     wait_for(lambda: "MEMBERS lists only n1" in caplog.text, PATIENCE)
 
     hosts.stop("n1")
     hosts.start("n1")
-    hosts.succeed("n1", "raft doctor")
+    assert "MEMBERS lists only" not in hosts.succeed("n1", "raft doctor")
+
+
+def test_the_warning_to_the_first_server_does_not_fail_the_doctor(hosts):
+    grow(hosts)
+    hosts.read("n2", "MEMBERS lists only n1")
+
+    for name in hosts.members:
+        hosts.succeed(name, "raft doctor")
 
 
 def test_a_second_cluster_of_the_first_server_is_reported(hosts):
