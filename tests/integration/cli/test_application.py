@@ -67,6 +67,7 @@ def test_a_member_follows_the_variables(monkeypatch, tmp_path):
         ("shop:needs_more", "with `folder` alone"),
         ("shop:ADDRESS", "str is not a state machine"),
         ("shop:Missing", "cannot be imported"),
+        ("shpo.state:Shop", "No module named 'shpo'. Expected MODULE:NAME"),
     ],
 )
 def test_a_name_that_cannot_work_is_refused_before_any_file_is_written(name, message):
@@ -75,6 +76,13 @@ def test_a_name_that_cannot_work_is_refused_before_any_file_is_written(name, mes
 
     assert not Path("data").exists()
     assert not Path("elsewhere").exists()
+
+
+def test_a_missing_dependency_is_not_blamed_on_the_name():
+    Path("store.py").write_text("import store_helpers\n")
+
+    with pytest.raises(RaftError, match="store was found, but needs that module"):
+        start_node("store:Store")
 
 
 @pytest.mark.parametrize(
