@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from examples.ports import free_address
-from raft import Config, Configuration, NotAppliedError, Raft, Server
+from raft import CatchUpError, Config, Configuration, NotAppliedError, Raft, Server
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, wait_for
@@ -82,14 +82,28 @@ def test_a_new_id_is_added_at_the_address_of_a_removed_server_that_still_runs(se
     servers.check_that_majority_includes("n4")
 
 
-def test_a_mistyped_id_is_refused_at_the_address_of_a_removed_server(servers):
+@pytest.mark.parametrize("name", ["n4", "n2"])
+def test_a_mistyped_id_is_refused_once_the_removed_server_has_started_empty(servers, name):
+    leader, address = servers.nodes["n1"], servers.addresses["n2"]
+    servers.stop("n2")
+    leader.remove_server("n2").result(ANSWER)
+    leader.leadership_transfer().result(ANSWER)  # n1 would send the log to n2 for a moment longer
+    del servers.disks["n2"]
+    servers.start(name, address)
+    servers.nodes["n3"].call(b"leads", ANSWER)
+
+    with pytest.raises(NotAppliedError, match=f"n44 was not added: server {name} answers"):
+        servers.nodes["n3"].add_voter("n44", address).result(ANSWER)
+
+
+def test_with_catch_up_nothing_is_added_while_the_removed_server_runs(servers):
     leader, address = servers.nodes["n1"], servers.addresses["n2"]
     leader.remove_server("n2").result(ANSWER)
-    servers.stop("n2")
-    servers.start("n4", address)
 
-    with pytest.raises(NotAppliedError, match="n44 was not added: server n4 answers"):
-        leader.add_voter("n44", address).result(ANSWER)
+    with pytest.raises(CatchUpError, match="n2 was removed, but still runs there"):
+        leader.add_voter("n22", address, timeout=0.2, catch_up=True).result(ANSWER)
+
+    leader.add_voter("n2", address, catch_up=True).result(ANSWER)
 
 
 def test_a_voter_that_the_majority_needs_is_added_once_it_has_replaced_the_removed_one(servers):

@@ -389,18 +389,31 @@ def test_a_running_voter_that_the_majority_needs_is_not_moved_to_a_silent_addres
     assert members(leader) == WITH_NONVOTER
 
 
+def test_a_move_does_not_rely_on_a_voter_that_has_only_just_vanished():
+    leader, _ = running("n3")
+    answer_at(leader, "n2:1", None)
+    answer_at(leader, "new:1", PeerUnreachableError("refused"))
+
+    future = leader.change(ADD, "n3", "new:1", timeout=1.0)
+    leader.runtime.advance(1.1)
+
+    assert isinstance(future.error(0), EnqueueTimeoutError)
+    assert members(leader) == WITH_NONVOTER
+
+
 @pytest.mark.parametrize("silence", [PeerUnreachableError("refused"), None])
-def test_two_moves_in_a_row_do_not_cut_off_a_majority(silence):
+@pytest.mark.parametrize("change", [(ADD, "n3", "new:3"), (ChangeKind.REMOVE_SERVER, "n3")])
+def test_the_change_after_a_move_does_not_rely_on_the_moved_voter(silence, change):
     leader, _ = running("n3")
     answer_at(leader, "new:2", silence)
     answer_at(leader, "new:3", PeerUnreachableError("refused"))
 
     first = leader.change(ADD, "n2", "new:2")
-    second = leader.change(ADD, "n3", "new:3", timeout=1.0)
+    second = leader.change(*change, timeout=1.0)
     leader.runtime.advance(1.5)
 
     assert first.result(0) is None
-    assert isinstance(second.error(0), EnqueueTimeoutError)
+    assert isinstance(second.error(0), NotAppliedError)
     assert members(leader).server("n3").address == "n3:1"
 
 

@@ -116,7 +116,7 @@ class HeldChanges:
 
     def _asked(self) -> list[VoterProbe]:
         """Return the probes whose first attempt has ended, for a move at both addresses."""
-        return [i for i in self.probes if i.has_result() and not self._awaits_present_address(i)]
+        return [i for i in self.probes if i.has_result() and not self._awaits_heartbeats(i)]
 
     def pop_released(self) -> ReleasedChange | None:
         """Remove and return the first change that may begin. Fail those that never can."""
@@ -173,13 +173,19 @@ class HeldChanges:
             return None
         return self._peers.header_since(message.server_id, probe.since)
 
-    def _awaits_present_address(self, probe: VoterProbe) -> bool:
-        """Return True until a heartbeat shows whether a member that is to move is still running."""
+    def _awaits_heartbeats(self, probe: VoterProbe) -> bool:
+        """Return True until new heartbeats show who is running, as far as a move depends on it.
+
+        A move to a silent address needs a majority of the others. If that address answers, the
+        question is whether the member also answers at its present one.
+        """
+        if not self._is_move(probe.message):
+            return False
+        if probe.incarnation is None:
+            return not self._peers.have_answered_since(probe.since)
         server_id = probe.message.server_id
         last = self._peers.reachable_headers().get(server_id)
-        if last is None or not self._is_move(probe.message):
-            return False
-        if probe.incarnation is None or probe.has_reached(last):
+        if last is None or probe.has_reached(last):
             return False
         return self._peers.header_since(server_id, probe.since) is None
 
@@ -205,6 +211,8 @@ class HeldChanges:
         latest, message = self._core.membership.latest, probe.message
         if message.server_id == self._core.local_id:
             return False  # a leader dials the others, so it keeps its majority at any address
+        if message.catch_up and probe.has_met_removed_server():
+            return True  # or a mistyped id would stay as a non-voter, and occupy the address
         if latest.has_vote(message.server_id):
             return message.catch_up or self._is_needed_for_quorum(message)
         gets_vote = message.kind is ChangeKind.ADD_VOTER and not message.catch_up

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -14,6 +15,10 @@ from raft.runtime import Deadline
 from raft.types import NO_INDEX, NO_TERM
 
 _ATTEMPTS_PER_HEARTBEAT_TIMEOUT = 10
+
+
+class _RemovedServerError(PeerUnreachableError):
+    """The server that was removed at the address still answers there."""
 
 
 class VoterProbe:
@@ -56,6 +61,10 @@ class VoterProbe:
         """Return True once the first attempt has ended."""
         return self.incarnation is not None or self.error is not None
 
+    def has_met_removed_server(self) -> bool:
+        """Return True if the latest attempt has reached the server that was removed there."""
+        return isinstance(self.error, _RemovedServerError)
+
     def has_reached(self, sender: RPCHeader) -> bool:
         """Return True if the response has come from the process that sent this header."""
         if self.incarnation is None or sender.incarnation not in ("", self.incarnation):
@@ -80,7 +89,8 @@ class VoterProbe:
     def _ask_unless_removed(self, timeout: float) -> RPCHeader:
         """Ask the server, but take an answer of the one that was removed there for silence.
 
-        That answer shows no mistake: as in Go, its host may get the new id after the change.
+        That answer shows no mistake: as in Go, its host may get the new id after the change. But
+        one that has been started empty is waiting to be added under its own id.
         """
         try:
             return self._ask(timeout)
@@ -89,11 +99,11 @@ class VoterProbe:
                 raise
         core, address = self._core, self.message.address
         request = AppendEntriesRequest(core.header, self._request.term)
-        try:
-            core.transport.append_entries(self._removed_id, address, request, timeout)
-        except WrongServerError:
-            return self._ask(timeout)  # the host may have got the new id just now
-        raise PeerUnreachableError(f"{self._removed_id} was removed, but still runs there")
+        with suppress(WrongServerError):
+            response = core.transport.append_entries(self._removed_id, address, request, timeout)
+            if response.last_log > NO_INDEX:
+                raise _RemovedServerError(f"{self._removed_id} was removed, but still runs there")
+        return self._ask(timeout)  # again, because the host may have got the new id just now
 
     def _ask(self, timeout: float) -> RPCHeader:
         core, target = self._core, (self.message.server_id, self.message.address)
