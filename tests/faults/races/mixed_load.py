@@ -39,8 +39,14 @@ MAX_KEPT_BLOCKS = 8 * BATCH  # one for each command of a round; new connections 
 
 # Each is a race, and a pattern for the message of the check that must catch it.
 PLANTS = {
-    "commitment": (Change("Commitment.match", "with self._lock:", "if True:"), "Commitment._"),
-    "log": (Change("RaftLog.replace_suffix", "with self._lock:", "if True:"), "RaftLog._"),
+    "commitment": (
+        Change("Commitment.match", "with self._lock:", "if True:"),
+        r"Commitment\.\w+ has no common lock",
+    ),
+    "log": (
+        Change("RaftLog.replace_suffix", "with self._lock:", "if True:"),
+        r"RaftLog\.\w+ has no common lock",
+    ),
     "wait": (
         Change("Future._state", "self._wait_state is not None", "False"),
         "wait returned|as_completed",
