@@ -86,7 +86,7 @@ def test_a_signal_ends_the_whole_group_before_the_release(site, number, script, 
     process.send_signal(number)
 
     site.assert_ends_before_the_next_owner(pid)
-    assert process.wait(PATIENCE) == status
+    assert process.wait(PATIENCE) == status, process.stderr.read()
 
 
 def test_the_lock_is_held_while_the_command_cleans_up_after_sigterm(site):
