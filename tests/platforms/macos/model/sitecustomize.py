@@ -98,10 +98,11 @@ def _error(code, *path):
 
 def _closed_directions(sock):
     """Return whether a socket can receive no more, and whether it can send no more either."""
-    if sock.fileno() < 0:
+    descriptor = sock.fileno()  # read once, because another thread may close the socket
+    if descriptor < 0:
         return False, False
     poller = _linux_poll()
-    poller.register(sock, _POLLRDHUP)
+    poller.register(descriptor, _POLLRDHUP)
     events = sum(ready for _, ready in poller.poll(0))
     at_end = bool(events & _POLLRDHUP)
     return at_end, at_end and bool(events & select.POLLHUP)
