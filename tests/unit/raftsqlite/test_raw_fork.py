@@ -16,6 +16,9 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 
+# If a thread asks for the GIL during the fork, the child hands it over to nobody. A thread keeps
+# the interval with which it began to wait, so set this before there are threads.
+sys.setswitchinterval(10)
 store, transport = SQLiteStore(sys.argv[1]), TCPTransport("127.0.0.1:0")
 with store, Raft(
     Config(local_id="n1"), RecordingFSM(), store, store, InmemSnapshotStore(), transport
@@ -30,8 +33,6 @@ with store, Raft(
         lambda: node.apply(b"y"), store.last_index, store.stats, lambda: store.get_log(1),
         lambda: store.set(b"k", b"v"), store.close, transport.local_addr, transport.close,
     ]
-    # Whoever waits for the interpreter at a fork leaves a child that hands it over to nobody.
-    sys.setswitchinterval(10)
     child = ctypes.PyDLL(None).fork()
     if child == 0:
         faulthandler.dump_traceback_later(5, exit=True)
@@ -62,4 +63,4 @@ def test_the_child_uses_nothing_of_its_parent_s_and_leaves_in_good_order(tmp_pat
         check=True,
     )
 
-    assert found.stdout == "child 0\nlast 4\n"
+    assert found.stdout == "child 0\nlast 4\n", found.stderr
