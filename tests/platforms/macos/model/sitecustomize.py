@@ -53,6 +53,10 @@ _ONLY_ON_LINUX = {
     time: "pthread_getcpuclockid CLOCK_BOOTTIME",
 }
 
+# From Python 3.13, this function calls `sched_getaffinity` on Linux, and is `cpu_count` on macOS.
+if hasattr(os, "process_cpu_count"):
+    os.process_cpu_count = os.cpu_count
+
 # clock_gettime(3): CLOCK_MONOTONIC runs while the machine sleeps, and CLOCK_UPTIME_RAW does not.
 time.CLOCK_UPTIME_RAW, time.CLOCK_MONOTONIC = time.CLOCK_MONOTONIC, time.CLOCK_BOOTTIME
 socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE  # tcp(4)
