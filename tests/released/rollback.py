@@ -23,12 +23,13 @@ from tests.e2e.processes.hosts import PATIENCE, Host, leader_of, start_hosts
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 from tests.released.nodes import ROOT, unpack_sources
 
-CASES = {"0.3.0": KINDS, "0.4.0": KINDS, "0.5.0": KINDS, "0.6.0": KINDS}
+CASES = {"0.3.0": KINDS, "0.4.0": KINDS, "0.5.0": KINDS, "0.6.0": KINDS, "0.7.0": KINDS}
 SHORT = {
     "0.3.0": ("own", "sqlite-with-apply"),
     "0.4.0": ("own",),
     "0.5.0": ("own",),
     "0.6.0": ("own",),
+    "0.7.0": ("own",),
 }
 """The cases of `make released`, unless RAFT_TEST_FULL is set."""
 

@@ -1,0 +1,174 @@
+"""What a node stores about its application's modules: `raft.app`, `raft.code`, and their hash.
+
+| folder | history |
+|---|---|
+| served | a hand-written machine that imports a large module, run by `raft.embed` under release a |
+| compared | two servers whose states differ, after an edit of that module under the same name |
+
+Runs with released sources, too, because a rollback reads the files that this checkout has written.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import shutil
+import sys
+import tempfile
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import raft
+from examples.ports import free_address
+from raftsqlite import SQLiteStore
+from tests.released import durable
+from tests.released.nodes import ROOT, differences, leading, running, unpack, unpack_sources
+from tests.released.shop import TIMEOUT, wait_until
+
+_FINDING = "states seem to differ after an edit"
+_APPLICATION = """\
+import os
+import socket
+
+import prices
+
+
+def is_port_open():
+    host, _, port = os.environ.get("MEMBERS", "").partition("=")[2].partition(":")
+    with socket.socket() as probe:
+        return bool(port) and probe.connect_ex((host, int(port))) == 0
+
+
+WAS_PORT_OPEN = is_port_open()
+
+
+class Till:
+    def __init__(self, tip=0):
+        self.total, self.tip = 0, tip
+
+    def apply(self, log):
+        self.total += prices.TEA + self.tip
+
+    def snapshot(self):
+        return b"%d" % self.total
+
+    def restore(self, reader):
+        self.total = int(reader.read())
+
+    def digest(self):
+        return self.snapshot()
+
+
+def till():
+    return Till()
+"""
+_PRICES = f"TEA = 3\nPADDING = '{'x' * 250_000}'\n"  # only a large project gets a cache
+_CODE = {
+    "first": _PRICES,
+    "commented": f"# In euros.\n{_PRICES}",
+    "edited": f"{_PRICES}SALT = 1\n",
+}
+
+
+def start(folder: str, code: str, application: str) -> dict[str, Any]:
+    """Start a node as `raft serve` does, and describe that start. Needs its own process."""
+    sys.path.insert(0, str(Path(folder).with_name("code") / code))
+    cache = Path(folder, "raft.code")
+    cached_at = cache.stat().st_mtime_ns if cache.exists() else None
+    with tempfile.TemporaryDirectory() as temp:
+        os.environ.update(HOST="n1", MEMBERS=f"n1={free_address()}", FOLDER=folder)
+        os.environ.update(RAFT_SOCKET=f"unix://{temp}/s", RAFT_RELEASE="a")
+        with raft.embed(application) as node:
+            node.call(b"tea", TIMEOUT)
+    with SQLiteStore(Path(folder, "raft.db")) as store:
+        record = json.loads(store.get(b"MachineCode"))
+    return {
+        "opens its port before the import": sys.modules["till"].WAS_PORT_OPEN,
+        "raft.app": Path(folder, "raft.app").read_text(),
+        "hash": record[0],
+        "reuses raft.code": cache.stat().st_mtime_ns == cached_at,
+    }
+
+
+@contextmanager
+def _cluster(base: str, code: str) -> Iterator[list[raft.Raft]]:
+    """Yield two nodes whose commands have the same results, but lead to different states."""
+    sys.path.insert(0, str(Path(base, "code", code)))
+    app, how = importlib.import_module("till"), {"by": "open_node"}
+    known = {name: free_address() for name in ("n1", "n2")}
+    with ExitStack() as stack:
+        yield [
+            stack.enter_context(
+                running(Path(base, "compared", name), how, app.Till(tip), name, known, release="a")
+            )
+            for tip, name in enumerate(known)
+        ]
+
+
+def diverge(base: str) -> None:
+    """Let the states of two servers differ. Needs its own process."""
+    with _cluster(base, "first") as nodes:
+        leading(nodes).call(b"tea", TIMEOUT)
+        for node in nodes:
+            node.read_barrier(TIMEOUT).result(TIMEOUT)
+
+
+def await_finding(base: str) -> bool:
+    """Run the edited code until the leader reports different states. Needs its own process.
+
+    The servers compare their states only once, so a later start must find the stored verdict.
+    """
+    with _cluster(base, "edited") as nodes:
+        return wait_until(lambda: _FINDING in " ".join(leading(nodes).explain()), "the finding")
+
+
+def record(base: Path) -> None:
+    """Make the folders with this checkout."""
+    for name, prices in _CODE.items():
+        (base / "code" / name).mkdir(parents=True)
+        (base / "code" / name / "till.py").write_text(_APPLICATION)
+        (base / "code" / name / "prices.py").write_text(prices)
+    durable.call(ROOT, start, str(base / "served"), "first", "till:Till")
+    durable.call(ROOT, diverge, str(base))
+    durable.call(ROOT, await_finding, str(base))
+
+
+def reopen(sources: Path, base: Path) -> dict[str, Any]:
+    """Return what nodes of some sources find in the folders of `record`."""
+
+    def start_copy(code: str, application: str = "till:Till") -> dict[str, Any]:
+        copy = shutil.copytree(base / "served", base / f"{code}-{application.partition(':')[2]}")
+        return durable.call(sources, start, str(copy), code, application)
+
+    starts = {code: start_copy(code) for code in _CODE}
+    starts["another name"] = start_copy("first", "till:till")
+    hashes = {name: each.pop("hash") for name, each in starts.items()}
+    reuses = {name: each.pop("reuses raft.code") for name, each in starts.items()}
+    return {
+        "python": sys.version_info.minor,
+        "build of python": zlib.crc32(sys.version.encode()),
+        "starts": starts,
+        "keeps the finding": durable.call(sources, await_finding, str(base)),
+        "hashes": hashes,
+        "reuses raft.code": reuses,
+    }
+
+
+def check_imports(state: Path, promised: dict[str, Any]) -> Iterator[str]:
+    with tempfile.TemporaryDirectory() as temp:
+        stored = reopen(ROOT, unpack(state / "imports.tar.xz", Path(temp)))
+        record(Path(temp, "written"))
+        released = unpack_sources(state / "sources.tar.xz", Path(temp))
+        rolled_back = reopen(released, Path(temp, "written"))
+    keys = ["starts", "keeps the finding"]
+    if stored["python"] == promised["python"]:  # another Python counts as an edit
+        keys.append("hashes")
+    if stored["build of python"] == promised["build of python"]:  # part of the cache's keys
+        keys.append("reuses raft.code")
+    expected = {key: promised[key] for key in keys}
+    yield from differences(expected, stored)
+    yield from differences(expected, rolled_back, "after a rollback")
