@@ -235,6 +235,15 @@ METRICS: Mapping[str, Metric] = {
     ),
     "raft.fsm.failedCommands": _counter("commands for which FSM.apply raised an exception"),
     "raft.fsm.pending": _gauge("entries that are committed but not yet applied"),
+    "raft.fsm.shed": _counter(
+        "commands or queries that timed out before their turn, because the state machine was busy",
+        "work",
+    ),
+    "raft.fsm.busy": _gauge(
+        "share of the last seconds that the state machine spent on commands or on queries",
+        Unit.RATIO,
+        "work",
+    ),
     "raft.watches.count": _gauge("distinct questions that are watched on this server"),
     "raft.watches.delay": _gauge(
         "how late watches are under steady writes, estimated from the times of their queries",

@@ -121,6 +121,8 @@ class Gauges:
         emit("raft.commitIndex", now.commit_index)
         emit("raft.appliedIndex", now.applied_index)
         emit("raft.fsm.pending", core.fsm.backlog())
+        for work in ("commands", "queries"):
+            emit("raft.fsm.busy", core.fsm.workload.busy_share(work), (("work", work),))
         emit("raft.watches.count", core.fsm.watches.count())
         emit("raft.watches.delay", core.fsm.watches.cycle_seconds() * 1000)
         seconds = seconds_until_tls_expiry(core)

@@ -24,8 +24,10 @@ from typing import NamedTuple, cast
 from raft.engine.context import NodeContext
 from raft.engine.forwarding.client_session import ClientSession
 from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.forwarding.pacer import OVERLOADED, Backlog, CallPacer
 from raft.engine.forwarding.relay import RelayClient
 from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
+from raft.engine.fsm.workload import Workload
 from raft.errors import (
     EnqueueTimeoutError,
     InvalidConfigError,
@@ -38,6 +40,7 @@ from raft.errors import (
 )
 from raft.futures import ApplyFuture
 from raft.messages import ForwardRequest, ForwardResponse, RelayResponse, Response
+from raft.runtime import Deadline
 from raft.sessions import join_extensions, name_in_log
 from raft.types import NO_TERM
 from raft.util.lockfree import drain
@@ -77,6 +80,8 @@ class Forwarder:
         context: NodeContext,
         leader_client: LeaderClient,
         is_standing_by: Callable[[], object],
+        workload: Workload,
+        backlog: Callable[[], Backlog],
         lifetime: float | None = None,
     ) -> None:
         """Create a forwarder.
@@ -108,6 +113,7 @@ class Forwarder:
         self._stopped = False
         self.calls = ForwardedCalls(self._send_again, self.wake)
         self.relay = RelayClient(context, leader_client, self.calls, self._wakeup.open)
+        self.pacer = CallPacer(context, workload, backlog, self._wakeup.open)
         self._is_standing_by = is_standing_by
         self._session = (
             None
@@ -127,12 +133,13 @@ class Forwarder:
         extensions: bytes = b"",
         session_header: SessionHeader | None = None,
         batch: deque[ForwardedCall] | None = None,
+        deadline: Deadline | None = None,
     ) -> ForwardedCall:
         """Queue a command for the leader. `future` gets the result from this node's FSM.
 
         A caller that stops waiting must end the call with `time_out` or `calls.drop`. If `batch`
         is given, the call may be added to that batch instead of the queue, and the caller must then
-        pass the batch to `send`.
+        pass the batch to `send`. With a `deadline`, the call is paced (`pacer.py`).
         """
         if session_header is not None and self._session is None:
             raise InvalidConfigError(_NO_SESSIONS_MESSAGE)
@@ -146,7 +153,9 @@ class Forwarder:
             call.is_numbered, call.is_in_doubt = True, session_header.is_in_doubt
             call.notify_session_expiry = session_header.notify_session_loss
         self.calls.add(call)
-        if batch is not None and (self._session is None or call.is_numbered):
+        if deadline is not None and self._hold(call, deadline):
+            pass
+        elif batch is not None and (self._session is None or call.is_numbered):
             batch.append(call)
         else:
             self._queue.append(call)
@@ -154,6 +163,20 @@ class Forwarder:
         if self._stopped:
             self.calls.abandon()
         return call
+
+    def _hold(self, call: ForwardedCall, deadline: Deadline) -> bool:
+        """Return True if the pacer holds a call, and will queue it in its turn."""
+
+        def send() -> bool:
+            call.is_held = False
+            self._queue.append(call)
+            return not call.future.done()
+
+        call.is_held = True  # before the forwarder thread can reset it
+        if not (is_held := self.pacer.hold(call.command, call.future, deadline, send)):
+            call.is_held = False
+        call.future.add_done_callback(self.pacer.finish)
+        return is_held
 
     def send(self, calls: deque[ForwardedCall]) -> None:
         """Send a batch of calls collected by `submit`, on the calling thread if this node leads.
@@ -188,17 +211,26 @@ class Forwarder:
 
     def time_out(self, call: ForwardedCall) -> None:
         """Fail a call that has timed out, unless it already has a result."""
-        if call.withdraw():
+        error: RaftError
+        if not call.withdraw():
+            error = ResultTimeoutError("no answer in time: the command may still take effect")
+        elif call.is_held:
+            error = self.held_too_long()
+        else:
             refusal = self._leader_client.describe_failure() or (
                 call.refusal if self._session is None else self._session.rejection_reason(call)
             )
-            error: RaftError = EnqueueTimeoutError(
-                f"no leader took the command in time: {refusal}. Call explain() for details"
-            )
-        else:
-            error = ResultTimeoutError("no answer in time: the command may still take effect")
+            error = _no_leader_error(refusal)
         call.future.fail(error)
         self.calls.drop(call)
+
+    def held_too_long(self) -> EnqueueTimeoutError:
+        """Return the error for a call that the pacer has held until its deadline."""
+        try:
+            self._leader_client.leader()
+        except PeerUnreachableError as error:  # so the calls ahead of it could not complete
+            return _no_leader_error(str(error))
+        return EnqueueTimeoutError(OVERLOADED)
 
     def _send_again(self, call: ForwardedCall, refusal: str, is_in_doubt: bool) -> bool:
         """Queue a command to be resent. Return False instead if it might be applied twice."""
@@ -222,6 +254,7 @@ class Forwarder:
     def stop(self) -> None:
         """Signal the forwarder thread to exit. `calls.abandon` then fails the pending calls."""
         self._stopped = True
+        self.pacer.stop()
         self._stop_signal.open()
         self._wakeup.open()
 
@@ -238,15 +271,12 @@ class Forwarder:
                 if term == self._requeued_in_term:
                     self._stop_signal.wait(_RETRY_DELAY)
                 self._requeued_in_term = term
+            held_delay = self.pacer.send_due()
             batch = self._next_batch()
             if not batch:
-                if (delay := self._poll_relay()) is not None:
-                    left = min(delay, left or delay)
-                self._wakeup.wait(
-                    min(_REJECTED_RETRY_DELAY, left or _REJECTED_RETRY_DELAY)
-                    if self._deferred
-                    else left
-                )
+                deferred_delay = _REJECTED_RETRY_DELAY if self._deferred else None
+                delays = left, held_delay, deferred_delay, self._poll_relay()
+                self._wakeup.wait(min((each for each in delays if each is not None), default=None))
             elif not self._forward(batch):
                 pause = self._retry_delay
                 self._retry_delay = min(2 * pause, _RETRY_DELAY)
@@ -396,3 +426,9 @@ class Forwarder:
             )
             self.calls.drop(call)
         return None
+
+
+def _no_leader_error(refusal: str) -> EnqueueTimeoutError:
+    return EnqueueTimeoutError(
+        f"no leader took the command in time: {refusal}. Call explain() for details"
+    )

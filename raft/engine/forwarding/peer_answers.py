@@ -64,6 +64,7 @@ class PeerAnswers:
         # Another kind of machine may keep its state in files, which a client reads after a call.
         self._is_enabled = is_dataclass and self._leader_client.supports_forwarding()
         self.has_endpoint = False
+        self.is_answered = False  # True while a peer's state machine stands in for this one
         self._queries: dict[Future[Any], bytes] = {}
         self._serving: set[Future[RelayResponse]] = set()
         self._snapshots = 0  # only the thread of the latest one keeps asking
@@ -94,8 +95,9 @@ class PeerAnswers:
         pause = _TOLERATED_WAIT
         due_at: dict[_Waiter, float] = {}  # of the requests that a peer has left unanswered
         while not self._stopped.wait(pause) and number == self._snapshots and self._is_busy():
-            is_served = any(self._ask(peer, due_at) for peer in self._peers())
-            pause = _POLL_INTERVAL if is_served else _RETRY_INTERVAL
+            self.is_answered = any(self._ask(peer, due_at) for peer in self._peers())
+            pause = _POLL_INTERVAL if self.is_answered else _RETRY_INTERVAL
+        self.is_answered = False
 
     def _is_busy(self) -> bool:
         fsm = self._fsm

@@ -31,6 +31,7 @@ WITH_LEGACY_NAMES = [  # what the original has for each peer
 ELSEWHERE = {  # comes of disasters, the network, TLS or functions, which have tests of their own
     "raft.transition.commit_stall",
     "raft.halted",
+    "raft.fsm.shed",
     "raft.snapshot.failed",
     "raft.voter.replaced",
     "raft.replica.diverged",

@@ -4,8 +4,10 @@ from raft.config import Config
 from raft.engine.context import NodeContext
 from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.forwarding.pacer import Backlog
 from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.engine.fsm.versions import VersionTracker
+from raft.engine.fsm.workload import Workload
 from raft.futures import ApplyFuture
 from raft.logs import get_logger
 from raft.messages import ForwardResponse
@@ -91,7 +93,9 @@ class Way:
             self.delivered.append,
             VersionTracker(RecordingFSM()),
         )
-        self.forwarder = Forwarder(world, line, lambda: False, **options)
+        self.forwarder = Forwarder(
+            world, line, lambda: False, Workload(world), lambda: Backlog(0, 3, False), **options
+        )
         self.runtime.spawn("forward", self.forwarder.run)
         self.runtime.run()
 

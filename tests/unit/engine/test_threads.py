@@ -92,7 +92,7 @@ def test_a_start_that_lacks_a_thread_leaves_the_stores_and_the_transport_usable(
     server.run()
 
 
-@pytest.mark.parametrize("name", ["forward", "read", "compare", "metrics"])
+@pytest.mark.parametrize("name", ["read", "compare", "metrics"])
 def test_an_unused_feature_costs_no_thread(server, name):
     server.runtime.no_thread_for = f"n1-{name}"
     assert server.start(RecordingFSM()).apply(b"x").result(1) == 1

@@ -26,8 +26,8 @@ BUGS = (
         "forwarded command is called not applied too early",
         "the time of the caller is over, and nobody asks whether the leader has the command",
         "Forwarder.time_out",
-        "        if call.withdraw():\n",
-        "        if True:\n",
+        "        if not call.withdraw():\n",
+        "        if False:\n",
         caught_by="tests/unit/engine/test_client_session.py::test_an_abandoned_call_reports_whether_it_is_in_doubt",
     ),
     bug(

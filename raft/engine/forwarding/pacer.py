@@ -1,0 +1,127 @@
+"""Holds a call on its own node while the state machine could not apply it in time.
+
+An appended command must be applied, even if its caller has long given up. A held call can still be
+withdrawn, so its timeout has no effect and costs nothing. The estimate only decides when a call is
+sent. It never fails one.
+
+The nodes do not coordinate, but all see the same log, and so about the same backlog. Entries of
+`apply` and of earlier versions are not paced. They would take the place of any call that waits, so
+a node may always fill its own share of the backlog.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+from raft.engine.context import NodeContext
+from raft.engine.fsm.versions import is_library_command
+from raft.engine.fsm.workload import Workload
+from raft.engine.waiting_line import Waiting, WaitingLine
+from raft.futures import Future
+from raft.runtime import Deadline
+
+OVERLOADED = (
+    "the state machine is too busy to apply the command in time, so it was not sent. `raft doctor`"
+    " says what takes the time"
+)
+
+_POLL_INTERVAL = 0.01  # seconds between two looks at the backlog, while calls are held
+_USABLE_TIME = 0.9  # of a call's remaining time; the rest covers errors of the estimate
+_USABLE_TIME_WHEN_SHEDDING = 0.5
+# The seconds of work that calls may put into the log. Locks, reads and backups wait behind it.
+_MAX_BACKLOG, _MAX_BACKLOG_WHEN_SHEDDING = 2.0, 0.25
+# An older call may join a longer backlog, so that the calls of all hosts keep about their order.
+_BACKLOG_PER_SECOND_WAITED = 1 / 8
+
+_Send: TypeAlias = Callable[[], bool]  # returns False if the caller has given up
+
+
+class Backlog(NamedTuple):
+    """What a node knows about the entries that a new call would wait for."""
+
+    entries: int
+    servers: int
+    needs_more: bool
+    """True if a longer backlog would make the state machine faster: it is idle, or batches."""
+
+
+class CallPacer:
+    """Thread-safe and lock-free. Only the forwarder thread calls `send_due`."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        workload: Workload,
+        backlog: Callable[[], Backlog],
+        wake: Callable[[], None],
+    ) -> None:
+        self._now, self._workload = context.runtime.monotonic, workload
+        self._backlog, self._wake = backlog, wake
+        self._held = WaitingLine[_Send](context.runtime, partial(workload.record_shed, "commands"))
+        self._in_flight: set[object] = set()  # the futures of the calls that were let through
+        self._is_stopped = False
+
+    def hold(self, command: bytes, future: Future[Any], deadline: Deadline, send: _Send) -> bool:
+        """Return False if a call may be sent now. Otherwise call `send` when it is its turn.
+
+        Either way, the caller must complete `future` and then call `finish`. This library's own
+        commands are cheap, and a late one may lose a lock, so they are never held.
+        """
+        left = deadline.remaining()
+        if left is None or is_library_command(command):
+            return False
+        if not self._held and self._may_send(left, waited=0.0):
+            self._in_flight.add(future)
+            return False
+        self._held.add(send, future, left)
+        self._wake()
+        if self._is_stopped:
+            self.stop()
+        return True
+
+    def finish(self, future: object) -> None:
+        """Stop counting a call that has ended."""
+        self._in_flight.discard(future)
+
+    def has_calls(self) -> bool:
+        """Return True if a caller with a deadline waits for this node's state machine."""
+        return bool(self._in_flight or self._held)
+
+    def send_due(self) -> float | None:
+        """Send the calls whose turn has come. Return the seconds until the next look, if any."""
+        while call := self._held.take(self._is_due):
+            self._send(call)
+        return _POLL_INTERVAL if self._held else None
+
+    def stop(self) -> None:
+        """Let all calls through, so that they fail as others do on a node that has stopped."""
+        self._is_stopped = True
+        for call in self._held.drain():
+            self._send(call)
+
+    def _send(self, call: Waiting[_Send]) -> None:
+        self._in_flight.add(call.future)
+        if not call.request():
+            self.finish(call.future)
+
+    def _is_due(self, call: Waiting[_Send]) -> bool:
+        waited = self._now() - call.arrived_at
+        return self._may_send(call.timeout - waited, waited)
+
+    def _may_send(self, left: float, waited: float) -> bool:
+        """Decide on a call that has waited for `waited` seconds, and can wait for `left` more."""
+        backlog, own = self._backlog(), len(self._in_flight)
+        entries = max(backlog.entries, own)  # the latest calls may not be in the log yet
+        if not entries:
+            return True  # whatever the estimate says, because only a command can correct it
+        usable, max_backlog = _USABLE_TIME, _MAX_BACKLOG + _BACKLOG_PER_SECOND_WAITED * waited
+        # The shares add up to less than the whole, so they alone cannot keep a backlog long.
+        if own * (backlog.servers + 1) <= entries:
+            max_backlog = left
+        elif self._held.is_shedding():
+            usable = _USABLE_TIME_WHEN_SHEDDING
+            max_backlog = _MAX_BACKLOG if backlog.needs_more else _MAX_BACKLOG_WHEN_SHEDDING
+        is_in_time = self._workload.seconds_for(entries + 1) <= usable * left
+        return is_in_time and self._workload.seconds_for(entries) <= max_backlog

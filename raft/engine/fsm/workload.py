@@ -1,0 +1,62 @@
+"""Measures where the FSM thread's time goes, and estimates how long a new command would wait."""
+
+from __future__ import annotations
+
+import math
+from typing import Literal, TypeAlias
+
+from raft.engine.context import NodeContext
+from raft.metrics import count_later
+
+Work: TypeAlias = Literal["commands", "queries"]
+
+_DECAY_PER_ENTRY = 0.95  # so the estimate follows about the last 20 entries
+_WINDOW_SECONDS = 5.0  # the time constant of `busy_share`
+_REPORT_SECONDS = 10.0  # how long shedding is reported after the last request has timed out
+
+
+class Workload:
+    """The FSM thread records its work. Any thread may call the other methods."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._now, self._metrics = context.runtime.monotonic, context.metrics
+        self._seconds_per_entry = 0.0
+        self.batch: tuple[float, int] | None = None  # the start and size of the running batch
+        # The share of the time that each kind of work took, and when that was measured.
+        self._shares: dict[Work, tuple[float, float]] = {}
+        self._shed_at: dict[Work, float] = {}
+
+    def record_entries(self, count: int, seconds: float) -> None:
+        """Record how long the log took to advance by `count` entries."""
+        weight = 1.0 - _DECAY_PER_ENTRY**count
+        self._seconds_per_entry += weight * (seconds / count - self._seconds_per_entry)
+
+    def record_time(self, work: Work, seconds: float) -> None:
+        """Record that the thread has spent the last `seconds` on one kind of work."""
+        added = -math.expm1(-seconds / _WINDOW_SECONDS)
+        self._shares[work] = self.busy_share(work) + added, self._now()
+
+    def record_shed(self, work: Work) -> None:
+        """Record that a request has timed out before its turn."""
+        self._shed_at[work] = self._now()
+        count_later(self._metrics, "raft.fsm.shed", work=work)
+
+    def seconds_for(self, entries: int) -> float:
+        """Estimate the time to apply the next `entries`, which include the running batch."""
+        seconds = entries * self._seconds_per_entry
+        if (batch := self.batch) is None:
+            return seconds
+        began, count = batch
+        expected = count * self._seconds_per_entry
+        # An overdue batch is assumed to need as long again as it is overdue.
+        return seconds - expected + abs(expected - (self._now() - began))
+
+    def busy_share(self, work: Work) -> float:
+        """Return the share of the last few seconds that the thread has spent on `work`."""
+        share, measured_at = self._shares.get(work, (0.0, -math.inf))
+        return share * math.exp((measured_at - self._now()) / _WINDOW_SECONDS)
+
+    def recently_shed(self) -> list[Work]:
+        """Return the kinds of requests that have lately timed out before their turn."""
+        since = self._now() - _REPORT_SECONDS
+        return sorted(work for work, at in self._shed_at.copy().items() if at > since)

@@ -1,0 +1,97 @@
+"""The order in which requests with a timeout get their turn at a busy state machine.
+
+Requests are served in the order of their arrival, for as long as that can work. In a line that is
+longer than a timeout, that order would serve each request just as its caller gives up. So the
+newest then go first, and the others time out without having started.
+
+Only a request that has really timed out changes the order, so a wrong estimate cannot.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from raft.futures import Future
+from raft.runtime import Runtime
+from raft.util.lockfree import drain
+
+T = TypeVar("T")
+
+
+class Waiting(NamedTuple, Generic[T]):
+    """A request in a `WaitingLine`. A caller that gives up fails `future` with a `TimeoutError`."""
+
+    request: T
+    future: Future[Any]
+    timeout: float  # infinite if the caller waits without a limit
+    arrived_at: float
+    served_before: int  # the number of requests that the line had served when this one arrived
+
+
+class WaitingLine(Generic[T]):
+    """Any thread or signal handler may add requests, and one thread takes them."""
+
+    def __init__(self, runtime: Runtime, on_timeout: Callable[[], None]) -> None:
+        self._now, self._on_timeout = runtime.monotonic, on_timeout
+        self._in_order: deque[Waiting[T]] = deque()
+        self._passed_over: deque[Waiting[T]] = deque()  # served last, and newest first
+        self._served = 0
+        self._is_too_long = False
+        self._shedding_until = -math.inf
+
+    def __len__(self) -> int:
+        return len(self._in_order) + len(self._passed_over)
+
+    def add(self, request: T, future: Future[Any], timeout: float) -> None:
+        """Add a request whose caller waits for `timeout` seconds from now."""
+        self._in_order.append(Waiting(request, future, timeout, self._now(), self._served))
+
+    def is_shedding(self) -> bool:
+        """Return True if a request has timed out in this line, less than its timeout ago."""
+        return self._now() < self._shedding_until
+
+    def take(self, may_start: Callable[[Waiting[T]], bool] | None = None) -> Waiting[T] | None:
+        """Remove and return the request whose turn it is, unless `may_start` refuses it."""
+        try:
+            line, end = self._find_next()
+            if may_start is not None and not may_start(line[end]):
+                return None
+            waiting = line.pop() if end else line.popleft()
+        except IndexError:  # the line is empty, perhaps because another thread has just drained it
+            self._is_too_long = False
+            return None
+        self._served += 1
+        return waiting
+
+    def drain(self) -> list[Waiting[T]]:
+        """Remove and return all requests, oldest first. Thread-safe."""
+        return [*drain(self._passed_over), *drain(self._in_order)]
+
+    def _find_next(self) -> tuple[deque[Waiting[T]], int]:
+        """Discard the requests that have ended, and return the place of the next one."""
+        in_order, passed_over = self._in_order, self._passed_over
+        for line in (passed_over, in_order):
+            while line and line[0].future.done():
+                self._discard(line.popleft())
+        if self._is_too_long:
+            passed_over.extend(drain(in_order))
+        while passed_over and passed_over[-1].future.done():
+            self._discard(passed_over.pop())
+        if passed_over and passed_over[0].timeout == math.inf:  # nothing else would end its wait
+            return passed_over, 0
+        return (in_order, 0) if in_order else (passed_over, -1)
+
+    def _discard(self, ended: Waiting[T]) -> None:
+        if ended.timeout == math.inf or not isinstance(ended.future.exception(0), TimeoutError):
+            return
+        self._on_timeout()
+        now = self._now()
+        self._shedding_until = max(self._shedding_until, now + ended.timeout)
+        # A fixed number of callers never fills a line that is short enough, however fast they call
+        # again. They must get their order back, or the oldest would time out forever.
+        newest = (self._in_order or self._passed_over or [ended])[-1]
+        served = self._served - ended.served_before
+        self._is_too_long = len(self) * (now - ended.arrived_at) > served * newest.timeout

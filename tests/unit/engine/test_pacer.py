@@ -1,0 +1,140 @@
+"""Test which calls wait on their own node, and for how long."""
+
+import pytest
+
+from raft.config import Config
+from raft.engine.context import NodeContext
+from raft.engine.forwarding.pacer import Backlog, CallPacer
+from raft.engine.fsm.workload import Workload
+from raft.futures import Future
+from raft.logs import get_logger
+from raft.runtime import Deadline
+from raft.testing.manual import ManualRuntime
+
+
+class Node:
+    """One of three servers, whose commands take 20 ms."""
+
+    def __init__(self):
+        self.runtime, self.entries, self.needs_more, self.sent = ManualRuntime(), 0, False, []
+        context = NodeContext(self.runtime, Config("n1"), get_logger(__name__))
+        self.workload = Workload(context)
+        self.workload.record_entries(1000, 20.0)
+        self.pacer = CallPacer(context, self.workload, self.backlog, lambda: None)
+
+    def backlog(self):
+        return Backlog(self.entries, 3, self.needs_more)
+
+    def call(self, timeout, command=b"x"):
+        future = Future()
+
+        def send():
+            self.sent.append(future)
+            self.entries += 1
+            return True
+
+        if not self.pacer.hold(command, future, Deadline(self.runtime, timeout), send):
+            send()
+        return future
+
+    def count_sent(self, calls, timeout):
+        """Make some calls, and return how many of them are sent at once."""
+        futures = [self.call(timeout) for _ in range(calls)]
+        self.pacer.send_due()
+        return sum(each in self.sent for each in futures)
+
+    def start_shedding(self):
+        self.entries = 1000
+        self.call(10.0).fail(TimeoutError())
+        self.pacer.send_due()
+        self.entries = 0
+
+
+@pytest.fixture
+def node():
+    return Node()
+
+
+def test_a_call_that_would_be_late_is_held(node):
+    assert 40 <= node.count_sent(100, timeout=1.0) < 50
+
+
+def test_a_held_call_is_sent_when_the_estimate_turns_out_wrong(node):
+    node.entries = 200
+    call = node.call(2.0)
+    assert node.pacer.send_due() is not None
+
+    node.workload.record_entries(100, 0.01)
+
+    assert (node.pacer.send_due(), node.sent) == (None, [call])
+
+
+def test_a_call_does_not_overtake_a_held_one(node):
+    node.entries = 200
+    first = node.call(2.0)
+    node.entries = 0
+    second = node.call(2.0)
+
+    node.pacer.send_due()
+
+    assert node.sent == [first, second]
+
+
+def test_an_idle_state_machine_gets_a_call_whatever_the_last_command_took(node):
+    node.workload.record_entries(1, 3600.0)
+
+    assert node.count_sent(2, timeout=1.0) == 1
+
+
+def test_calls_with_long_timeouts_leave_a_short_backlog_for_locks(node):
+    assert node.count_sent(1000, timeout=60.0) == pytest.approx(100, abs=2)
+
+
+def test_an_older_call_may_join_a_longer_backlog(node):
+    before = node.count_sent(1000, timeout=60.0)
+    node.runtime.advance(8.0)
+
+    node.pacer.send_due()
+
+    assert len(node.sent) - before == pytest.approx(50, abs=2)
+
+
+@pytest.mark.parametrize("is_shedding", [False, True])
+def test_a_node_gets_its_share_beside_an_import(node, is_shedding):
+    if is_shedding:
+        node.start_shedding()
+    node.entries = 300
+
+    assert node.count_sent(1000, timeout=10.0) == pytest.approx(100, abs=2)
+
+
+@pytest.mark.parametrize(("needs_more", "expected"), [(False, 13), (True, 100)])
+def test_the_backlog_is_shorter_once_a_call_has_timed_out(node, needs_more, expected):
+    node.start_shedding()
+    node.needs_more = needs_more
+
+    assert node.count_sent(1000, timeout=10.0) == pytest.approx(expected, abs=2)
+
+
+def test_calls_are_held_behind_a_command_that_hangs(node):
+    node.entries, node.workload.batch = 1, (node.runtime.now, 1)
+    node.runtime.advance(3.0)
+
+    assert node.count_sent(1, timeout=2.0) == 0
+
+
+def test_commands_of_the_shared_parts_and_calls_without_a_timeout_are_never_held(node):
+    node.entries = 1000
+    node.call(2.0)
+
+    calls = [node.call(2.0, b"\0raft.shared 1\nrenew"), node.call(None)]
+
+    assert node.sent == calls
+
+
+def test_no_call_is_held_after_a_stop(node):
+    node.entries = 1000
+    first = node.call(2.0)
+    node.pacer.stop()
+
+    assert node.sent == [first, node.call(2.0)]

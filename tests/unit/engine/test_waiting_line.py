@@ -1,0 +1,103 @@
+"""Test the order in which requests with a timeout are served."""
+
+import math
+
+import pytest
+
+from raft.engine.waiting_line import WaitingLine
+from raft.futures import Future
+from raft.testing.manual import ManualRuntime
+
+TIMEOUT, COST = 2.0, 0.02
+
+
+class Service:
+    """Serves one request every `COST` seconds. Callers give up at their deadlines."""
+
+    def __init__(self):
+        self.runtime, self.timeouts, self.waits, self.deadlines = ManualRuntime(), 0, [], {}
+        self.line = WaitingLine(self.runtime, self.count_timeout)
+
+    def count_timeout(self):
+        self.timeouts += 1
+
+    def add(self, count=1, timeout=TIMEOUT):
+        for _ in range(count):
+            future = Future()
+            self.deadlines[future] = self.runtime.now + timeout
+            self.line.add(None, future, timeout)
+        return future
+
+    def step(self):
+        if waiting := self.line.take():
+            self.waits.append(self.runtime.now - waiting.arrived_at)
+            waiting.future.respond(None)
+            del self.deadlines[waiting.future]
+        self.runtime.advance(COST)
+        for future in [each for each, at in self.deadlines.items() if at <= self.runtime.now]:
+            future.fail(TimeoutError())
+            del self.deadlines[future]
+
+    def offer(self, factor, seconds):
+        for _ in range(round(seconds / COST)):
+            self.add(factor)
+            self.step()
+
+    def keep_busy(self, callers, seconds):
+        """Let each caller send another request as soon as its last one has ended."""
+        for _ in range(round(seconds / COST)):
+            if (missing := callers - len(self.deadlines)) > 0:
+                self.add(missing)
+            self.step()
+
+
+@pytest.fixture
+def service():
+    return Service()
+
+
+def test_requests_keep_their_order_until_one_times_out(service):
+    service.keep_busy(99, seconds=10)
+
+    assert (service.timeouts, service.line.is_shedding()) == (0, False)
+    assert min(service.waits[99:]) > 0.95 * TIMEOUT
+
+
+def test_the_newest_requests_go_first_in_a_line_that_is_too_long(service):
+    service.offer(10, seconds=3 * TIMEOUT)
+
+    assert service.line.is_shedding()
+    assert max(service.waits[-100:]) == 0.0
+
+
+def test_a_fixed_number_of_callers_gets_its_order_back_after_an_overload(service):
+    service.offer(10, seconds=2 * TIMEOUT)
+    service.keep_busy(80, seconds=3 * TIMEOUT)
+    service.timeouts = 0
+
+    service.keep_busy(80, seconds=3 * TIMEOUT)
+
+    assert (service.timeouts, service.line.is_shedding()) == (0, False)
+
+
+def test_a_request_without_a_timeout_is_served_during_an_overload(service):
+    service.offer(10, seconds=2 * TIMEOUT)
+    patient = service.add(timeout=math.inf)
+
+    service.offer(10, seconds=1.1 * TIMEOUT)
+
+    assert patient.done()
+
+
+def test_a_request_that_was_answered_elsewhere_is_no_timeout(service):
+    service.add().respond("from a peer")
+
+    assert (service.line.take(), service.timeouts) == (None, 0)
+
+
+def test_a_refused_request_keeps_its_place(service):
+    first = service.add()
+    service.add()
+
+    assert service.line.take(lambda _: False) is None
+    assert service.line.take().future is first
