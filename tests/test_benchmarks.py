@@ -14,6 +14,7 @@ import pytest
 
 from benchmarks.harness.processes import BenchmarkError
 from benchmarks.harness.procfs import family_usage
+from benchmarks.overload.load import Failure, History, Outcome, Phase, Schedule
 from benchmarks.pauses import summary as pauses
 from benchmarks.pauses.caller import check_writes
 from benchmarks.systems import NAMES, select
@@ -208,3 +209,51 @@ def test_bench_watch_reports_each_target_for_this_library_and_the_control(tmp_pa
     assert "etcd is skipped" in done.stdout
     assert len(re.findall(r"at (?:most|least) [\d.]+\) +[\d.,]+ +[\d.,]+\n", done.stdout)) == 7
     assert re.search(r"50 watches: client .* threads; node .* threads", done.stdout)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+@pytest.mark.parametrize(
+    ("machine", "kind"), [("sleep", "calls"), ("compute", "queries"), ("sqlite", "calls")]
+)
+def test_the_overload_benchmark_reports_a_peak_that_fits_into_the_timeout(machine, kind):
+    sizes = ["--factors=2", "--seconds=0.5", "--capacity-seconds=0.2", "--timeout=10"]
+
+    done = bench("overload", "--machines", machine, "--kinds", kind, "--wait=1", *sizes)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(rf"\| failed {kind} +\| 0 ", done.stdout)
+    assert re.search(r"\| a lock with ttl=15 +\| kept ", done.stdout)
+    if kind == "calls":
+        assert re.search(r"\| log entries per applied command +\| \d\.\d\d ", done.stdout)
+
+
+def overload_history(latency_at):
+    """Return a peak from 1 s to 4 s, whose requests fail if `latency_at` their due time is 2 s."""
+    schedule = Schedule(Phase(0, 1, 4), Phase(1, 4, 16), Phase(4, 12, 4))
+    history = History(schedule)
+    for number, due in enumerate(schedule.due_times()):
+        latency = latency_at(due)
+        failures = (Failure("ResultTimeoutError", True),) if latency == 2 else ()
+        history.add([Outcome(number, due, due + latency, not failures, failures)])
+    return history
+
+
+def test_the_overload_benchmark_counts_only_the_successes_that_end_within_the_peak():
+    history = overload_history(lambda due: 0.01 if due < 1 else 1.5)
+
+    assert history.successes(1, 4) == [8, 8, 8]
+
+
+def test_the_overload_benchmark_does_not_take_a_short_lull_for_a_recovery():
+    history = overload_history(lambda due: 1 if 1 <= due < 5 or due == 6 else 0.01)
+
+    assert history.recovery_seconds() == 2.25
+
+
+def test_the_overload_benchmark_reports_no_recovery_while_requests_fail():
+    history = overload_history(lambda due: 0.01 if due < 1 else 2)
+
+    assert history.recovery_seconds() is None
+    assert history.peak_failures().total() == 48

@@ -1,0 +1,1 @@
+"""Measures how a cluster behaves while it is offered more than its capacity, and afterwards."""
