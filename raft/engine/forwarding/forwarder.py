@@ -7,6 +7,10 @@ delivers the results.
 If the state machine applies commands exactly once (`raft.sessions`), a command is resent until it
 has a result. Otherwise it is resent only if it certainly had no effect.
 
+A leader that does not respond in time may only be slow, and copies would slow it down further. So
+it gets one command at a time, until the log has shown which of the earlier ones it has appended.
+Each response then doubles the size of the requests.
+
 With an exactly-once state machine, the leader's own callers also use the forwarder, so that there
 is a single code path. Clients in other processes always use it. On the leader, their commands
 bypass the forwarder thread.
@@ -35,6 +39,7 @@ from raft.errors import (
     PeerUnreachableError,
     RaftError,
     ResultTimeoutError,
+    RPCTimeoutError,
     ShutdownNotAppliedError,
     describe_error,
 )
@@ -56,6 +61,7 @@ _NEW_LEADER_RETRY_DELAY = 0.002
 # Seconds before resending a command that the leader named as the cause of a rejection. It is
 # retried until it times out, and the other commands of its request are resent at once.
 _REJECTED_RETRY_DELAY = 0.1
+_APPLIED_POLL_INTERVAL = 0.005  # seconds
 _NO_SESSIONS_MESSAGE = "the node's state machine is not wrapped in raft.sessions.ExactlyOnce"
 # If sending a command fails, the leader may still have received it. Wait this many election
 # timeouts for the command to appear in the log, then report its outcome as unknown.
@@ -108,6 +114,8 @@ class Forwarder:
         # Whether a command was queued again after a leader had already accepted it.
         self._has_requeued = False
         self._requeued_in_term = NO_TERM
+        self._slow_leadership: float | None = None  # under which a request has timed out
+        self._max_commands = MAX_COMMANDS_PER_REQUEST  # in a request to that leader
         # The forwarder thread sleeps on this signal between retries. Only `stop` sets it.
         self._stop_signal = runtime.gate()
         self._stopped = False
@@ -304,10 +312,8 @@ class Forwarder:
     def _claim_batch(self, queue: deque[ForwardedCall]) -> list[ForwardedCall]:
         """Claim as many calls from `queue` as fit in one request."""
         batch: list[ForwardedCall] = []
-        size = 0
-        while (
-            queue and len(batch) < MAX_COMMANDS_PER_REQUEST and size < self._config.max_append_bytes
-        ):
+        size, limit = 0, self._max_commands if self._is_leader_slow() else MAX_COMMANDS_PER_REQUEST
+        while queue and len(batch) < limit and size < self._config.max_append_bytes:
             call = queue.popleft()
             if not (call.claim() and self.calls.is_pending(call)):
                 continue  # the caller has given up
@@ -339,15 +345,34 @@ class Forwarder:
         is_relayed = bool(self._is_standing_by())
         for call in batch:
             call.is_relayed = is_relayed
+        leadership = self._leader_client.leadership()
         try:
             if is_relayed:
-                return self._handle_response(batch, self.relay.exchange(batch))
-            self._poll_relay()
-            return self._handle_response(
-                batch, self._leader_client.forward(self._build_request(batch))
-            )
+                response = self.relay.exchange(batch)
+            else:
+                self._poll_relay()
+                response = self._leader_client.forward(self._build_request(batch))
         except (RaftError, OSError) as error:
+            if isinstance(error, RPCTimeoutError) and self._session is not None:
+                self._slow_leadership, self._max_commands = leadership, 1
             return self._handle_response(batch, error)
+        is_taken = self._handle_response(batch, response)
+        is_limited = is_taken and self._is_leader_slow()
+        if is_limited and (self._max_commands > 1 or self._await_applied(response.first_index)):
+            self._max_commands = min(2 * self._max_commands, MAX_COMMANDS_PER_REQUEST)
+        return is_taken
+
+    def _is_leader_slow(self) -> bool:
+        return self._slow_leadership == self._leader_client.leadership()
+
+    def _await_applied(self, index: int) -> bool:
+        """Return True once `index` is applied, and with it all that the leader received earlier."""
+        deadline = Deadline(self._runtime, self._config.election_timeout)
+        while self.calls.last_applied.index < index:
+            if self._stopped or deadline.is_over() or not self._is_leader_slow():
+                return False
+            self._stop_signal.wait(_APPLIED_POLL_INTERVAL)
+        return True
 
     def _build_request(self, batch: list[ForwardedCall]) -> ForwardRequest:
         term, restores = self._leader_client.enforced_term(), self.calls.restores

@@ -10,6 +10,7 @@ from raft.errors import (
     OperationIDError,
     OutcomeUnknownError,
     ResultTimeoutError,
+    RPCTimeoutError,
     ShutdownNotAppliedError,
     ShutdownOutcomeUnknownError,
 )
@@ -211,3 +212,46 @@ def test_an_abandoned_call_reports_whether_it_is_in_doubt(is_lost, given_up, shu
     second.is_in_doubt = is_lost
     way.forwarder.calls.abandon()
     assert type(second.future.exception(0)) is shut_down
+
+
+def timed_out():
+    """Return a session whose request with three commands has just timed out."""
+    way = Session()
+    way.begin(b"1", b"2", b"3")
+    way.wire.answers.append(RPCTimeoutError("no response"))
+    way.open()
+    way.ids = way.wire.ids[1]
+    return way
+
+
+def test_a_slow_leader_gets_one_copy_of_a_request_that_has_timed_out():
+    way = timed_out()
+    way.wire.next_index += 3  # it has appended the request after all
+    way.runtime.advance(0.5)
+
+    for call_id in [*way.ids, way.ids[0]]:
+        way.apply(call_id.decode(), "answer")
+    way.runtime.advance(5.0)
+
+    assert way.wire.requests[1:] == [[b"1", b"2", b"3"], [b"1"]]
+
+
+def test_the_rest_of_a_lost_request_is_resent_once_the_log_shows_the_loss():
+    way = timed_out()
+    way.runtime.advance(0.03)
+
+    way.apply(way.ids[0].decode(), "answer")
+    way.runtime.advance(0.01)
+
+    assert way.wire.requests[2:] == [[b"1"], [b"2", b"3"]]
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.1])
+def test_a_new_leader_gets_all_commands_of_a_request_that_has_timed_out_at_once(delay):
+    way = timed_out()
+    way.runtime.advance(delay)
+
+    way.state.leader_since += 1.0
+    way.runtime.advance(0.03)
+
+    assert way.wire.requests[-1][-2:] == [b"2", b"3"]
