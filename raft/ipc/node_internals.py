@@ -48,6 +48,7 @@ class NodeInternals(Protocol):
     log_store: LogStore  # the endpoint must not write to it
     snapshots: SnapshotStore
     fsm_layers: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps
+    session_holders: dict[object, object]  # the endpoint of each connection that has a session
     failed_endpoints: dict[str, str]  # the error by address; any of them makes the node not ready
     # Handles admin requests forwarded by other servers. Set by an endpoint; must not block.
     admin_request_handler: Callable[[RPC, bool], None] | None

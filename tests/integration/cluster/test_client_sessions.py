@@ -62,3 +62,36 @@ def test_more_clients_than_there_is_room_for_push_nobody_out(host: Member, tmp_p
         entries(host, clients)  # opens sessions
 
         assert entries(host, clients) == 80
+
+
+@pytest.fixture
+def small_host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Member]:
+    """A node that keeps eight sessions."""
+    monkeypatch.setattr(ExactlyOnce, "_max_sessions", 8)
+    with Cluster(1, make_fsm=lambda: ExactlyOnce(RecordingFSM())) as cluster:
+        yield cluster.leader()
+
+
+def test_clients_that_had_sessions_elsewhere_do_not_exceed_the_limit(
+    small_host: Member, tmp_path: Path
+) -> None:
+    with Endpoint(small_host.node, tmp_path / "s"), ExitStack() as stack:
+        clients = [stack.enter_context(RaftClient(tmp_path / "s")) for _ in range(10)]
+        for number, client in enumerate(clients):
+            client._sessions.add_name(f"other/{number}-ab")
+        entries(small_host, clients)
+
+        assert entries(small_host, clients) == 10
+
+
+def test_the_clients_of_two_endpoints_do_not_evict_each_other(
+    small_host: Member, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        clients = []
+        for path in (tmp_path / "a", tmp_path / "b"):
+            stack.enter_context(Endpoint(small_host.node, path))
+            clients += [stack.enter_context(RaftClient(path)) for _ in range(5)]
+        entries(small_host, clients)
+
+        assert entries(small_host, clients) == 10
