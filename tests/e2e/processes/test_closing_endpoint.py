@@ -1,4 +1,4 @@
-"""`RaftClient.apply` on a Unix socket learns its outcome if the endpoint closes cleanly."""
+"""The caller of a command learns its outcome if the endpoint or the node stops cleanly."""
 
 import itertools
 import threading
@@ -7,12 +7,14 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
+from examples.ports import free_address
 from raft import NotAppliedError, RaftClient
 from raft.endpoint import Endpoint
 from raft.testing import Cluster
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from tests.e2e.processes.hosts import PATIENCE
+from tests.integration.cluster.clients import SECRET, blocked
 
 
 @pytest.fixture(autouse=True)
@@ -72,3 +74,42 @@ def test_a_closing_endpoint_waits_for_a_slow_apply(tmp_path):
         resume.set()
 
         assert future.result(PATIENCE)
+
+
+@pytest.mark.parametrize("route", ["socket", "direct line", "tcp"])
+def test_a_closing_endpoint_answers_a_slow_call(tmp_path, monkeypatch, route):
+    options = {"secret": SECRET} if route == "tcp" else {}
+    address = f"tcp://{free_address()}" if options else tmp_path / "s"
+    with (
+        Cluster(1) as cluster,
+        Endpoint(cluster.leader().node, address, **options) as endpoint,
+        RaftClient(address, **options) as client,
+        ThreadPoolExecutor() as pool,
+    ):
+        while route == "direct line" and not client._connection._line._idle:
+            client.call(b"quick", PATIENCE)
+        with blocked(cluster.leader().fsm, "apply", monkeypatch) as has_begun:
+            call = pool.submit(client.call, b"slow", PATIENCE)
+            assert has_begun.wait(PATIENCE)
+            with suppress(TimeoutError):  # longer than either side waits for other requests
+                pool.submit(endpoint.close).result(2)
+
+        assert call.result(PATIENCE) == len(cluster.leader().fsm.commands())
+
+
+def test_a_node_that_shuts_down_applies_the_committed_commands_of_its_callers(monkeypatch):
+    with Cluster(3) as cluster, ThreadPoolExecutor() as pool:
+        cluster.leader()
+        member = cluster.followers()[0]
+        core = member.node._core
+        member.node.read_barrier().result(PATIENCE)  # so that no earlier entry is pending
+        with blocked(member.fsm, "apply", monkeypatch) as has_begun:
+            first = pool.submit(member.node.call, b"first", None)
+            assert has_begun.wait(PATIENCE)
+            second = pool.submit(member.node.call, b"second", None)
+            wait_for(lambda: core.fsm.pending() == 2, PATIENCE)
+            wait_for(lambda: all(i.future.index() for i in core.forwarder.calls.pending()))
+            member.node.shutdown()
+            wait_for(lambda: core.fsm._stopped, PATIENCE)
+
+        assert (first.result(PATIENCE), second.result(PATIENCE)) == (1, 2)

@@ -371,6 +371,14 @@ def test_a_client_outlives_the_process_of_the_node(follower: Member, address: st
         client.call(b"a")
 
 
+@pytest.fixture
+def abrupt_close(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an endpoint close without answering its calls, as when its process is killed."""
+    monkeypatch.setattr("raft.ipc.connection.APPLY_DRAIN_TIMEOUT", 0)
+    monkeypatch.setattr("raft.ipc.connection._CLOSING_DRAIN_TIMEOUT", 0)
+
+
+@pytest.mark.usefixtures("abrupt_close")
 def test_pending_calls_survive_an_endpoint_restart_and_apply_once(
     follower: Member, address: str
 ) -> None:
@@ -409,6 +417,7 @@ def call_a_process_that_ends(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("abrupt_close")
 def test_a_command_stays_in_doubt_when_the_process_does_not_come_back(
     follower: Member, address: str
 ) -> None:
@@ -419,6 +428,7 @@ def test_a_command_stays_in_doubt_when_the_process_does_not_come_back(
     assert "may have taken effect" in str(error)
 
 
+@pytest.mark.usefixtures("abrupt_close")
 def test_a_command_in_doubt_is_not_sent_again_for_ever(
     follower: Member, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
