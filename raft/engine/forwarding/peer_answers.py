@@ -22,6 +22,7 @@ from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.engine.forwarding.relay import BATCH_BYTES, MAX_ITEMS, RESULT, deliver_answer
 from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
+from raft.engine.fsm.results import is_library_query
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.state_machine import Applier
 from raft.engine.state import NodeState
@@ -35,6 +36,8 @@ from raft.types import NO_INDEX, Server
 _TOLERATED_WAIT = 0.01  # seconds of a snapshot, or of catching up, for which no peer is asked
 _POLL_INTERVAL = 0.002  # seconds between two looks for waiting requests
 _RETRY_INTERVAL = 0.05  # seconds until an unanswered request, such as a long poll, is asked again
+_MAX_ANSWER_SECONDS = 0.1  # after this, a peer leaves the remaining queries to the next request
+_MIN_PROGRESS = 0.1  # the share of its backlog that a node must clear in each round of catching up
 
 _Waiter = ForwardedCall | Future[Any]
 
@@ -94,7 +97,14 @@ class PeerAnswers:
     def _run(self, number: int) -> None:
         pause = _TOLERATED_WAIT
         due_at: dict[_Waiter, float] = {}  # of the requests that a peer has left unanswered
+        goal, backlog = NO_INDEX, math.inf  # the commit index and the backlog when a round began
         while not self._stopped.wait(pause) and number == self._snapshots and self._is_busy():
+            if not self._fsm.is_capturing and self._state.applied_index >= goal:
+                # A node that is slower than its peers would ask forever. Each answer raises the
+                # floor, so its own queries would never run.
+                if self._fsm.backlog() > (1 - _MIN_PROGRESS) * backlog:
+                    break
+                goal, backlog = self._state.commit_index, self._fsm.backlog()
             self.is_answered = any(self._ask(peer, due_at) for peer in self._peers())
             pause = _POLL_INTERVAL if self.is_answered else _RETRY_INTERVAL
         self.is_answered = False
@@ -114,11 +124,26 @@ class PeerAnswers:
         return True
 
     def _peers(self) -> list[Server]:
-        """Return the other voters, with the leader first, unless it has failed to answer."""
+        """Return the other voters, with the leader first, unless it has failed to answer.
+
+        While a query waits that may be slow, the leader comes last.
+        """
         state = self._state.published()
         peers = [each for each in state.configuration.voters() if each.id != self._config.local_id]
-        peers.sort(key=lambda each: each.id != state.leader_id)
-        return sorted(peers, key=lambda each: self._failed_at.get(each.id, -math.inf))
+        peers.sort(
+            key=lambda each: (self._failed_at.get(each.id, -math.inf), each.id != state.leader_id)
+        )
+        if any(map(self._is_untried, self._queries.copy().values())):
+            peers.sort(key=lambda each: each.id == state.leader_id)
+        return peers
+
+    def _is_untried(self, question: bytes) -> bool:
+        return self._fsm.workload.query_seconds(question) is None and not is_library_query(question)
+
+    def _is_slow(self, question: bytes) -> bool:
+        """Return True if a query has taken longer here than a request to a peer may."""
+        seconds = self._fsm.workload.query_seconds(question) or 0.0
+        return seconds > self._config.election_timeout and not is_library_query(question)
 
     def _ask(self, peer: Server, due_at: dict[_Waiter, float]) -> bool:
         """Deliver a peer's answers to the requests that are due. Return False if it has failed."""
@@ -161,8 +186,11 @@ class PeerAnswers:
             has_session = call.id.startswith(OPERATION_PREFIX)
             if is_for_client and is_committed and has_session and not call.is_relayed:
                 waiting.append((call.id, b"", call))
+        # A non-voter may exist to keep slow reports away from the voters.
+        is_voter = self._state.published().configuration.has_vote(self._config.local_id)
         for number, (future, question) in enumerate(self._queries.copy().items()):
-            waiting.append((b"%d" % number, question, future))
+            if not self._is_slow(question) and (is_voter or not self._is_untried(question)):
+                waiting.append((b"%d" % number, question, future))
         due, size = dict[bytes, tuple[bytes, _Waiter]](), 0
         for key, question, waiter in waiting:
             if due_at.get(waiter, now) <= now and len(due) < MAX_ITEMS and size < BATCH_BYTES:
@@ -204,16 +232,19 @@ class PeerAnswers:
 
     def _read_answers(self, request: RelayRequest, machine: Applier) -> RelayResponse:
         """Omit what has no answer yet. An empty answer means that asking again is useless."""
-        answers, size = [], 0
+        answers, size, deadline = [], 0, Deadline(self._runtime, _MAX_ANSWER_SECONDS)
         for key, question in request.queries[:MAX_ITEMS]:
             is_command = key.startswith(OPERATION_PREFIX)
+            if not is_command and self._is_slow(question):
+                answers.append((key, b""))
+                continue
             data = (
                 machine.stored_answer(key) if is_command else self._fsm.queries.answer_now(question)
             )
             if data:
                 answers.append((key, RESULT + data if len(data) <= MAX_COMMAND_BYTES else b""))
                 size += len(key) + len(data)
-            if size >= BATCH_BYTES:
+            if size >= BATCH_BYTES or deadline.is_over():
                 break
         # Beyond the commit index, the state is a user's restore that may still be rolled back.
         index = machine.position.index

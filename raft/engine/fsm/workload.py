@@ -12,6 +12,8 @@ Work: TypeAlias = Literal["commands", "queries"]
 
 _DECAY_PER_ENTRY = 0.95  # so the estimate follows about the last 20 entries
 _WINDOW_SECONDS = 5.0  # the time constant of `busy_share`
+_DECAY_PER_QUERY = 0.9
+_MAX_QUERY_NAMES, _MAX_NAME_BYTES = 1024, 80
 _REPORT_SECONDS = 10.0  # how long shedding is reported after the last request has timed out
 
 
@@ -25,6 +27,7 @@ class Workload:
         # The share of the time that each kind of work took, and when that was measured.
         self._shares: dict[Work, tuple[float, float]] = {}
         self._shed_at: dict[Work, float] = {}
+        self._query_seconds: dict[bytes, float] = {}  # by name
 
     def record_entries(self, count: int, seconds: float) -> None:
         """Record how long the log took to advance by `count` entries."""
@@ -35,6 +38,16 @@ class Workload:
         """Record that the thread has spent the last `seconds` on one kind of work."""
         added = -math.expm1(-seconds / _WINDOW_SECONDS)
         self._shares[work] = self.busy_share(work) + added, self._now()
+
+    def record_query(self, question: bytes, seconds: float) -> None:
+        """Record the duration of a query. It counts at once if it is longer than the last ones."""
+        name, known = _name_of(question), self._query_seconds
+        if name in known or len(known) < _MAX_QUERY_NAMES:
+            known[name] = max(seconds, _DECAY_PER_QUERY * known.get(name, 0.0))
+
+    def query_seconds(self, question: bytes) -> float | None:
+        """Return how long queries of this name may take, or None if none has run here."""
+        return self._query_seconds.get(_name_of(question))
 
     def record_shed(self, work: Work) -> None:
         """Record that a request has timed out before its turn."""
@@ -60,3 +73,8 @@ class Workload:
         """Return the kinds of requests that have lately timed out before their turn."""
         since = self._now() - _REPORT_SECONDS
         return sorted(work for work, at in self._shed_at.copy().items() if at > since)
+
+
+def _name_of(question: bytes) -> bytes:
+    """Return the first word of a question, which for a dataclass names the method."""
+    return question[:_MAX_NAME_BYTES].partition(b" ")[0]

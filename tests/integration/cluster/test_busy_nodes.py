@@ -159,3 +159,67 @@ def test_a_node_shows_no_state_that_its_own_log_cannot_reach(cluster, busy, monk
                 Counter.connect(client, is_consistent=False, timeout=BRIEFLY).read()
 
         assert Counter.connect(client, is_consistent=False).read() == 0
+
+
+def record_queries(cluster, monkeypatch):
+    """Return a list that gets the id of each member that runs a query."""
+    ran_on = []
+    for member in cluster.members.values():
+        workload = member.node._core.fsm.workload
+        monkeypatch.setattr(workload, "record_query", lambda *_, i=member.id: ran_on.append(i))
+    return ran_on
+
+
+def test_a_query_of_unknown_cost_goes_to_a_follower(cluster, busy, monkeypatch):
+    ran_on, (member, other) = record_queries(cluster, monkeypatch), cluster.followers()
+
+    with busy(member) as client:
+        assert Counter.connect(client).read() == 0
+
+    assert ran_on == [other.id]
+
+
+@pytest.mark.parametrize("known_to", ["the busy node", "its peers"])
+def test_no_peer_runs_a_query_that_is_known_to_be_slow(cluster, busy, monkeypatch, known_to):
+    member, other = cluster.followers()
+    for each in [member] if known_to == "the busy node" else [other, cluster.leader()]:
+        each.node._core.fsm.workload.record_query(Counter.text.encode(1), 4.0)
+    ran_on = record_queries(cluster, monkeypatch)
+
+    with busy(member) as client:
+        with pytest.raises(TimeoutError):
+            Counter.connect(client, timeout=BRIEFLY).text(2)
+        assert ran_on == []
+        assert Counter.connect(client).read() == 0
+
+
+def test_a_nonvoter_passes_on_only_the_queries_that_it_knows_to_be_quick(cluster, busy):
+    member = cluster.followers()[0]
+    cluster.leader().node.demote_voter(member.id).result(ANSWER)
+    Counter.connect(member.node).read()
+
+    with busy(member) as client:
+        assert Counter.connect(client).read() == 0
+        with pytest.raises(TimeoutError):
+            Counter.connect(client, timeout=BRIEFLY).text(2)
+
+
+def test_a_node_that_does_not_catch_up_stops_asking_its_peers(cluster, busy, monkeypatch):
+    member = cluster.followers()[0]
+    runner, answers = member.node._core.fsm, member.node._core.peer_answers
+    with busy(member):
+        wait_for(lambda: answers.is_answered, ANSWER)
+        monkeypatch.setattr(runner, "backlog", lambda: 100)
+        runner.seconds_per_entry = 1.0
+
+    wait_for(lambda: not answers.is_answered, ANSWER)
+
+
+def test_calls_that_a_peer_answers_are_not_held_for_the_local_backlog(cluster, busy):
+    member = cluster.followers()[0]
+    with busy(member) as client:
+        counter = Counter.connect(client)
+        counter.add()
+        member.node._core.fsm.workload.record_entries(1000, 1000 * ANSWER)
+
+        assert counter.add() == 2
