@@ -16,6 +16,7 @@ from tests.faults.simulation.bugs import (
     losing,
     majorities,
     members,
+    overload,
     persistent,
     reads,
     releases,
@@ -47,6 +48,7 @@ BUGS = (
     *leases.BUGS,
     *reviewed.BUGS,
     *watches.BUGS,
+    *overload.BUGS,
     *TOPICS,
 )
 
