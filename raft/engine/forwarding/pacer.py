@@ -43,8 +43,7 @@ class Backlog(NamedTuple):
 
     entries: int
     servers: int
-    needs_more: bool
-    """True if a longer backlog would make the state machine faster: it is idle, or batches."""
+    is_idle: bool  # no entry is committed yet, so the disks or the network need a longer backlog
 
 
 class CallPacer:
@@ -116,12 +115,18 @@ class CallPacer:
         entries = max(backlog.entries, own)  # the latest calls may not be in the log yet
         if not entries:
             return True  # whatever the estimate says, because only a command can correct it
-        usable, max_backlog = _USABLE_TIME, _MAX_BACKLOG + _BACKLOG_PER_SECOND_WAITED * waited
+        workload, is_shedding = self._workload, self._held.is_shedding()
         # The shares add up to less than the whole, so they alone cannot keep a backlog long.
-        if own * (backlog.servers + 1) <= entries:
-            max_backlog = left
-        elif self._held.is_shedding():
-            usable = _USABLE_TIME_WHEN_SHEDDING
-            max_backlog = _MAX_BACKLOG if backlog.needs_more else _MAX_BACKLOG_WHEN_SHEDDING
-        is_in_time = self._workload.seconds_for(entries + 1) <= usable * left
-        return is_in_time and self._workload.seconds_for(entries) <= max_backlog
+        is_below_share = own * (backlog.servers + 1) <= entries
+        usable = _USABLE_TIME_WHEN_SHEDDING if is_shedding and not is_below_share else _USABLE_TIME
+        if workload.seconds_for(entries + 1) > usable * left:
+            return False
+        if is_below_share:
+            return True
+        if is_shedding and not backlog.is_idle:
+            max_backlog = max(_MAX_BACKLOG_WHEN_SHEDDING, 2 * workload.efficient_batch_seconds())
+        else:
+            # Half of a timeout leaves room for the calls of a quiet host.
+            max_backlog = min(_MAX_BACKLOG, (left + waited) / 2)
+            max_backlog += _BACKLOG_PER_SECOND_WAITED * waited
+        return workload.seconds_for(entries) <= max_backlog

@@ -12,6 +12,7 @@ Work: TypeAlias = Literal["commands", "queries"]
 
 _DECAY_PER_ENTRY = 0.95  # so the estimate follows about the last 20 entries
 _WINDOW_SECONDS = 5.0  # the time constant of `busy_share`
+_BATCH_OVERHEADS = 4  # a batch that takes this many times its overhead is efficient
 _DECAY_PER_QUERY = 0.9
 _MAX_QUERY_NAMES, _MAX_NAME_BYTES = 1024, 80
 _REPORT_SECONDS = 10.0  # how long shedding is reported after the last request has timed out
@@ -23,6 +24,7 @@ class Workload:
     def __init__(self, context: NodeContext) -> None:
         self._now, self._metrics = context.runtime.monotonic, context.metrics
         self._seconds_per_entry = 0.0
+        self._batch_overhead = 0.0
         self.batch: tuple[float, int] | None = None  # the start and size of the running batch
         # The share of the time that each kind of work took, and when that was measured.
         self._shares: dict[Work, tuple[float, float]] = {}
@@ -33,6 +35,14 @@ class Workload:
         """Record how long the log took to advance by `count` entries."""
         weight = 1.0 - _DECAY_PER_ENTRY**count
         self._seconds_per_entry += weight * (seconds / count - self._seconds_per_entry)
+
+    def record_batch(self, count: int, seconds: float) -> None:
+        """Record a call of `apply_batch`, which may take as long for one entry as for many."""
+        self._batch_overhead = seconds if count == 1 else min(self._batch_overhead, seconds)
+
+    def efficient_batch_seconds(self) -> float:
+        """Return the duration from which larger batches gain little, or 0 without `apply_batch`."""
+        return _BATCH_OVERHEADS * self._batch_overhead
 
     def record_time(self, work: Work, seconds: float) -> None:
         """Record that the thread has spent the last `seconds` on one kind of work."""

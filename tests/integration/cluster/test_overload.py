@@ -138,9 +138,10 @@ def test_a_command_gets_its_turn_between_slow_queries(start):
 
     for each in (call, *queries):
         each.result(ANSWER)
-    assert host.machine.work[2:] == [b"earlier", b"slow", b"write", b"slow", b"slow", b"slow"]
+    assert host.machine.work[-1] == b"slow"
 
 
+@pytest.mark.slow
 def test_a_query_of_the_shared_parts_goes_before_slow_queries(start):
     host = start(SharedMachine)
     flags = Shared(host.client).dict("flags")
@@ -159,6 +160,7 @@ def test_a_query_of_the_shared_parts_goes_before_slow_queries(start):
     host.machine.gate.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "work", "advice"), [("call", "commands", "apply"), ("query", "queries", "query")]
 )

@@ -16,14 +16,14 @@ class Node:
     """One of three servers, whose commands take 20 ms."""
 
     def __init__(self):
-        self.runtime, self.entries, self.needs_more, self.sent = ManualRuntime(), 0, False, []
+        self.runtime, self.entries, self.is_idle, self.sent = ManualRuntime(), 0, False, []
         context = NodeContext(self.runtime, Config("n1"), get_logger(__name__))
         self.workload = Workload(context)
         self.workload.record_entries(1000, 20.0)
         self.pacer = CallPacer(context, self.workload, self.backlog, lambda: None)
 
     def backlog(self):
-        return Backlog(self.entries, 3, self.needs_more)
+        return Backlog(self.entries, 3, self.is_idle)
 
     def call(self, timeout, command=b"x"):
         future = Future()
@@ -56,7 +56,13 @@ def node():
 
 
 def test_a_call_that_would_be_late_is_held(node):
-    assert 40 <= node.count_sent(100, timeout=1.0) < 50
+    node.entries = 40
+
+    assert node.count_sent(100, timeout=1.0) == pytest.approx(5, abs=1)
+
+
+def test_a_busy_node_leaves_half_of_the_timeout_to_the_others(node):
+    assert node.count_sent(100, timeout=1.0) == pytest.approx(25, abs=1)
 
 
 def test_a_held_call_is_sent_when_the_estimate_turns_out_wrong(node):
@@ -108,12 +114,19 @@ def test_a_node_gets_its_share_beside_an_import(node, is_shedding):
     assert node.count_sent(1000, timeout=10.0) == pytest.approx(100, abs=2)
 
 
-@pytest.mark.parametrize(("needs_more", "expected"), [(False, 13), (True, 100)])
-def test_the_backlog_is_shorter_once_a_call_has_timed_out(node, needs_more, expected):
+@pytest.mark.parametrize(("is_idle", "expected"), [(False, 13), (True, 100)])
+def test_the_backlog_is_shorter_once_a_call_has_timed_out(node, is_idle, expected):
     node.start_shedding()
-    node.needs_more = needs_more
+    node.is_idle = is_idle
 
     assert node.count_sent(1000, timeout=10.0) == pytest.approx(expected, abs=2)
+
+
+def test_a_machine_with_a_high_cost_for_each_batch_keeps_its_backlog(node):
+    node.start_shedding()
+    node.workload.record_batch(1, 0.25)
+
+    assert node.count_sent(1000, timeout=10.0) == pytest.approx(100, abs=2)
 
 
 def test_calls_are_held_behind_a_command_that_hangs(node):
