@@ -8,6 +8,7 @@ seeds. Requires `greenlet` (install the `simulation` extra).
 - `network`, `transport` and `disk`: the simulated network and storage.
 - `cluster`: servers that crash and restart.
 - `nemesis`: chooses the faults to inject.
+- `recovery`: checks that a cluster returns to normal.
 - `scenario`: one complete run, with clients and final checks.
 """
 

@@ -112,6 +112,7 @@ class MarkedFSM(RecordingFSM):
         self.delay = 0.0  # seconds per apply, snapshot and restore; infinity makes them hang
         self.sleep: Callable[[float], None] = lambda _: None
         self.stall: Callable[[str], None] = lambda _: None  # takes "snapshot" or "restore"
+        self.work: Callable[[bytes], None] = lambda _: None  # takes a command's or a query's time
 
     def _sleep_for_delay(self) -> None:
         taken = 0.0
@@ -145,6 +146,7 @@ class MarkedFSM(RecordingFSM):
             return len(held) + CODE_FACTOR * sum(map(code_of, held[-1:]))
         if log.index <= self.last_index():
             self._on_violation(f"applied {log.index} after {self.last_index()}")
+        self.work(log.data)
         if self.code:
             log = Log(
                 log.index, log.term, data=log.data, extensions=b"%b%d" % (_CODE_PREFIX, self.code)
@@ -155,8 +157,9 @@ class MarkedFSM(RecordingFSM):
         return count + CODE_FACTOR * self.code
 
     def query(self, question: bytes) -> bytes:
-        """Return the whole state, or with the question b"last" only its newest command."""
-        return pack_state(self.mark, self._logs[-1:] if question == b"last" else self._logs)
+        """Return the whole state, or only its newest command if the question begins with "last"."""
+        self.work(question)
+        return pack_state(self.mark, self._logs[-1:] if question[:4] == b"last" else self._logs)
 
     def snapshot(self) -> FSMSnapshot:
         """Return a snapshot of the current state."""

@@ -201,6 +201,7 @@ class SimNetwork:
             ServerID, None
         ] = {}  # servers of another cluster, exempt from checks
         self.messages = 0
+        self.requests = 0  # other than heartbeats
         self.lost = 0
         self.on_request: Callable[[Request], None] = lambda _: None  # must not block
         self.installs = 0  # snapshots acknowledged
@@ -329,6 +330,8 @@ class SimNetwork:
                 last = EntryID(request.last_log_term, request.last_log_index)
                 self.invariants.decided(request.header.id, request.term, last)
         self.on_request(request)
+        if not (isinstance(request, AppendEntriesRequest) and request.is_heartbeat()):
+            self.requests += 1
         is_large = isinstance(request, InstallSnapshotRequest) or (
             isinstance(request, AppendEntriesRequest) and bool(request.entries)
         )

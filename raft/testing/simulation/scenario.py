@@ -1,12 +1,14 @@
 """One complete simulation run: clients read and write under faults, then the cluster heals.
 
 The seed determines every choice. Safety invariants are checked throughout. At the end, the cluster
-must have a leader, identical logs and a state that matches every result a client received.
+must have a leader, identical logs and a state that matches every result a client received. It must
+also serve as quickly and cheaply as a cluster that has had no faults.
 """
 
 from __future__ import annotations
 
 import gc
+import itertools
 import random
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
@@ -24,6 +26,7 @@ from raft.testing.simulation.machine import CommandRefusedError, FSMFactory
 from raft.testing.simulation.nemesis import Nemesis, Topic
 from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.reads import TrialNotReachedError
+from raft.testing.simulation.recovery import calm_baseline, expect_recovery, probe, quick_machines
 from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
@@ -47,6 +50,7 @@ _MAX_CLOCK_DRIFT = 0.05  # maximum deviation of a clock's rate, as a fraction
 # Allows ten heartbeat timeouts for a server to accept a leader outside its configuration, plus ten
 # elections of up to two timeouts each.
 _RECOVERY_SECONDS = 30 * TIMEOUT
+_SETTLING_SECONDS = 10 * TIMEOUT  # from equal logs until the cluster must be back to normal
 _TRANSFER_SECONDS = 6.0
 _LARGE_TERM_INCREASE = (
     2000  # term increase of a removed server that kept campaigning while partitioned
@@ -207,6 +211,7 @@ class Scenario:
         if self._nemesis.releases is not None:
             self._nemesis.releases.write = self._probe
         self.has_operation_ids = False
+        self.command_prefix = b""
         self._leader_hint: SimServer | None = None
         self._is_closing = False
         self._recovery = 0.0
@@ -242,6 +247,7 @@ class Scenario:
         for client in clients:
             client.join()
         self._wait_for_lagging_servers()
+        self._check_recovery()
         self._check_server_can_join()
         if not is_light:
             self._rotate_leadership()
@@ -346,8 +352,14 @@ class Scenario:
 
         return run
 
-    def _send(self, command: bytes, server: SimServer | None = None) -> bool:
-        """Send a command and report the outcome to the oracle. Return True if it succeeded."""
+    def _send(
+        self, command: bytes, server: SimServer | None = None, *, is_call: bool = False
+    ) -> bool:
+        """Send a command and report the outcome to the oracle. Return True if it succeeded.
+
+        `is_call` rules out `Raft.apply`, which a follower refuses.
+        """
+        command = self.command_prefix + command
         given, server = server, server or self._pick_server()
         if server is None:
             return False
@@ -362,7 +374,7 @@ class Scenario:
             return _wait_for_result(node.apply(command, timeout=1.0), 4.0)
 
         is_sent_again = self.oracle.is_exactly_once
-        send = call if self._scheduler.pick(4) == 0 or is_sent_again else apply
+        send = call if self._scheduler.pick(4) == 0 or is_sent_again or is_call else apply
         if self._about == "releases" and not server.is_leader():
             send = call
         for _ in range(_MAX_ATTEMPTS):
@@ -451,6 +463,22 @@ class Scenario:
             "equal logs",
         )
         cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
+
+    def _check_recovery(self) -> None:
+        """Check that the members serve like a calm cluster, before a new leader starts afresh."""
+        cluster = self.cluster
+
+        def call(server: SimServer) -> bool:
+            return self._send(b"calm-%d" % next(numbers), server, is_call=True)
+
+        def compare() -> list[str]:
+            cluster.revive()
+            members = self._members(cluster.wait_for(cluster.leader, _RECOVERY_SECONDS, "a leader"))
+            return probe(cluster, members, call).regressions(calm_baseline(len(members), TIMEOUT))
+
+        numbers = itertools.count()
+        with quick_machines(cluster):
+            expect_recovery(cluster, compare, _SETTLING_SECONDS, "the faults")
 
     def _is_settled(self) -> bool:
         """Return True if every member has stored and applied the leader's entire log."""

@@ -45,15 +45,22 @@ def test_a_watch_never_shows_a_cancelled_restore():
 
 @pytest.mark.parametrize("seed", [1, 12])  # five servers, so that a follower gets the restore too
 def test_a_restore_does_not_overtake_a_queued_query(monkeypatch, seed):
-    wait = FsmRunner._wait
+    wait, check_recovery = FsmRunner._wait, WatchScenario._check_recovery
+    stall_seconds = 0.2
 
     def wait_and_stall(self):
         has_work = wait(self)
         if self.queries.has_pending() and self._state.leader()[1] != self._config.local_id:
-            self._runtime.event().wait(0.2)
+            self._runtime.event().wait(stall_seconds)
         return has_work
 
+    def end_stalls_and_check(self):
+        nonlocal stall_seconds
+        stall_seconds = 0.0
+        check_recovery(self)
+
     monkeypatch.setattr(FsmRunner, "_wait", wait_and_stall)
+    monkeypatch.setattr(WatchScenario, "_check_recovery", end_stalls_and_check)
 
     assert run_with_only("restore_in_vain", seed)["restore_in_vain"]
 
