@@ -32,16 +32,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
     parser.add_argument("--slow", action="store_true", help="give every seed slow hosts")
+    parser.add_argument("--overload", action="store_true", help="give every seed a burst of load")
     parser.add_argument("--watches", action="store_true", help="add watchers, and faults for them")
     parser.add_argument("--verbose", action="store_true", help="print the log, with one job")
     options = parser.parse_args(arguments)
     _log_to_stdout(options.verbose)
     seeds = range(options.first, options.first + options.count)
     began, results, failed = time.monotonic(), [], []
-    variant = {"is_slow": options.slow, "has_watches": options.watches}
+    forced = {"is_slow": options.slow, "is_overloaded": options.overload}
+    variant = {**forced, "has_watches": options.watches}
     outcomes = _run_seeds(seeds, options.jobs, **variant)
     for seed, outcome in zip(seeds, outcomes, strict=True):
-        topics = "+".join(draw_topics(seed, is_slow=options.slow))
+        topics = "+".join(draw_topics(seed, **forced))
         if isinstance(outcome, Result):
             results.append(outcome)
             print(f"{outcome.line()} topics={topics}", flush=True)
@@ -54,18 +56,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if failed else 0
 
 
-def run_seed(seed: int, *, is_slow: bool = False, has_watches: bool = False) -> Result:
+def run_seed(
+    seed: int, *, is_slow: bool = False, is_overloaded: bool = False, has_watches: bool = False
+) -> Result:
     """Run one seed and return its statistics, or raise `SeedFailedError`."""
-    topics = draw_topics(seed, is_slow=is_slow)
+    topics = draw_topics(seed, is_slow=is_slow, is_overloaded=is_overloaded)
     scenario = WatchScenario if has_watches else CombinedScenario
-    command = replay_command(seed, is_slow=is_slow, has_watches=has_watches)
+    command = replay_command(
+        seed, is_slow=is_slow, is_overloaded=is_overloaded, has_watches=has_watches
+    )
     with fewer_heartbeats(), scaled_byte_limits() if "service" in topics else nullcontext():
         return run_scenario(scenario(seed, topics), command)
 
 
-def replay_command(seed: int, *, is_slow: bool, has_watches: bool) -> str:
+def replay_command(seed: int, *, is_slow: bool, is_overloaded: bool, has_watches: bool) -> str:
     """Return the shell command that repeats a run."""
-    return f"{COMMAND} --first {seed}{' --slow' * is_slow}{' --watches' * has_watches}"
+    options = " --slow" * is_slow + " --overload" * is_overloaded + " --watches" * has_watches
+    return f"{COMMAND} --first {seed}{options}"
 
 
 def _run_seeds(seeds: range, jobs: int, **variant: bool) -> Iterator[Result | str]:

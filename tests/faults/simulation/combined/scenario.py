@@ -1,10 +1,11 @@
 """One run that combines several topics of the simulation, which the seed draws.
 
 A run is short: it has one trial or a few faults of each topic, in random order, with random faults
-in between. Besides the topics of `raft.testing.simulation`, there are four more:
+in between. Besides the topics of `raft.testing.simulation`, there are five more:
 
 - "leaving": servers without application code are upgraded, and leave releases.
 - "named": all servers have the same release, and nothing is deployed.
+- "overload": commands and queries take time, and arrive in bursts of up to ten times the capacity.
 - "readmit": no operator rebuilds a wiped voter.
 - "slow": hosts start slowly and stall, and connections fail as those of TCP do.
 """
@@ -16,7 +17,7 @@ from collections.abc import Iterable
 
 from raft.config import Config
 from raft.node import Raft
-from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.faults import (
     DiskFaults,
     Fault,
@@ -24,7 +25,7 @@ from raft.testing.simulation.faults import (
     NetworkFaults,
     ServerFaults,
 )
-from raft.testing.simulation.isolation import ResourceFaults
+from raft.testing.simulation.isolation import ResourceFaults, delay
 from raft.testing.simulation.liveness import LivenessTrials
 from raft.testing.simulation.nemesis import Nemesis, Topic
 from raft.testing.simulation.operations import Operations
@@ -36,6 +37,7 @@ from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.combined.first_elections import SlowFounding
 from tests.faults.simulation.combined.leaving import LeavingTrial
+from tests.faults.simulation.combined.overload import OverloadTrials
 from tests.faults.simulation.combined.readmission import UnattendedDisks
 from tests.faults.simulation.combined.release_checks import ReleaseChecks
 from tests.faults.simulation.combined.slow_hosts import SlowTrials
@@ -51,6 +53,7 @@ TOPICS = (
     {"": 1, "named": 1, "leaving": 3, "releases": 9},
 )
 _SLOW_PROBABILITY = 1 / 3  # of the topic "slow", which goes with any others
+_OVERLOAD_PROBABILITY = 1 / 5  # likewise. A burst costs about as much as the rest of a run
 _CONFLICTS = (
     {"losing", "persistent"},  # a state on disk that has the lost writes rightly halts its server
     # These topics need an application's state machine, or send commands for one.
@@ -65,12 +68,17 @@ _MAX_FAULT_INTERVAL = 0.5  # seconds
 _READINESS_SECONDS = 10.0
 
 
-def draw_topics(seed: int, *, is_slow: bool = False) -> list[str]:
-    """Return the topics of a seed, which are at least two. `is_slow` forces "slow"."""
+def draw_topics(seed: int, *, is_slow: bool = False, is_overloaded: bool = False) -> list[str]:
+    """Return the topics of a seed, which are at least two. The options force their topics."""
     rng, topics = random.Random(f"topics {seed}"), []
     while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
         topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
-    return [*topics, "slow"] if is_slow or rng.random() < _SLOW_PROBABILITY else topics
+    if rng.random() < _SLOW_PROBABILITY or is_slow:
+        topics.append("slow")
+    # Only an application has slow commands, and the servers of "leaving" have none.
+    if (rng.random() < _OVERLOAD_PROBABILITY or is_overloaded) and "leaving" not in topics:
+        topics.append("overload")
+    return topics
 
 
 def _deck(groups: Iterable[FaultGroup]) -> list[Fault]:
@@ -105,6 +113,8 @@ class CombinedNemesis(Nemesis):
                 self._groups += (LeavingTrial(cluster, self._inject_plain_fault),)
             elif topic == "slow":
                 self._add_slow_hosts()
+            elif topic == "overload":
+                self._add_overload()
             elif topic == "named":
                 self._name_programs()
             else:
@@ -131,6 +141,16 @@ class CombinedNemesis(Nemesis):
         cluster.make_transport = DialingTransport
         self._groups += (SlowTrials(cluster, operations, self.end, self._inject_plain_fault),)
         self._founding = SlowFounding(cluster, operations, self.repair)
+
+    def _add_overload(self) -> None:
+        cluster, operations = self._cluster, self._operations
+        self._groups += (OverloadTrials(cluster, operations, self.end, self._inject_plain_fault),)
+
+    def end(self) -> None:
+        """Also end the delays that a deployment has left, because bursts make a replay long."""
+        if "overload" in self._topics:
+            delay(self._cluster.live_servers(), 0.0)
+        super().end()
 
     def _name_programs(self) -> None:
         choose = self._cluster.choose_program
@@ -187,6 +207,8 @@ class CombinedScenario(Scenario):
         self._topics = topics
         scheduler, nodes = Scheduler(seed), _CLUSTER_SIZES[seed % len(_CLUSTER_SIZES)]
         super().__init__(scheduler, seed, nodes, 0.0, about="releases")
+        if "leaving" in topics:
+            self.command_prefix = b"\0raft.shared 1\n"
         if "service" in topics:
             self.cluster.configure = self._configure_small_limits
         if {"activation", "leaving"} & set(topics) or scheduler.pick(2):
@@ -208,10 +230,6 @@ class CombinedScenario(Scenario):
         super().run()
         if "losing" in self._topics:
             self._nemesis.lose_writes()
-
-    def _send(self, command: bytes, server: SimServer | None = None) -> bool:
-        prefix = b"\0raft.shared 1\n" if "leaving" in self._topics else b""
-        return super()._send(prefix + command, server)
 
     def _check_end(self) -> None:
         super()._check_end()
