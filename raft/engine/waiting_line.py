@@ -20,6 +20,8 @@ from raft.util.lockfree import drain
 
 T = TypeVar("T")
 
+_SWEEP_INTERVAL = 0.25  # seconds between searches for timeouts behind a request that still waits
+
 
 class Waiting(NamedTuple, Generic[T]):
     """A request in a `WaitingLine`. A caller that gives up fails `future` with a `TimeoutError`."""
@@ -40,7 +42,7 @@ class WaitingLine(Generic[T]):
         self._passed_over: deque[Waiting[T]] = deque()  # served last, and newest first
         self._served = 0
         self._is_too_long = False
-        self._shedding_until = -math.inf
+        self._shedding_until = self._swept_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._in_order) + len(self._passed_over)
@@ -76,6 +78,8 @@ class WaitingLine(Generic[T]):
         for line in (passed_over, in_order):
             while line and line[0].future.done():
                 self._discard(line.popleft())
+        if passed_over and self._now() > self._swept_at + _SWEEP_INTERVAL:
+            self._sweep()
         if self._is_too_long:
             passed_over.extend(drain(in_order))
         while passed_over and passed_over[-1].future.done():
@@ -83,6 +87,14 @@ class WaitingLine(Generic[T]):
         if passed_over and passed_over[0].timeout == math.inf:  # nothing else would end its wait
             return passed_over, 0
         return (in_order, 0) if in_order else (passed_over, -1)
+
+    def _sweep(self) -> None:
+        self._swept_at, line = self._now(), self._passed_over
+        for _ in range(len(line)):
+            if line[0].future.done():
+                self._discard(line.popleft())
+            else:
+                line.rotate(-1)
 
     def _discard(self, ended: Waiting[T]) -> None:
         if ended.timeout == math.inf or not isinstance(ended.future.exception(0), TimeoutError):

@@ -42,6 +42,7 @@ class Backlog(NamedTuple):
     """What a node knows about the entries that a new call would wait for."""
 
     entries: int
+    last_index: int
     servers: int
     is_idle: bool  # no entry is committed yet, so the disks or the network need a longer backlog
 
@@ -60,6 +61,7 @@ class CallPacer:
         self._backlog, self._wake = backlog, wake
         self._held = WaitingLine[_Send](context.runtime, partial(workload.record_shed, "commands"))
         self._in_flight: set[object] = set()  # the futures of the calls that were let through
+        self._expected_index = 0  # where the log will end once those calls are in it
         self._is_stopped = False
 
     def hold(self, command: bytes, future: Future[Any], deadline: Deadline, send: _Send) -> bool:
@@ -71,7 +73,7 @@ class CallPacer:
         left = deadline.remaining()
         if left is None or is_library_command(command):
             return False
-        if not self._held and self._may_send(left, waited=0.0):
+        if not self._held and self._reserve(left, waited=0.0):
             self._in_flight.add(future)
             return False
         self._held.add(send, future, left)
@@ -107,17 +109,25 @@ class CallPacer:
 
     def _is_due(self, call: Waiting[_Send]) -> bool:
         waited = self._now() - call.arrived_at
-        return self._may_send(call.timeout - waited, waited)
+        return self._reserve(call.timeout - waited, waited)
 
-    def _may_send(self, left: float, waited: float) -> bool:
-        """Decide on a call that has waited for `waited` seconds, and can wait for `left` more."""
+    def _reserve(self, left: float, waited: float) -> bool:
+        """Count a call toward the backlog and return True, if it may be sent now."""
         backlog, own = self._backlog(), len(self._in_flight)
-        entries = max(backlog.entries, own)  # the latest calls may not be in the log yet
+        on_the_way = min(max(0, self._expected_index - backlog.last_index), own)
+        entries = max(backlog.entries + on_the_way, own)
+        if may_send := self._may_send(backlog, entries, left, waited):
+            self._expected_index = backlog.last_index + on_the_way + 1
+        return may_send
+
+    def _may_send(self, backlog: Backlog, entries: int, left: float, waited: float) -> bool:
+        """Decide on a call that has waited for `waited` seconds, and can wait for `left` more."""
+        own = len(self._in_flight)
         if not entries:
             return True  # whatever the estimate says, because only a command can correct it
         workload, is_shedding = self._workload, self._held.is_shedding()
         # The shares add up to less than the whole, so they alone cannot keep a backlog long.
-        is_below_share = own * (backlog.servers + 1) <= entries
+        is_below_share = not own or (own + 1) * (backlog.servers + 1) <= entries
         usable = _USABLE_TIME_WHEN_SHEDDING if is_shedding and not is_below_share else _USABLE_TIME
         if workload.seconds_for(entries + 1) > usable * left:
             return False

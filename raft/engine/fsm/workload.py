@@ -10,7 +10,9 @@ from raft.metrics import count_later
 
 Work: TypeAlias = Literal["commands", "queries"]
 
-_DECAY_PER_ENTRY = 0.95  # so the estimate follows about the last 20 entries
+# The estimate is the higher of two averages, of about the last 20 entries and of the last 4. So it
+# rises quickly when commands get slower, and a few quick ones do not lower it.
+_DECAYS_PER_ENTRY = (0.95, 0.75)
 _WINDOW_SECONDS = 5.0  # the time constant of `busy_share`
 _BATCH_OVERHEADS = 4  # a batch that takes this many times its overhead is efficient
 _DECAY_PER_QUERY = 0.9
@@ -23,7 +25,8 @@ class Workload:
 
     def __init__(self, context: NodeContext) -> None:
         self._now, self._metrics = context.runtime.monotonic, context.metrics
-        self._seconds_per_entry = 0.0
+        self.seconds_per_entry = 0.0
+        self._averages = [0.0] * len(_DECAYS_PER_ENTRY)
         self._batch_overhead = 0.0
         self.batch: tuple[float, int] | None = None  # the start and size of the running batch
         # The share of the time that each kind of work took, and when that was measured.
@@ -33,8 +36,10 @@ class Workload:
 
     def record_entries(self, count: int, seconds: float) -> None:
         """Record how long the log took to advance by `count` entries."""
-        weight = 1.0 - _DECAY_PER_ENTRY**count
-        self._seconds_per_entry += weight * (seconds / count - self._seconds_per_entry)
+        averages, latest = self._averages, seconds / count
+        for place, decay in enumerate(_DECAYS_PER_ENTRY):
+            averages[place] = latest + decay**count * (averages[place] - latest)
+        self.seconds_per_entry = max(averages)
 
     def record_batch(self, count: int, seconds: float) -> None:
         """Record a call of `apply_batch`, which may take as long for one entry as for many."""
@@ -66,11 +71,11 @@ class Workload:
 
     def seconds_for(self, entries: int) -> float:
         """Estimate the time to apply the next `entries`, which include the running batch."""
-        seconds = entries * self._seconds_per_entry
+        seconds = entries * self.seconds_per_entry
         if (batch := self.batch) is None:
             return seconds
         began, count = batch
-        expected = count * self._seconds_per_entry
+        expected = count * self.seconds_per_entry
         # An overdue batch is assumed to need as long again as it is overdue.
         return seconds - expected + abs(expected - (self._now() - began))
 

@@ -17,20 +17,22 @@ class Node:
 
     def __init__(self):
         self.runtime, self.entries, self.is_idle, self.sent = ManualRuntime(), 0, False, []
+        self.last_index, self.growth = 0, 1  # the entries that each call adds to the log at once
         context = NodeContext(self.runtime, Config("n1"), get_logger(__name__))
         self.workload = Workload(context)
         self.workload.record_entries(1000, 20.0)
         self.pacer = CallPacer(context, self.workload, self.backlog, lambda: None)
 
     def backlog(self):
-        return Backlog(self.entries, 3, self.is_idle)
+        return Backlog(self.entries, self.last_index, 3, self.is_idle)
 
     def call(self, timeout, command=b"x"):
         future = Future()
 
         def send():
             self.sent.append(future)
-            self.entries += 1
+            self.entries += self.growth
+            self.last_index += self.growth
             return True
 
         if not self.pacer.hold(command, future, Deadline(self.runtime, timeout), send):
@@ -61,6 +63,12 @@ def test_a_call_that_would_be_late_is_held(node):
     assert node.count_sent(100, timeout=1.0) == pytest.approx(5, abs=1)
 
 
+def test_calls_that_are_not_in_the_log_yet_count_toward_the_backlog(node):
+    node.entries, node.growth = 20, 0
+
+    assert node.count_sent(100, timeout=1.0) == pytest.approx(6, abs=1)
+
+
 def test_a_busy_node_leaves_half_of_the_timeout_to_the_others(node):
     assert node.count_sent(100, timeout=1.0) == pytest.approx(25, abs=1)
 
@@ -84,6 +92,15 @@ def test_a_call_does_not_overtake_a_held_one(node):
     node.pacer.send_due()
 
     assert node.sent == [first, second]
+
+
+def test_the_estimate_follows_slower_commands_quickly_and_quicker_ones_slowly(node):
+    for _ in range(8):
+        node.workload.record_entries(1, 1.0)
+    assert node.workload.seconds_per_entry > 0.9
+
+    node.workload.record_entries(8, 0.0)
+    assert node.workload.seconds_per_entry > 0.2
 
 
 def test_an_idle_state_machine_gets_a_call_whatever_the_last_command_took(node):

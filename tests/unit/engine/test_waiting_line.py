@@ -89,6 +89,15 @@ def test_a_request_without_a_timeout_is_served_during_an_overload(service):
     assert patient.done()
 
 
+def test_a_long_timeout_does_not_hide_the_shorter_ones_behind_it(service):
+    service.offer(10, seconds=2 * TIMEOUT)
+    service.add(timeout=60.0)
+    service.offer(10, seconds=4 * TIMEOUT)
+
+    assert service.line.is_shedding()
+    assert len(service.line) < 1.2 * 9 * TIMEOUT / COST
+
+
 def test_a_request_that_was_answered_elsewhere_is_no_timeout(service):
     service.add().respond("from a peer")
 
