@@ -4,7 +4,8 @@ Requests are served in the order of their arrival, for as long as that can work.
 longer than a timeout, that order would serve each request just as its caller gives up. So the
 newest then go first, and the others time out without having started.
 
-Only a request that has really timed out changes the order, so a wrong estimate cannot.
+Only a request that has really timed out changes the order, so a wrong estimate cannot. An
+unusually short timeout says nothing about the others, and an unusually long one keeps its place.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from raft.util.lockfree import drain
 
 T = TypeVar("T")
 
+_UNUSUAL_FACTOR = 4  # by which a timeout differs from the usual one
+_TIMEOUT_WEIGHT = 0.05  # of each request in the usual timeout, which is a geometric mean
 _SWEEP_INTERVAL = 0.25  # seconds between searches for timeouts behind a request that still waits
 
 
@@ -41,11 +44,18 @@ class WaitingLine(Generic[T]):
         self._in_order: deque[Waiting[T]] = deque()
         self._passed_over: deque[Waiting[T]] = deque()  # served last, and newest first
         self._served = 0
+        self._usual_timeout = 0.0
         self._is_too_long = False
         self._shedding_until = self._swept_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._in_order) + len(self._passed_over)
+
+    def note_timeout(self, timeout: float) -> None:
+        """Count a request's timeout toward the usual one, whether or not the request must wait."""
+        if 0.0 < timeout < math.inf:
+            usual = self._usual_timeout or timeout
+            self._usual_timeout = usual * (timeout / usual) ** _TIMEOUT_WEIGHT
 
     def add(self, request: T, future: Future[Any], timeout: float) -> None:
         """Add a request whose caller waits for `timeout` seconds from now."""
@@ -84,7 +94,7 @@ class WaitingLine(Generic[T]):
             passed_over.extend(drain(in_order))
         while passed_over and passed_over[-1].future.done():
             self._discard(passed_over.pop())
-        if passed_over and passed_over[0].timeout == math.inf:  # nothing else would end its wait
+        if passed_over and passed_over[0].timeout > _UNUSUAL_FACTOR * self._usual_timeout:
             return passed_over, 0
         return (in_order, 0) if in_order else (passed_over, -1)
 
@@ -100,10 +110,11 @@ class WaitingLine(Generic[T]):
         if ended.timeout == math.inf or not isinstance(ended.future.exception(0), TimeoutError):
             return
         self._on_timeout()
+        if ended.timeout < self._usual_timeout / _UNUSUAL_FACTOR:
+            return
         now = self._now()
         self._shedding_until = max(self._shedding_until, now + ended.timeout)
         # A fixed number of callers never fills a line that is short enough, however fast they call
         # again. They must get their order back, or the oldest would time out forever.
-        newest = (self._in_order or self._passed_over or [ended])[-1]
         served = self._served - ended.served_before
-        self._is_too_long = len(self) * (now - ended.arrived_at) > served * newest.timeout
+        self._is_too_long = len(self) * (now - ended.arrived_at) > served * self._usual_timeout

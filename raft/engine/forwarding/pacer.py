@@ -4,9 +4,9 @@ An appended command must be applied, even if its caller has long given up. A hel
 withdrawn, so its timeout has no effect and costs nothing. The estimate only decides when a call is
 sent. It never fails one.
 
-The nodes do not coordinate, but all see the same log, and so about the same backlog. Entries of
-`apply` and of earlier versions are not paced. They would take the place of any call that waits, so
-a node may always fill its own share of the backlog.
+The nodes do not coordinate, so a held call loses its place to those of other hosts. A call that
+would be in time is therefore held only once others have timed out, or to save a lock. Even then, a
+node may fill its own share of the backlog, because `apply` and earlier versions are not paced.
 """
 
 from __future__ import annotations
@@ -30,10 +30,9 @@ OVERLOADED = (
 _POLL_INTERVAL = 0.01  # seconds between two looks at the backlog, while calls are held
 _USABLE_TIME = 0.9  # of a call's remaining time; the rest covers errors of the estimate
 _USABLE_TIME_WHEN_SHEDDING = 0.5
-# The seconds of work that calls may put into the log. Locks, reads and backups wait behind it.
-_MAX_BACKLOG, _MAX_BACKLOG_WHEN_SHEDDING = 2.0, 0.25
-# An older call may join a longer backlog, so that the calls of all hosts keep about their order.
-_BACKLOG_PER_SECOND_WAITED = 1 / 8
+# The seconds of work that calls may then put into the log, and the same while nothing commits.
+_MAX_BACKLOG_WHEN_SHEDDING, _MAX_UNCOMMITTED_WHEN_SHEDDING = 0.25, 2.0
+_MAX_BACKLOG_PER_TTL = 0.4  # a lock must outlast the waits of two renewals
 
 _Send: TypeAlias = Callable[[], bool]  # returns False if the caller has given up
 
@@ -44,7 +43,8 @@ class Backlog(NamedTuple):
     entries: int
     last_index: int
     servers: int
-    is_idle: bool  # no entry is committed yet, so the disks or the network need a longer backlog
+    is_idle: bool  # none of the entries is committed yet
+    shortest_ttl: float  # of the locks that are held, or infinity
 
 
 class CallPacer:
@@ -73,6 +73,7 @@ class CallPacer:
         left = deadline.remaining()
         if left is None or is_library_command(command):
             return False
+        self._held.note_timeout(left)
         if not self._held and self._reserve(left, waited=0.0):
             self._in_flight.add(future)
             return False
@@ -125,18 +126,17 @@ class CallPacer:
         own = len(self._in_flight)
         if not entries:
             return True  # whatever the estimate says, because only a command can correct it
-        workload, is_shedding = self._workload, self._held.is_shedding()
+        workload = self._workload
+        wait, latency = workload.seconds_for(entries), workload.seconds_for(entries + 1)
         # The shares add up to less than the whole, so they alone cannot keep a backlog long.
-        is_below_share = not own or (own + 1) * (backlog.servers + 1) <= entries
-        usable = _USABLE_TIME_WHEN_SHEDDING if is_shedding and not is_below_share else _USABLE_TIME
-        if workload.seconds_for(entries + 1) > usable * left:
+        if not own or (own + 1) * (backlog.servers + 1) <= entries:
+            # A quiet host uses the margin that the busy ones leave.
+            return latency <= (_USABLE_TIME if waited else 1.0) * left
+        if wait > _MAX_BACKLOG_PER_TTL * backlog.shortest_ttl:
             return False
-        if is_below_share:
-            return True
-        if is_shedding and not backlog.is_idle:
-            max_backlog = max(_MAX_BACKLOG_WHEN_SHEDDING, 2 * workload.efficient_batch_seconds())
-        else:
-            # Half of a timeout leaves room for the calls of a quiet host.
-            max_backlog = min(_MAX_BACKLOG, (left + waited) / 2)
-            max_backlog += _BACKLOG_PER_SECOND_WAITED * waited
-        return workload.seconds_for(entries) <= max_backlog
+        if not self._held.is_shedding():
+            return latency <= _USABLE_TIME * left
+        max_backlog = max(_MAX_BACKLOG_WHEN_SHEDDING, 2 * workload.efficient_batch_seconds())
+        if backlog.is_idle:  # the disks or the network are slow, and need more entries in flight
+            max_backlog = _MAX_UNCOMMITTED_WHEN_SHEDDING
+        return wait <= max_backlog and latency <= _USABLE_TIME_WHEN_SHEDDING * left

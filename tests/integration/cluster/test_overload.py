@@ -1,14 +1,17 @@
 """Test what the callers of a busy state machine get, on a node and through a client."""
 
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 
 from raft import EnqueueTimeoutError, NotAppliedError, RaftClient
 from raft.endpoint import Endpoint
 from raft.metrics import InmemSink
+from raft.runtime import THREADS
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for
@@ -139,6 +142,20 @@ def test_a_command_gets_its_turn_between_slow_queries(start):
     for each in (call, *queries):
         each.result(ANSWER)
     assert host.machine.work[-1] == b"slow"
+
+
+def test_a_node_knows_the_shortest_ttl_of_the_locks_that_are_held(start, monkeypatch):
+    host = start(SharedMachine)
+    shared, backlog = Shared(host.client), host.node._core.forwarder.pacer._backlog
+    shared.dict("cache").set("key", "value", ttl=100)
+    assert backlog().shortest_ttl == math.inf
+
+    with shared.lock("short", ttl=300), shared.lock("long", ttl=600):
+        assert backlog().shortest_ttl == 300
+
+    later = SimpleNamespace(elapsed=lambda: THREADS.elapsed() + 300)
+    monkeypatch.setattr("raft.shared.fsm.keyspace.THREADS", later)
+    assert backlog().shortest_ttl == math.inf
 
 
 @pytest.mark.slow

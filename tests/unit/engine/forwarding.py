@@ -94,7 +94,12 @@ class Way:
             VersionTracker(RecordingFSM()),
         )
         self.forwarder = Forwarder(
-            world, line, lambda: False, Workload(world), lambda: Backlog(0, 0, 3, False), **options
+            world,
+            line,
+            lambda: False,
+            Workload(world),
+            lambda: Backlog(0, 0, 3, False, 9),
+            **options,
         )
         self.runtime.spawn("forward", self.forwarder.run)
         self.runtime.run()

@@ -1,5 +1,7 @@
 """Test which calls wait on their own node, and for how long."""
 
+import math
+
 import pytest
 
 from raft.config import Config
@@ -18,13 +20,14 @@ class Node:
     def __init__(self):
         self.runtime, self.entries, self.is_idle, self.sent = ManualRuntime(), 0, False, []
         self.last_index, self.growth = 0, 1  # the entries that each call adds to the log at once
+        self.ttl = math.inf
         context = NodeContext(self.runtime, Config("n1"), get_logger(__name__))
         self.workload = Workload(context)
         self.workload.record_entries(1000, 20.0)
         self.pacer = CallPacer(context, self.workload, self.backlog, lambda: None)
 
     def backlog(self):
-        return Backlog(self.entries, self.last_index, 3, self.is_idle)
+        return Backlog(self.entries, self.last_index, 3, self.is_idle, self.ttl)
 
     def call(self, timeout, command=b"x"):
         future = Future()
@@ -58,19 +61,23 @@ def node():
 
 
 def test_a_call_that_would_be_late_is_held(node):
-    node.entries = 40
-
-    assert node.count_sent(100, timeout=1.0) == pytest.approx(5, abs=1)
+    assert node.count_sent(100, timeout=1.0) == pytest.approx(45, abs=1)
 
 
 def test_calls_that_are_not_in_the_log_yet_count_toward_the_backlog(node):
     node.entries, node.growth = 20, 0
 
-    assert node.count_sent(100, timeout=1.0) == pytest.approx(6, abs=1)
-
-
-def test_a_busy_node_leaves_half_of_the_timeout_to_the_others(node):
     assert node.count_sent(100, timeout=1.0) == pytest.approx(25, abs=1)
+
+
+def test_a_quiet_node_uses_the_margin_that_a_busy_one_leaves(node):
+    node.entries = 46
+
+    assert node.count_sent(1, timeout=1.0) == 1
+
+
+def test_no_call_that_would_be_in_time_is_held_before_one_has_timed_out(node):
+    assert node.count_sent(2500, timeout=60.0) == 2500
 
 
 def test_a_held_call_is_sent_when_the_estimate_turns_out_wrong(node):
@@ -109,23 +116,18 @@ def test_an_idle_state_machine_gets_a_call_whatever_the_last_command_took(node):
     assert node.count_sent(2, timeout=1.0) == 1
 
 
-def test_calls_with_long_timeouts_leave_a_short_backlog_for_locks(node):
+def test_calls_leave_a_backlog_that_the_renewals_of_a_lock_can_pass(node):
+    node.ttl = 5.0
+
     assert node.count_sent(1000, timeout=60.0) == pytest.approx(100, abs=2)
-
-
-def test_an_older_call_may_join_a_longer_backlog(node):
-    before = node.count_sent(1000, timeout=60.0)
-    node.runtime.advance(8.0)
-
-    node.pacer.send_due()
-
-    assert len(node.sent) - before == pytest.approx(50, abs=2)
 
 
 @pytest.mark.parametrize("is_shedding", [False, True])
 def test_a_node_gets_its_share_beside_an_import(node, is_shedding):
     if is_shedding:
         node.start_shedding()
+    else:
+        node.ttl = 5.0
     node.entries = 300
 
     assert node.count_sent(1000, timeout=10.0) == pytest.approx(100, abs=2)

@@ -25,6 +25,7 @@ class Service:
         for _ in range(count):
             future = Future()
             self.deadlines[future] = self.runtime.now + timeout
+            self.line.note_timeout(timeout)
             self.line.add(None, future, timeout)
         return future
 
@@ -80,9 +81,19 @@ def test_a_fixed_number_of_callers_gets_its_order_back_after_an_overload(service
     assert (service.timeouts, service.line.is_shedding()) == (0, False)
 
 
-def test_a_request_without_a_timeout_is_served_during_an_overload(service):
+def test_an_impatient_caller_does_not_change_the_order_of_the_others(service):
+    for _ in range(20):
+        service.keep_busy(80, seconds=0.5)
+        service.add(timeout=0.2)
+
+    assert not service.line.is_shedding()
+    assert service.timeouts <= 20
+
+
+@pytest.mark.parametrize("timeout", [60.0, math.inf])
+def test_a_patient_request_is_served_during_an_overload(service, timeout):
     service.offer(10, seconds=2 * TIMEOUT)
-    patient = service.add(timeout=math.inf)
+    patient = service.add(timeout=timeout)
 
     service.offer(10, seconds=1.1 * TIMEOUT)
 
@@ -91,8 +102,8 @@ def test_a_request_without_a_timeout_is_served_during_an_overload(service):
 
 def test_a_long_timeout_does_not_hide_the_shorter_ones_behind_it(service):
     service.offer(10, seconds=2 * TIMEOUT)
-    service.add(timeout=60.0)
-    service.offer(10, seconds=4 * TIMEOUT)
+    service.add(timeout=3.5 * TIMEOUT)
+    service.offer(10, seconds=3 * TIMEOUT)
 
     assert service.line.is_shedding()
     assert len(service.line) < 1.2 * 9 * TIMEOUT / COST
