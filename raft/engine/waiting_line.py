@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 _UNUSUAL_FACTOR = 4  # by which a timeout differs from the usual one
 _TIMEOUT_WEIGHT = 0.05  # of each request in the usual timeout, which is a geometric mean
+_RETRY_TIMEOUTS = 5  # usual timeouts of shedding, after which `try_without_shedding` acts
 _SWEEP_INTERVAL = 0.25  # seconds between searches for timeouts behind a request that still waits
 
 
@@ -46,7 +47,7 @@ class WaitingLine(Generic[T]):
         self._served = 0
         self._usual_timeout = 0.0
         self._is_too_long = False
-        self._shedding_until = self._swept_at = -math.inf
+        self._shedding_since = self._shedding_until = self._retried_at = self._swept_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._in_order) + len(self._passed_over)
@@ -64,6 +65,17 @@ class WaitingLine(Generic[T]):
     def is_shedding(self) -> bool:
         """Return True if a request has timed out in this line, less than its timeout ago."""
         return self._now() < self._shedding_until
+
+    def try_without_shedding(self, seconds_to_serve: float) -> None:
+        """Forget the timeouts now and then, if the whole line could be served in time.
+
+        While a node sheds, the workers of other hosts get their results sooner and call more often.
+        That alone can keep its line too long, and only a trial shows whether it does.
+        """
+        now, usual = self._now(), self._usual_timeout
+        is_due = self._shedding_since + _RETRY_TIMEOUTS * usual < now < self._shedding_until
+        if is_due and seconds_to_serve < usual:
+            self._shedding_until, self._retried_at, self._is_too_long = now, now, False
 
     def take(self, may_start: Callable[[Waiting[T]], bool] | None = None) -> Waiting[T] | None:
         """Remove and return the request whose turn it is, unless `may_start` refuses it."""
@@ -110,9 +122,14 @@ class WaitingLine(Generic[T]):
         if ended.timeout == math.inf or not isinstance(ended.future.exception(0), TimeoutError):
             return
         self._on_timeout()
-        if ended.timeout < self._usual_timeout / _UNUSUAL_FACTOR:
+        if (
+            ended.timeout < self._usual_timeout / _UNUSUAL_FACTOR
+            or ended.arrived_at < self._retried_at
+        ):
             return
         now = self._now()
+        if not self.is_shedding():
+            self._shedding_since = now
         self._shedding_until = max(self._shedding_until, now + ended.timeout)
         # A fixed number of callers never fills a line that is short enough, however fast they call
         # again. They must get their order back, or the oldest would time out forever.

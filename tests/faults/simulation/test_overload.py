@@ -5,12 +5,15 @@ if a command that raised `NotAppliedError` is applied. `pytest -s` prints the fi
 """
 
 import io
+from functools import partial
+from itertools import chain
 
 import pytest
 
 from raft.testing.simulation.machine import Program, pack_state
 from raft.types import Configuration, SnapshotMeta
 from tests.faults.simulation.load import (
+    PENDING,
     SUCCEEDED,
     Stream,
     expect_goodput,
@@ -177,6 +180,52 @@ def test_a_burst_that_just_fits_into_the_timeout_succeeds(scheduler, places, is_
         bursts = [load.send(load.hosts[i], COST, 5.0, count=90 // len(places)) for i in places]
 
         expect_no_failure(load, *bursts)
+
+
+POOL_COST, POOL_TIMEOUT = 0.1, 4.5  # 36 workers then wait for 3.6 s
+uneven_pools = pytest.mark.parametrize("workers", [(6, 24, 6), (32, 2, 2), (12, 12, 12)], ids=str)
+
+
+def run_pools(load, workers, seconds):
+    """Let each worker call again as soon as its call has ended. Return all their calls."""
+    scheduler, calls = load.cluster.scheduler, []
+    end = scheduler.now + seconds
+
+    def work(host):
+        while scheduler.now < end:
+            calls.extend(load.send(host, POOL_COST, POOL_TIMEOUT).requests)
+            own = calls[-1]
+            while own.outcome == PENDING:
+                scheduler.sleep(POOL_COST / 2)
+
+    pools = [[host] * count for host, count in zip(load.hosts, workers, strict=True)]
+    for task in [host.process.spawn("worker", partial(work, host)) for host in chain(*pools)]:
+        task.join()
+    return calls
+
+
+@uneven_pools
+@simulated
+def test_pools_of_workers_that_wait_for_most_of_their_timeout_succeed(scheduler, workers):
+    with three_servers(scheduler, is_exactly_once=True) as load:
+        load.offer(1.0, Stream(load.hosts, 0.5 / POOL_COST, POOL_COST))
+
+        calls = run_pools(load, workers, 3 * POOL_TIMEOUT)
+
+        assert 3.4 < max(each.latency() for each in calls) < POOL_TIMEOUT
+
+
+@uneven_pools
+@simulated
+def test_such_pools_succeed_again_after_an_overload(scheduler, workers):
+    with three_servers(scheduler, is_exactly_once=True) as load:
+        load.offer(2 * POOL_TIMEOUT, Stream(load.hosts, 4 / POOL_COST, POOL_COST, POOL_TIMEOUT))
+        began = scheduler.now
+
+        calls = run_pools(load, workers, 10 * POOL_TIMEOUT)
+
+        failed_at = max((i.began for i in calls if i.outcome != SUCCEEDED), default=began)
+        assert failed_at - began < 7 * POOL_TIMEOUT
 
 
 @with_and_without_sessions
