@@ -54,6 +54,7 @@ def parse_options() -> argparse.Namespace:
     costs = ", ".join(f"{each.default_cost_ms:g} for {name}" for name, each in MACHINES.items())
     add("--cost", type=_positive, metavar="MS", help=f"default: {costs}; queries: thrice that")
     add("--capacity-seconds", type=_positive, default=3, help=f"of the closed loop; {default}")
+    add("--unpinned", action="store_true", help="let nodes that compute use any core")
     options = parser.parse_args()
     if options.retries < 0:
         parser.error("--retries must be at least 0")
@@ -84,6 +85,7 @@ def report(options: argparse.Namespace, machine: str, kind: str) -> bool:
             retries=options.retries,
             wait=options.wait or (3 + options.retries) * options.timeout,
             capacity_seconds=options.capacity_seconds,
+            is_pinned=MACHINES[machine].work is not None and not options.unpinned,
         )
         heading, began = f"{name}, {factor:g}x", time.monotonic()
         try:

@@ -47,6 +47,7 @@ class Cell(NamedTuple):
     retries: int
     wait: float  # the longest recovery to wait for, in seconds
     capacity_seconds: float
+    is_pinned: bool  # if True, the nodes share one core, and all other processes the rest
 
     @property
     def request_seconds(self) -> float:
@@ -94,7 +95,13 @@ class _Cluster:
 
     def __init__(self, stack: ExitStack, processes: Processes, cell: Cell) -> None:
         self._cell = cell
+        cores = sorted(os.sched_getaffinity(0))
+        stack.callback(os.sched_setaffinity, 0, cores)
+        if cell.is_pinned:  # a child process inherits the cores
+            os.sched_setaffinity(0, cores[:1])
         self._nodes = _start_nodes(stack, processes, cell.machine)
+        if cell.is_pinned:
+            os.sched_setaffinity(0, cores[1:] or cores)
         self._observer = _Child(stack, processes, "observer")
         self._callers = [_Child(stack, processes, f"{host}-caller") for host in HOSTS]
         for host, node in zip(HOSTS, self._nodes, strict=True):

@@ -127,17 +127,17 @@ class Machine(NamedTuple):
 
 
 KINDS = ("calls", "queries")
-# Real work competes with the callers for the cores. Its higher cost keeps their rate low.
+# Three nodes share a core for real work, so a command takes three times its cost.
 MACHINES = {
     "sleep": Machine(lambda _: Sleeper(), {"calls": _call_sleeper, "queries": _query_sleeper}, 20),
     "compute": Machine(
         lambda _: Calculator(),
         {"calls": _call_calculator, "queries": _query_calculator},
-        40,
+        15,
         _compute,
     ),
     # A `SQLiteFSM` has no queries: a reader opens the database in its own process.
-    "sqlite": Machine(_open_database, {"calls": _call_database}, 40, _insert_locally),
+    "sqlite": Machine(_open_database, {"calls": _call_database}, 15, _insert_locally),
 }
 
 
