@@ -7,6 +7,9 @@ sent. It never fails one.
 The nodes do not coordinate, so a held call loses its place to those of other hosts. A call that
 would be in time is therefore held only once others have timed out, or to save a lock. Even then, a
 node may fill its own share of the backlog, because `apply` and earlier versions are not paced.
+
+A voter that applies more slowly than the others would fall ever further behind in an overload, and
+serve nobody. So heartbeats carry its backlog, and the other nodes leave it time.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from raft.engine.fsm.workload import Workload
 from raft.engine.waiting_line import Waiting, WaitingLine
 from raft.futures import Future
 from raft.runtime import Deadline
+from raft.types import ServerID
 
 OVERLOADED = (
     "the state machine is too busy to apply the command in time, so it was not sent. `raft doctor`"
@@ -33,6 +37,9 @@ _USABLE_TIME_WHEN_SHEDDING = 0.5
 # The seconds of work that calls may then put into the log, and the same while nothing commits.
 _MAX_BACKLOG_WHEN_SHEDDING, _MAX_UNCOMMITTED_WHEN_SHEDDING = 0.25, 2.0
 _MAX_BACKLOG_PER_TTL = 0.4  # a lock must outlast the waits of two renewals
+# A node waits for a voter whose backlog exceeds its own by seconds in this range, but keeps working
+# for a share of the time. So a voter that is much slower costs the others little, and not for long.
+_MIN_PEER_LAG, _MAX_PEER_LAG, _MIN_BUSY_SHARE = 0.25, 15.0, 0.6
 
 _Send: TypeAlias = Callable[[], bool]  # returns False if the caller has given up
 
@@ -45,6 +52,7 @@ class Backlog(NamedTuple):
     servers: int
     is_idle: bool  # none of the entries is committed yet
     shortest_ttl: float  # of the locks that are held, or infinity
+    is_voter: bool
 
 
 class CallPacer:
@@ -57,11 +65,16 @@ class CallPacer:
         backlog: Callable[[], Backlog],
         wake: Callable[[], None],
     ) -> None:
-        self._now, self._workload = context.runtime.monotonic, workload
+        self._now, self._config, self._workload = (
+            context.runtime.monotonic,
+            context.config,
+            workload,
+        )
         self._backlog, self._wake = backlog, wake
         self._held = WaitingLine[_Send](context.runtime, partial(workload.record_shed, "commands"))
         self._in_flight: set[object] = set()  # the futures of the calls that were let through
         self._expected_index = 0  # where the log will end once those calls are in it
+        self._peer_backlogs: dict[ServerID, tuple[int, float]] = {}  # each with its expiry
         self._is_stopped = False
 
     def hold(self, command: bytes, future: Future[Any], deadline: Deadline, send: _Send) -> bool:
@@ -90,6 +103,27 @@ class CallPacer:
     def has_calls(self) -> bool:
         """Return True if a caller with a deadline waits for this node's state machine."""
         return bool(self._in_flight or self._held)
+
+    def reported_backlog(self) -> int:
+        """Return the backlog for a heartbeat or its response: 0 unless a voter sheds calls."""
+        if not (self._held and self._held.is_shedding()):
+            return 0
+        # Waiting would not help a state machine that hangs, or is busy with other work.
+        backlog, workload = self._backlog(), self._workload
+        is_applying = workload.busy_share("commands") > _MIN_BUSY_SHARE
+        return backlog.entries if backlog.is_voter and is_applying else 0
+
+    def note_peer_backlog(self, server_id: ServerID, entries: int) -> None:
+        """Record what a follower reports, or the longest backlog that the leader knows of."""
+        if entries:
+            self._peer_backlogs[server_id] = entries, self._now() + self._config.heartbeat_timeout
+        else:
+            self._peer_backlogs.pop(server_id, None)
+
+    def peer_backlog(self) -> int:
+        """Return the longest backlog that has lately been reported."""
+        reports = self._peer_backlogs.copy().values()
+        return max((entries for entries, until in reports if self._now() < until), default=0)
 
     def send_due(self) -> float | None:
         """Send the calls whose turn has come. Return the seconds until the next look, if any."""
@@ -126,13 +160,17 @@ class CallPacer:
 
     def _may_send(self, backlog: Backlog, entries: int, left: float, waited: float) -> bool:
         """Decide on a call that has waited for `waited` seconds, and can wait for `left` more."""
-        own = len(self._in_flight)
-        if not entries:
-            return True  # whatever the estimate says, because only a command can correct it
-        workload = self._workload
+        own, workload = len(self._in_flight), self._workload
         wait, latency = workload.seconds_for(entries), workload.seconds_for(entries + 1)
         # The shares add up to less than the whole, so they alone cannot keep a backlog long.
-        if not own or (own + 1) * (backlog.servers + 1) <= entries:
+        is_below_share = not own or (own + 1) * (backlog.servers + 1) <= entries
+        is_ahead = bool(self._peer_backlogs) and self._is_ahead_of_peer(entries)
+        # Waiting for a peer is useless while other callers keep the backlog long.
+        if is_ahead and (not is_below_share or wait <= _MAX_BACKLOG_WHEN_SHEDDING):
+            return False
+        if not entries:
+            return True  # whatever the estimate says, because only a command can correct it
+        if is_below_share:
             # A quiet host uses the margin that the busy ones leave.
             return latency <= (_USABLE_TIME if waited else 1.0) * left
         if wait > _MAX_BACKLOG_PER_TTL * backlog.shortest_ttl:
@@ -143,3 +181,9 @@ class CallPacer:
         if backlog.is_idle:  # the disks or the network are slow, and need more entries in flight
             max_backlog = _MAX_UNCOMMITTED_WHEN_SHEDDING
         return wait <= max_backlog and latency <= _USABLE_TIME_WHEN_SHEDDING * left
+
+    def _is_ahead_of_peer(self, entries: int) -> bool:
+        """Return True if a voter that sheds load needs time to catch up, and may have it."""
+        lag = (self.peer_backlog() - entries) * self._workload.seconds_per_entry
+        can_catch_up = _MIN_PEER_LAG < lag < _MAX_PEER_LAG
+        return can_catch_up and self._workload.busy_share("commands") > _MIN_BUSY_SHARE

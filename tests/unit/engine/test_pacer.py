@@ -20,14 +20,14 @@ class Node:
     def __init__(self):
         self.runtime, self.entries, self.is_idle, self.sent = ManualRuntime(), 0, False, []
         self.last_index, self.growth = 0, 1  # the entries that each call adds to the log at once
-        self.ttl = math.inf
+        self.ttl, self.is_voter = math.inf, True
         context = NodeContext(self.runtime, Config("n1"), get_logger(__name__))
         self.workload = Workload(context)
         self.workload.record_entries(1000, 20.0)
         self.pacer = CallPacer(context, self.workload, self.backlog, lambda: None)
 
     def backlog(self):
-        return Backlog(self.entries, self.last_index, 3, self.is_idle, self.ttl)
+        return Backlog(self.entries, self.last_index, 3, self.is_idle, self.ttl, self.is_voter)
 
     def call(self, timeout, command=b"x"):
         future = Future()
@@ -146,6 +146,43 @@ def test_a_machine_with_a_high_cost_for_each_batch_keeps_its_backlog(node):
     node.workload.record_batch(1, 0.25)
 
     assert node.count_sent(1000, timeout=10.0) == pytest.approx(100, abs=2)
+
+
+@pytest.mark.parametrize("exception", ["", "non-voter", "no timeout yet", "hangs"])
+def test_a_voter_that_sheds_calls_reports_its_backlog(node, exception):
+    if exception != "no timeout yet":
+        node.start_shedding()
+    node.workload.record_time("commands", 60.0)
+    node.entries, node.is_voter = 200, exception != "non-voter"
+    node.call(2.0)
+    node.runtime.advance(3.0 if exception == "hangs" else 0.0)
+
+    assert node.pacer.reported_backlog() == (0 if exception else 200)
+
+
+def test_a_node_waits_for_a_lagging_voter_for_a_part_of_its_time(node):
+    node.workload.record_time("commands", 60.0)
+    node.pacer.note_peer_backlog("n2", 100)
+    assert node.count_sent(1, timeout=10.0) == 0
+
+    node.runtime.advance(3.0)
+    node.pacer.note_peer_backlog("n2", 100)
+
+    assert node.count_sent(1, timeout=10.0) == 1
+
+
+@pytest.mark.parametrize(
+    ("reported", "age", "own_backlog"),
+    [(100, 1.1, 0), (1000, 0.0, 0), (400, 0.0, 300)],
+    ids=["old report", "too far behind", "beside an import"],
+)
+def test_a_node_does_not_wait_for_a_lagging_voter_in_vain(node, reported, age, own_backlog):
+    node.pacer.note_peer_backlog("n2", reported)
+    node.runtime.advance(age)
+    node.workload.record_time("commands", 60.0)
+    node.entries = own_backlog
+
+    assert node.count_sent(1, timeout=10.0) == 1
 
 
 def test_calls_are_held_behind_a_command_that_hangs(node):

@@ -25,7 +25,7 @@ BUGS = (
         "import takes the place of held calls",
         "a call that waits for a short backlog never gets one beside `apply`",
         "CallPacer._may_send",
-        "        if not own or (own + 1) * (backlog.servers + 1) <= entries:\n",
+        "        if is_below_share:\n",
         "        if False:\n",
         caught_by="tests/unit/engine/test_pacer.py::test_a_node_gets_its_share_beside_an_import",
     ),
