@@ -45,7 +45,7 @@ class WaitingLine(Generic[T]):
         self._in_order: deque[Waiting[T]] = deque()
         self._passed_over: deque[Waiting[T]] = deque()  # served last, and newest first
         self._served = 0
-        self._usual_timeout = 0.0
+        self.usual_timeout = 0.0
         self._is_too_long = False
         self._shedding_since = self._shedding_until = self._retried_at = self._swept_at = -math.inf
 
@@ -55,8 +55,8 @@ class WaitingLine(Generic[T]):
     def note_timeout(self, timeout: float) -> None:
         """Count a request's timeout toward the usual one, whether or not the request must wait."""
         if 0.0 < timeout < math.inf:
-            usual = self._usual_timeout or timeout
-            self._usual_timeout = usual * (timeout / usual) ** _TIMEOUT_WEIGHT
+            usual = self.usual_timeout or timeout
+            self.usual_timeout = usual * (timeout / usual) ** _TIMEOUT_WEIGHT
 
     def add(self, request: T, future: Future[Any], timeout: float) -> None:
         """Add a request whose caller waits for `timeout` seconds from now."""
@@ -66,13 +66,17 @@ class WaitingLine(Generic[T]):
         """Return True if a request has timed out in this line, less than its timeout ago."""
         return self._now() < self._shedding_until
 
+    def has_shed_lately(self) -> bool:
+        """Like `is_shedding`, but also True during a trial without shedding."""
+        return self._now() < self._shedding_until + _RETRY_TIMEOUTS * self.usual_timeout
+
     def try_without_shedding(self, seconds_to_serve: float) -> None:
         """Forget the timeouts now and then, if the whole line could be served in time.
 
         While a node sheds, the workers of other hosts get their results sooner and call more often.
         That alone can keep its line too long, and only a trial shows whether it does.
         """
-        now, usual = self._now(), self._usual_timeout
+        now, usual = self._now(), self.usual_timeout
         is_due = self._shedding_since + _RETRY_TIMEOUTS * usual < now < self._shedding_until
         if is_due and seconds_to_serve < usual:
             self._shedding_until, self._retried_at, self._is_too_long = now, now, False
@@ -106,7 +110,7 @@ class WaitingLine(Generic[T]):
             passed_over.extend(drain(in_order))
         while passed_over and passed_over[-1].future.done():
             self._discard(passed_over.pop())
-        if passed_over and passed_over[0].timeout > _UNUSUAL_FACTOR * self._usual_timeout:
+        if passed_over and passed_over[0].timeout > _UNUSUAL_FACTOR * self.usual_timeout:
             return passed_over, 0
         return (in_order, 0) if in_order else (passed_over, -1)
 
@@ -123,7 +127,7 @@ class WaitingLine(Generic[T]):
             return
         self._on_timeout()
         if (
-            ended.timeout < self._usual_timeout / _UNUSUAL_FACTOR
+            ended.timeout < self.usual_timeout / _UNUSUAL_FACTOR
             or ended.arrived_at < self._retried_at
         ):
             return
@@ -134,4 +138,4 @@ class WaitingLine(Generic[T]):
         # A fixed number of callers never fills a line that is short enough, however fast they call
         # again. They must get their order back, or the oldest would time out forever.
         served = self._served - ended.served_before
-        self._is_too_long = len(self) * (now - ended.arrived_at) > served * self._usual_timeout
+        self._is_too_long = len(self) * (now - ended.arrived_at) > served * self.usual_timeout

@@ -9,7 +9,7 @@ would be in time is therefore held only once others have timed out, or to save a
 node may fill its own share of the backlog, because `apply` and earlier versions are not paced.
 
 A voter that applies more slowly than the others would fall ever further behind in an overload, and
-serve nobody. So heartbeats carry its backlog, and the other nodes leave it time.
+serve nobody. So heartbeats carry its backlog, and the nodes that shed calls anyway leave it time.
 """
 
 from __future__ import annotations
@@ -186,4 +186,6 @@ class CallPacer:
         """Return True if a voter that sheds load needs time to catch up, and may have it."""
         lag = (self.peer_backlog() - entries) * self._workload.seconds_per_entry
         can_catch_up = _MIN_PEER_LAG < lag < _MAX_PEER_LAG
-        return can_catch_up and self._workload.busy_share("commands") > _MIN_BUSY_SHARE
+        is_busy = self._workload.busy_share("commands") > _MIN_BUSY_SHARE
+        # A node whose own calls all succeed must not fail them for the sake of another.
+        return can_catch_up and is_busy and self._held.has_shed_lately()

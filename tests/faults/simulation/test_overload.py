@@ -157,6 +157,19 @@ def test_a_slower_host_keeps_its_share_in_a_long_burst(scheduler, place):
 # ---- programs whose calls all fit into their timeouts ----
 
 
+@simulated
+def test_a_slow_host_fails_no_call_of_hosts_that_keep_up(scheduler):
+    with three_servers(scheduler, is_exactly_once=True) as load:
+        *others, slow = load.hosts
+        slow.fsm.delay = 2 * COST
+        healthy = Stream(others, 0.75 / COST, COST)
+
+        calls = load.offer(20.0, healthy, Stream([slow], 0.1 / COST, COST))
+
+        slow.fsm.delay = 0.0
+        expect_no_failure(load, calls.of(healthy))
+
+
 @with_and_without_sessions
 @simulated
 def test_calls_succeed_beside_an_import_with_a_backlog_of_six_seconds(scheduler, is_exactly_once):

@@ -160,7 +160,8 @@ def test_a_voter_that_sheds_calls_reports_its_backlog(node, exception):
     assert node.pacer.reported_backlog() == (0 if exception else 200)
 
 
-def test_a_node_waits_for_a_lagging_voter_for_a_part_of_its_time(node):
+def test_a_node_that_sheds_waits_for_a_lagging_voter_for_a_part_of_its_time(node):
+    node.start_shedding()
     node.workload.record_time("commands", 60.0)
     node.pacer.note_peer_backlog("n2", 100)
     assert node.count_sent(1, timeout=10.0) == 0
@@ -177,6 +178,7 @@ def test_a_node_waits_for_a_lagging_voter_for_a_part_of_its_time(node):
     ids=["old report", "too far behind", "beside an import"],
 )
 def test_a_node_does_not_wait_for_a_lagging_voter_in_vain(node, reported, age, own_backlog):
+    node.start_shedding()
     node.pacer.note_peer_backlog("n2", reported)
     node.runtime.advance(age)
     node.workload.record_time("commands", 60.0)

@@ -49,7 +49,7 @@ BUGS = (
         "newest request goes first after the overload",
         "a fixed number of workers never empties the line, so its oldest requests keep timing out",
         "WaitingLine._discard",
-        "len(self) * (now - ended.arrived_at) > served * self._usual_timeout",
+        "len(self) * (now - ended.arrived_at) > served * self.usual_timeout",
         "True",
         caught_by="tests/unit/engine/test_waiting_line.py::test_a_fixed_number_of_callers_gets_its_order_back_after_an_overload",
     ),
