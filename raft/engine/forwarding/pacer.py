@@ -14,6 +14,7 @@ serve nobody. So heartbeats carry its backlog, and the nodes that shed calls any
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -103,6 +104,10 @@ class CallPacer:
     def has_calls(self) -> bool:
         """Return True if a caller with a deadline waits for this node's state machine."""
         return bool(self._in_flight or self._held)
+
+    def usual_timeout(self) -> float:
+        """Return how long this node's callers usually wait, or infinity before the first call."""
+        return self._held.usual_timeout or math.inf
 
     def reported_backlog(self) -> int:
         """Return the backlog for a heartbeat or its response: 0 unless a voter sheds calls."""

@@ -154,6 +154,20 @@ def test_a_slower_host_keeps_its_share_in_a_long_burst(scheduler, place):
         expect_known_outcomes(burst)
 
 
+@on_leader_and_follower
+@simulated
+def test_a_host_that_is_too_far_behind_to_serve_its_callers_is_not_ready(scheduler, place):
+    with three_servers(scheduler, is_exactly_once=True) as load:
+        slow = load.hosts[place]
+        slow.fsm.delay = 2 * COST
+
+        load.offer(25.0, Stream(load.hosts, 0.8 / COST, COST))
+
+        assert [host for host in load.hosts if not host.node.is_ready()] == [slow]
+        slow.fsm.delay = 0.0
+        load.drain()
+
+
 # ---- programs whose calls all fit into their timeouts ----
 
 
