@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-watch bench-pauses bench-overload bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-watch bench-pauses bench-overload bench-fleet bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 ##@ Everyday work
 
@@ -187,6 +187,9 @@ bench-pauses: $(VENV)/.installed-demo  ## compare a client's longest pause with 
 
 bench-overload: $(VENV)/.installed-demo  ## offer three servers more than their capacity; compare with ARGS="--checkout DIR"
 	$(RUN) -m benchmarks.overload $(ARGS)
+
+bench-fleet: $(VENV)/.installed-dev  ## count the leader's messages with 3, 50 and 100 simulated servers
+	$(RUN) -m benchmarks.fleet $(ARGS)
 
 bench-tasks: $(VENV)/.installed-demo  ## compare durable functions with Celery, DBOS, Procrastinate and Temporal
 	$(RUN) -m benchmarks.tasks $(ARGS)

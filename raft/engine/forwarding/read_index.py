@@ -30,7 +30,10 @@ class FollowerReads:
         context: NodeContext,
         leader_client: LeaderClient,
         on_confirmed: Callable[[ReadConfirmed], None],
+        needs_commits: Callable[[], bool] = bool,
     ) -> None:
+        """While `needs_commits` is true, the leader is asked to announce each commit."""
+        self._needs_commits = needs_commits
         self._runtime = runtime = context.runtime
         self._leader_client = leader_client
         self._default_timeout = _DEFAULT_READ_ELECTION_TIMEOUTS * context.config.election_timeout
@@ -70,7 +73,10 @@ class FollowerReads:
             # valid for readers that arrive after the request was sent.
             readers = drain(self._readers)
             if not readers:
-                self._wakeup.wait(on_idle())
+                delay = on_idle()
+                if delay is None and self._needs_commits():
+                    delay = self._leader_client.renew_subscription()
+                self._wakeup.wait(delay)
             elif not self._request_read_index(readers):
                 self._wakeup.wait(_RETRY_DELAY)
         self._fail_pending_reads()

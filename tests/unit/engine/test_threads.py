@@ -172,7 +172,7 @@ def test_stores_stay_claimed_while_a_write_may_still_finish(server):
 
 def test_a_main_thread_that_hangs_leaves_no_caller_waiting(server):
     node = server.start()
-    server.core.leadership.peers.kick = lambda *_: server.runtime.event().wait()
+    server.core.leadership.peers.send_entries = lambda *_: server.runtime.event().wait()
     appended = node.apply(b"x")
     server.runtime.advance(0.1)
     queued = node.apply(b"y")

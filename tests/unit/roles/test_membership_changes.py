@@ -299,6 +299,7 @@ def test_a_server_added_when_there_is_no_thread_is_served_as_soon_as_there_is_on
     leader.runtime.no_thread_for = ""
     leader.runtime.advance(0.2)
     leader.node.apply(b"x")
+    leader.runtime.advance(0.1)  # a non-voter gets its entries in batches
 
     assert leader.is_leading()
     assert leader.sent_to("n4") == {(NOOP + 2, TERM)}

@@ -7,6 +7,7 @@ from tests.faults.simulation.bugs import (
     clients,
     commits,
     elections,
+    fleet,
     forgetting,
     forwarding,
     founding,
@@ -49,6 +50,7 @@ BUGS = (
     *reviewed.BUGS,
     *watches.BUGS,
     *overload.BUGS,
+    *fleet.BUGS,
     *TOPICS,
 )
 

@@ -60,9 +60,8 @@ BUGS = (
         "commit ahead of the disk: the leader counts before its own disk has the entry"
         " (thesis 10.2.1, gone wrong)",
         "Leader._dispatch",
-        "        self.peers.kick()  # first: theirs is the longer way\n",
-        "        self.peers.kick()  # first: theirs is the longer way\n"
-        "        self.commitment.match(core.local_id, index)\n",
+        "        core.raft_log.append(logs)\n",
+        "        core.raft_log.append(logs)\n        self.commitment.match(core.local_id, index)\n",
         caught_by="tests/unit/roles/test_leader.py::test_the_own_match_moves_only_when_the_own_write_has_ended",
     ),
     bug(

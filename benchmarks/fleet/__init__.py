@@ -1,0 +1,1 @@
+"""Measure what a leader pays for many non-voters."""

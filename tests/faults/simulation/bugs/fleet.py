@@ -1,0 +1,24 @@
+"""Seeded bugs in the leader's handling of many non-voters."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+BUGS = (
+    bug(
+        "every write goes to every non-voter",
+        "0.7.0: one call from each of 50 hosts jammed the leader",
+        "Peers.send_entries",
+        "        for server_id, replicator in self._voting.items():\n",
+        "        for server_id, replicator in self._replicators.items():\n",
+        caught_by="tests/faults/simulation/test_fleet.py::test_a_request_sends_nothing_to_a_nonvoter_without_callers",
+    ),
+    bug(
+        "waiter of a lock on a non-voter waits for the next batch",
+        "the leader does not know that a long poll waits there",
+        "FollowerReads.run",
+        "                if delay is None and self._needs_commits():\n",
+        "                if False:\n",
+        caught_by="tests/faults/simulation/test_fleet.py::test_a_long_poll_on_a_nonvoter_waits_for_no_batch",
+    ),
+)
