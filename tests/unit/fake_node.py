@@ -10,6 +10,7 @@ from types import SimpleNamespace as Fake
 
 from raft.config import Config
 from raft.encoding import sql_control
+from raft.engine.disk_loss.own_vote import intended_voters
 from raft.engine.fsm.releases import ReleaseTracker, Report
 from raft.engine.fsm.versions import Versions
 from raft.messages import RPCHeader
@@ -64,8 +65,10 @@ class FakePeers:
     def say(self, peer, **fields):
         self.said[peer] = replace(header(peer), incarnation=f"disk-{peer}", **fields)
 
-    def reachable_headers(self):
-        return {i: each for i, each in self.said.items() if i not in self.silent | self.down}
+    def reachable_headers(self, only_voters=False):
+        voters = intended_voters(self._core.membership.latest)
+        said = {i: each for i, each in self.said.items() if i in voters or not only_voters}
+        return {i: each for i, each in said.items() if i not in self.silent | self.down}
 
     def counting_servers(self):
         return {"n1", *self.reachable_headers()} - self.voters.excluded
@@ -82,7 +85,7 @@ class FakePeers:
     def is_down(self, peer):
         return peer in self.down
 
-    def have_answered_since(self, moment):
+    def have_answered_since(self, moment, only_voters=False):
         return self.answered_at > moment
 
     def kick(self):
@@ -90,6 +93,8 @@ class FakePeers:
 
     def heartbeat_now(self):
         self.heartbeats += 1
+
+    send_entries, heartbeat_voters = kick, heartbeat_now
 
     def send_snapshot(self, peer, needs):
         if 0 < needs <= self._core.snapshot.index:

@@ -13,17 +13,20 @@ from raft.compat.findings import reports_failed_snapshot
 from raft.config import Config
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.fsm.releases import Report
+from raft.engine.state import NodeState
 from raft.errors import RaftError
 from raft.status.release_state import ReleaseState
 
-_POLL_FRACTION = 0.1  # of `heartbeat_timeout`
+_POLL_FRACTION, _NONVOTER_POLL_FRACTION = 0.1, 0.5  # of `heartbeat_timeout`
 
 
 class StandbyCheck:
     """Polls on the read thread, which has no readers while the server stands by."""
 
-    def __init__(self, config: Config, leader: LeaderClient, report: Callable[[], Report]) -> None:
-        self._config, self._leader, self._report = config, leader, report
+    def __init__(
+        self, config: Config, state: NodeState, leader: LeaderClient, report: Callable[[], Report]
+    ) -> None:
+        self._config, self._state, self._leader, self._report = config, state, leader, report
         # The leader's latest objection, or None until it has answered. Any thread may read it.
         self.objection: str | None = None if leader.supports_forwarding() else ""
 
@@ -40,4 +43,6 @@ class StandbyCheck:
                 self.objection = f"the last snapshot of {response.header.id} has failed"
             elif response.index or response.reason:
                 self.objection = response.reason
-        return _POLL_FRACTION * self._config.heartbeat_timeout
+        is_voter = self._state.has_vote(self._config.local_id)
+        fraction = _POLL_FRACTION if is_voter else _NONVOTER_POLL_FRACTION
+        return fraction * self._config.heartbeat_timeout

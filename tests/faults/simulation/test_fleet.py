@@ -7,6 +7,7 @@ import pytest
 
 from benchmarks.fleet.simulated import LINK_DELAY, Fleet, Total
 from raft.futures import Future
+from raft.messages import InstallSnapshotRequest
 from raft.sessions import ExactlyOnce
 
 ROUND_TRIP = 2 * LINK_DELAY
@@ -140,3 +141,67 @@ def test_a_promoted_server_gets_entries_at_once():
         assert messages_to(fleet, name, lambda: write(fleet, 20)) >= 20
 
     play(story)
+
+
+# ---- snapshots ----
+
+
+def test_nonvoters_do_not_prolong_a_switch():
+    def pause(size):
+        return play(lambda fleet: fleet.switch_pause("new"), size, release="old")
+
+    assert pause(12) < 1.5 * pause(3)
+
+
+def test_nonvoters_serve_their_callers_until_they_have_the_new_state():
+    def story(fleet):
+        fleet.switch_pause("new")
+        waiting = [each for each in fleet.nonvoters if not fleet.is_active(each, "new")]
+        total = fleet.on(waiting[-1], lambda node: node.call(b"x", 0.2))
+
+        fleet.wait_until(lambda: all(fleet.is_active(each, "new") for each in fleet.nonvoters), 3)
+        assert {fleet.on(each, lambda node: node.query(b"")) for each in waiting} == {total}
+
+    play(story, 12, release="old")
+
+
+def test_a_crowd_of_joiners_gets_two_snapshots_at_a_time_and_causes_no_election():
+    def story(fleet):
+        leader, most = fleet.nodes[fleet.leader], 0
+        write(fleet, 5)
+        fleet.on(fleet.leader, lambda node: node.snapshot().result())
+        term, names = leader.current_term(), [f"new-{number}" for number in range(10)]
+        for name in names:
+            fleet.start(name)
+            fleet.on(fleet.leader, lambda node, name=name: node.add_nonvoter(name, name).result())
+
+        def have_joined():
+            nonlocal most
+            most = max(most, sum(each.activity.startswith("snapshot") for each in leader.peers()))
+            return all(fleet.nodes[each].applied_index() == leader.last_index() for each in names)
+
+        fleet.wait_until(have_joined, 1.5)
+        assert (most, leader.current_term()) == (2, term)
+
+    play(story, 3, trailing_logs=0)
+
+
+def test_a_voter_gets_its_snapshot_before_the_nonvoters_that_wait():
+    def story(fleet):
+        voter, installs = fleet.followers[-1], []
+        for name in (*fleet.nonvoters, voter):
+            fleet.stop(name)
+        write(fleet, 5)
+        fleet.scheduler.sleep(2.0)
+        fleet.on(fleet.leader, lambda node: node.snapshot().result())
+        fleet.network.on_request = lambda i: installs.append(type(i) is InstallSnapshotRequest)
+        for name in fleet.nonvoters:
+            fleet.start(name)
+        fleet.wait_until(lambda: any(installs))
+        fleet.start(voter)
+
+        index = fleet.nodes[fleet.leader].last_index()
+        fleet.wait_until(lambda: fleet.nodes[voter].applied_index() == index)
+        assert sum(fleet.nodes[each].applied_index() == index for each in fleet.nonvoters) <= 4
+
+    play(story, 13, trailing_logs=0)

@@ -6,6 +6,7 @@ import pytest
 
 from raft.engine.inbox_messages import HeartbeatAcknowledged, NewerTermSeen, PeerIncarnationSeen
 from raft.engine.replication.heartbeat import HeartbeatSender, ReplicationContext
+from raft.engine.replication.snapshot_slots import SnapshotSlots
 from raft.engine.validation import MAX_TERM_JUMP
 from raft.errors import PeerUnreachableError
 from raft.messages import AppendEntriesResponse, RPCHeader
@@ -54,6 +55,7 @@ class HeartbeatHarness:
             feature_records=bytes,
             backed_up_at=int,
             merge_backup_time=lambda _: None,
+            snapshot_slots=SnapshotSlots(core.runtime),
         )
         self.stopped = core.runtime.event()
         self.heart = HeartbeatSender(

@@ -260,7 +260,10 @@ def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
     host.read_index = lambda _: ReadIndexResponse(
         RPCHeader("n2", troubles=troubles), 1, index, reason
     )
-    check = StandbyCheck(host.core.config, host, [later, Report("new", "standby")].pop)
+    host.core.state.has_vote = lambda _: True
+    check = StandbyCheck(
+        host.core.config, host.core.state, host, [later, Report("new", "standby")].pop
+    )
     assert check.poll()
     assert check.objection == objection
     assert (check.poll(), check.objection) == (None, None)

@@ -8,6 +8,7 @@ from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen, SnapshotNeed
 from raft.engine.replication.heartbeat import ReplicationContext
 from raft.engine.replication.pipeline import InflightRequest, InflightWindow
 from raft.engine.replication.replicator import PeerReplicator
+from raft.engine.replication.snapshot_slots import SnapshotSlots
 from raft.engine.validation import MAX_TERM_JUMP
 from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError, RPCTimeoutError
 from raft.messages import (
@@ -67,6 +68,7 @@ class ReplicatorHarness:
             feature_records=bytes,
             backed_up_at=int,
             merge_backup_time=lambda _: None,
+            snapshot_slots=SnapshotSlots(core.runtime),
         )
         self.peer = PeerReplicator(links, PEER, next_index or self.log.last_index() + 1)
         if start:

@@ -21,4 +21,12 @@ BUGS = (
         "                if False:\n",
         caught_by="tests/faults/simulation/test_fleet.py::test_a_long_poll_on_a_nonvoter_waits_for_no_batch",
     ),
+    bug(
+        "all joiners get their snapshots at once",
+        "0.7.0: a deployment over 30 hosts began 169 transfers",
+        "SnapshotSlots.try_acquire",
+        "            if not (is_voter or wake in self._sending or self._free_slots()):\n",
+        "            if False:\n",
+        caught_by="tests/faults/simulation/test_fleet.py::test_a_crowd_of_joiners_gets_two_snapshots_at_a_time_and_causes_no_election",
+    ),
 )
