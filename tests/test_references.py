@@ -121,7 +121,7 @@ def test_each_difference_is_named_by_a_test() -> None:
         if path.is_relative_to(ROOT / "tests") and path.suffix == ".py"
     )
 
-    assert len(DIFFERENCES) == 25
+    assert len(DIFFERENCES) == 26
     assert [name for name in DIFFERENCES if name not in tests] == []
 
 

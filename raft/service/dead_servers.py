@@ -25,10 +25,10 @@ _log = get_logger(__name__)
 def remove_dead_server(node: Raft, after: float) -> ServerID:
     """On the leader, remove the member that has been unreachable longest, if over `after` seconds.
 
-    Returns its id, or an empty string if no server was removed. Time counts only while this node is
-    the leader and its process is running. At least three voters are kept, so a dead voter in a
-    cluster of three is removed only after a replacement has joined. Blocks until the removal is
-    committed.
+    Returns its id, or an empty string if no server was removed. Time counts only while a leader
+    runs, and the next leader goes on with the count. At least three voters are kept, so a dead
+    voter in a cluster of three is removed only after a replacement has joined. Blocks until the
+    removal is committed.
 
     A removed server that comes back waits until an operator adds it again.
     """
@@ -38,7 +38,7 @@ def remove_dead_server(node: Raft, after: float) -> ServerID:
     if not server_id:
         return ""
     try:
-        # Contact the peers again first: they may only look dead because this process was paused.
+        # The peers may only look dead because this process was paused, or is cut off.
         node.verify_leader().result(_REMOVAL_TIMEOUT)
         if server_id != _longest_unreachable(node, after):
             return ""

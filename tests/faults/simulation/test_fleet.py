@@ -1,6 +1,6 @@
 """Test what non-voters cost their leader, and what their callers get.
 
-This is the rule "batches for non-voters" of docs/design-rules.md.
+These are the rules "batches for non-voters" and "silence across terms" of docs/design-rules.md.
 """
 
 import pytest
@@ -8,6 +8,7 @@ import pytest
 from benchmarks.fleet.simulated import LINK_DELAY, Fleet, Total
 from raft.futures import Future
 from raft.messages import InstallSnapshotRequest
+from raft.service.dead_servers import remove_dead_server
 from raft.sessions import ExactlyOnce
 
 ROUND_TRIP = 2 * LINK_DELAY
@@ -205,3 +206,73 @@ def test_a_voter_gets_its_snapshot_before_the_nonvoters_that_wait():
         assert sum(fleet.nodes[each].applied_index() == index for each in fleet.nonvoters) <= 4
 
     play(story, 13, trailing_logs=0)
+
+
+# ---- dead servers ----
+
+
+def silence_of(fleet, name):
+    return next(i.last_contact for i in fleet.nodes[fleet.leader].peers() if i.id == name)
+
+
+def test_a_dead_nonvoter_is_called_rarely_and_served_soon_after_its_return():
+    def story(fleet):
+        name = fleet.nonvoters[0]
+        fleet.stop(name)
+        fleet.scheduler.sleep(40)
+        write(fleet)
+        assert messages_to(fleet, name, lambda: fleet.scheduler.sleep(30)) <= 11
+
+        fleet.start(name)
+
+        assert fleet.on(name, lambda node: node.call(b"x", 3.5))
+
+    play(story)
+
+
+def test_a_change_of_leader_does_not_reset_the_silence_of_a_dead_server():
+    def story(fleet):
+        name = fleet.nonvoters[0]
+        fleet.stop(name)
+        for _ in range(4):
+            fleet.scheduler.sleep(10)
+            fleet.on(fleet.leader, lambda node: node.leadership_transfer().result())
+        fleet.scheduler.sleep(1)
+
+        assert 33 < silence_of(fleet, name) < 42
+        assert fleet.on(fleet.leader, lambda node: remove_dead_server(node, 30)) == name
+
+    play(story)
+
+
+def test_a_server_that_has_answered_begins_its_count_again_under_the_next_leader():
+    def story(fleet):
+        name = fleet.nonvoters[0]
+        fleet.stop(name)
+        fleet.scheduler.sleep(20)
+        fleet.start(name)
+        fleet.scheduler.sleep(5)
+        fleet.stop(name)
+        fleet.on(fleet.leader, lambda node: node.leadership_transfer().result())
+        fleet.scheduler.sleep(2)
+
+        assert silence_of(fleet, name) < 3
+
+    play(story)
+
+
+def test_a_pause_of_all_voters_counts_against_no_server():
+    def story(fleet):
+        name, voters = fleet.nonvoters[0], [fleet.leader, *fleet.followers]
+        fleet.stop(name)
+        fleet.scheduler.sleep(5)
+        for each in voters:
+            fleet.processes[each].pause()
+        fleet.scheduler.sleep(40)
+        for each in voters:
+            fleet.processes[each].resume()
+        fleet.scheduler.sleep(5)
+
+        assert silence_of(fleet, name) < 12
+
+    play(story)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raft import Config
+from raft.folder import _FolderNode
 from raft.service.dead_servers import remove_dead_server
 from raft.testing.cluster import SCALE, Cluster
 from tests.integration.cluster.helpers import ANSWER
@@ -71,3 +74,20 @@ def test_a_removal_that_fails_is_said_and_tried_again(
         assert remove_dead_server(leader.node, AFTER) == ""
 
     assert "failed to remove dead server" in caplog.text
+
+
+def test_one_check_removes_every_server_that_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Cluster(1) as cluster:
+        node = cluster.leader().node
+        for name in ("gone-1", "gone-2", "gone-3"):
+            node.add_nonvoter(name, f"{name}:1").result(ANSWER)
+            silence(cluster, name)
+        has_stopped = iter([False, True])
+        event = SimpleNamespace(wait=lambda _: next(has_stopped))
+        monkeypatch.setattr(
+            "raft.folder.remove_dead_server", lambda _, s: remove_dead_server(node, s)
+        )
+
+        _FolderNode._remove_dead_servers(SimpleNamespace(_shutdown_event=event), AFTER)
+
+        assert not node.peers()

@@ -56,6 +56,7 @@ class HeartbeatHarness:
             backed_up_at=int,
             merge_backup_time=lambda _: None,
             snapshot_slots=SnapshotSlots(core.runtime),
+            silences=core.silences,
         )
         self.stopped = core.runtime.event()
         self.heart = HeartbeatSender(

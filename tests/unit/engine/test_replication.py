@@ -69,6 +69,7 @@ class ReplicatorHarness:
             backed_up_at=int,
             merge_backup_time=lambda _: None,
             snapshot_slots=SnapshotSlots(core.runtime),
+            silences=core.silences,
         )
         self.peer = PeerReplicator(links, PEER, next_index or self.log.last_index() + 1)
         if start:

@@ -29,4 +29,20 @@ BUGS = (
         "            if False:\n",
         caught_by="tests/faults/simulation/test_fleet.py::test_a_crowd_of_joiners_gets_two_snapshots_at_a_time_and_causes_no_election",
     ),
+    bug(
+        "new leader forgets how long a server has been silent",
+        "0.7.0: with a deployment each day, no dead server was ever removed",
+        "Silences.begin_term",
+        "            self._seconds = _decode(encoded)\n",
+        "            self._seconds = {}\n",
+        caught_by="tests/faults/simulation/test_fleet.py::test_a_change_of_leader_does_not_reset_the_silence_of_a_dead_server",
+    ),
+    bug(
+        "pause of the leader counts as the silence of others",
+        "a suspended leader would remove servers as soon as it resumes",
+        "Silences.count",
+        "min(now - self._counted_at, self._timeout())",
+        "now - self._counted_at",
+        caught_by="tests/faults/simulation/test_fleet.py::test_a_pause_of_all_voters_counts_against_no_server",
+    ),
 )
