@@ -188,7 +188,8 @@ class ClusterView:
             peer = replace(peer, lag=None)
         is_own, is_leader = server.id == self.own.id, server.id == self.leader
         is_silent = server.id in self.health.get("silent", ())
-        is_known = is_own or (self.of_leader is not None and not is_silent)
+        is_listed = is_leader or server.id in self.peers  # a shortened report leaves peers out
+        is_known = is_own or (self.of_leader is not None and is_listed and not is_silent)
         role = "leader" if is_leader else "follower" if is_known else None
         release = self.releases.get(server.id, {})
         state = release.get("state", ReleaseState.ACTIVE)

@@ -10,7 +10,6 @@ from raft.compat.texts import (
 )
 from raft.engine.core import Core
 from raft.engine.diagnostics.peer_reports import PeerReports
-from raft.engine.diagnostics.stats import describe_peers
 from raft.engine.election_history import DISK_LOSS_REASON
 from raft.engine.state import PublishedState
 from raft.messages import RPCHeader
@@ -135,12 +134,9 @@ def servers_never_added(core: Core, now: PublishedState) -> Iterator[Finding]:
 
 def servers_never_removed(core: Core) -> Iterator[Finding]:
     """Yield a finding for each silent member that `open_node` does not list."""
-    for peer in describe_peers(core) if core.seed_addresses else ():
-        if (
-            peer.failures
-            and peer.id not in core.seed_addresses
-            and PeerReports(core).is_silent(peer)
-        ):
+    reports = PeerReports(core)
+    for peer in reports.peers if core.seed_addresses else ():
+        if peer.failures and peer.id not in core.seed_addresses and reports.is_silent(peer):
             yield Finding(
                 Kind.UNREACHABLE,
                 f"MEMBERS does not list {peer.id}.",

@@ -1,0 +1,139 @@
+"""Test status, doctor and the web page in a cluster with many non-voters."""
+
+from __future__ import annotations
+
+import json
+import math
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from raft import RaftClient
+from raft.cli.admin import EXIT_OK, EXIT_UNHEALTHY
+from raft.cli.main import main
+from raft.endpoint import Endpoint
+from raft.ipc import admin
+from raft.status.findings import Finding, Kind
+from raft.testing.cluster import SCALE, Cluster, wait_for
+from tests.integration.cluster.helpers import ANSWER
+
+pytestmark = pytest.mark.slow
+
+DELETED = [f"deleted-{number:02}" for number in range(24)]
+
+
+def wait_longer(config):
+    """Keep a busy machine from causing an election, or a missing server."""
+    config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = 4.0
+
+
+@pytest.fixture
+def fleet(tmp_path, capsys, monkeypatch):
+    """The leader n1, a running non-voter n2, the deleted non-voters, and last the voter n3."""
+    monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.05 * SCALE)
+    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", math.inf)
+    monkeypatch.setattr("raft.engine.diagnostics.explain._MIN_PAUSE_SECONDS", math.inf)
+    with Cluster(1, configure=wait_longer) as cluster, ExitStack() as opened:
+        leader = cluster.leader().node
+
+        def add_nonvoter():
+            member = cluster.add()
+            leader.add_nonvoter(member.id, member.address).result(ANSWER)
+            return member
+
+        def socket(name):
+            return f"unix://{tmp_path}/{name}.sock"
+
+        def run(name, *arguments):
+            return main([*arguments, "--socket", socket(name)]), capsys.readouterr().out
+
+        def connect(name):
+            return opened.enter_context(RaftClient(socket(name)))
+
+        add_nonvoter()
+        for name in DELETED:
+            leader.add_nonvoter(name, f"{name}:1").result(ANSWER)
+        voter = cluster.add()
+        leader.add_voter(voter.id, voter.address).result(ANSWER)
+        for member in cluster.running():
+            member.node.call(b"x", ANSWER)
+            opened.enter_context(Endpoint(member.node, socket(member.id)))
+        wait_for(lambda: len(admin._report_health(leader)["silent"]) == len(DELETED), ANSWER)
+        wait_for(lambda: sum(bool(i.failures) for i in leader.peers()) == len(DELETED), ANSWER)
+        yield SimpleNamespace(**locals())
+
+
+def add_finding(fleet, monkeypatch, finding):
+    """Let the leader report one more finding, after those about the deleted servers."""
+    findings = fleet.leader._findings
+    monkeypatch.setattr(fleet.leader, "_findings", lambda: [*findings(), finding])
+
+
+def lead_like_an_old_release(monkeypatch):
+    """Make the leader refuse a compressed status, and fail on one that is too large."""
+    execute, plain = admin.AdminService._execute_forwarded, admin.encode_result
+
+    def refuse_compressed(service, forwarded, payload):
+        is_new = admin._COMPRESSED.encode() in payload
+        execute(service, forwarded, plain(["unknown"]) if is_new else payload)
+
+    known = {each for each in admin._STATUS_REQUESTS if admin._COMPRESSED.encode() not in each}
+    monkeypatch.setattr(admin, "_STATUS_REQUESTS", known)
+    monkeypatch.setattr(admin.AdminService, "_execute_forwarded", refuse_compressed)
+    monkeypatch.setattr(admin, "shorter_versions", lambda _node, _name, status: [status])
+
+
+# ---- between servers ----
+
+
+@pytest.mark.parametrize("host", ["n2", "n3"], ids=["non-voter", "voter"])
+def test_a_report_above_the_size_limit_arrives_complete(fleet, monkeypatch, host):
+    monkeypatch.setattr(admin, "_MAX_RESULT_BYTES", 3000)
+
+    status, said = fleet.run(host, "status", "--json")
+
+    found = json.loads(said)
+    assert (status, found["takes_writes"]) == (EXIT_OK, True)
+    assert [i["id"] for i in found["servers"] if i["problem"] == "unreachable"] == DELETED
+    assert [i["servers"] for i in found["findings"]] == [[name] for name in DELETED]
+
+
+def test_a_report_that_cannot_fit_keeps_the_voters_and_says_that_it_is_shortened(
+    fleet, monkeypatch
+):
+    add_finding(fleet, monkeypatch, Finding(Kind.DISK_SLOW, "A slow disk.", servers=["n3"]))
+    monkeypatch.setattr(admin, "_MAX_RESULT_BYTES", 3000)
+    compress = admin.zlib.compress
+    monkeypatch.setattr(admin.zlib, "compress", lambda data: compress(data, 0))
+
+    status, said = fleet.run("n3", "doctor")
+    servers = {i["id"]: i for i in json.loads(fleet.run("n3", "status", "--json")[1])["servers"]}
+
+    assert status == EXIT_UNHEALTHY
+    assert said.startswith("The cluster is up and takes writes")
+    assert "A slow disk." in said
+    assert "The leader has shortened its report." in said
+    assert servers["n3"]["lag"] is not None
+    assert servers["n2"]["problem"] is None, "an omitted server is not known to be healthy"
+    assert {servers[name]["problem"] for name in DELETED} == {"unreachable"}
+
+
+@pytest.mark.parametrize("name", ["stats", "peers", "explain", "health"])
+def test_a_server_of_an_old_release_gets_a_shortened_report(fleet, monkeypatch, name):
+    monkeypatch.setattr(admin, "_MAX_RESULT_BYTES", 1500)
+    service, forwarded = (
+        admin.AdminService(fleet.leader, has_files=False),
+        admin._ForwardedRequest(),
+    )
+
+    service._execute_forwarded(forwarded, admin.encode_result(["of_leader", name]))
+
+    assert admin._decode_or_raise(forwarded.result(0))
+
+
+@pytest.mark.parametrize("host", ["n2", "n3"], ids=["non-voter", "voter"])
+def test_a_leader_of_an_old_release_still_reports(fleet, monkeypatch, host):
+    lead_like_an_old_release(monkeypatch)
+
+    assert len(fleet.connect(host).peers(of_leader=True)) == len(DELETED) + 2
