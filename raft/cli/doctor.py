@@ -27,8 +27,8 @@ from raft.cli.admin import (
 from raft.cli.cluster_output import format_findings, view_as_json, wrap
 from raft.client import RaftClient
 from raft.encoding.health import MAX_CLOCK_SKEW
-from raft.errors import RaftError
-from raft.service.cluster_view import ClusterView, ask_leader
+from raft.errors import AnswerLostError, RaftError
+from raft.service.cluster_view import ClusterView, Report, fetch_report
 from raft.service.operations import diagnose_socket, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.inspection import diagnose_functions
@@ -56,6 +56,7 @@ class NodeReport(NamedTuple):
     timeouts: tuple[float, float] = (0.0, 0.0)  # heartbeat_timeout and election_timeout
     view: ClusterView | None = None
     function_problems: Sequence[Finding] = ()  # from replicated state, so the same on all nodes
+    leader_failure: Sequence[Finding] = ()  # why a leader that accepts requests sent no report
 
     def is_leader(self) -> bool:
         """Return True if this node considers itself the leader."""
@@ -83,7 +84,9 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
 
 def _own_findings(reports: list[NodeReport]) -> list[Finding]:
     """Return the problems that this command has found, and no node reports."""
+    has_leaders_report = any(each.view and each.view.of_leader for each in reports)
     return [
+        *(finding for each in reports for finding in each.leader_failure if not has_leaders_report),
         *(finding.reported_by(each.id) for each in reports for finding in each.troubles),
         *compare([each for each in reports if each.stats]),
         *next((each.function_problems for each in reports if each.function_problems), ()),
@@ -95,10 +98,12 @@ def _summarize(view: ClusterView, findings: list[MergedFinding]) -> Iterator[str
     if view.leader:
         yield f"{view.leader} leads in term {view.own.stats['term']}."
         if all(each.is_forecast for each in findings) and view.takes_writes is not False:
-            yield "Nothing is wrong, as far as is known here."
+            if view.of_leader is not None:
+                yield "Nothing is wrong, as far as is known here."
             if len(view.members.voters()) < _MIN_FAULT_TOLERANT_VOTERS:
                 yield "But if one server fails, no command works. Three servers are safe."
         if view.of_leader is None:
+            yield "The leader could not be asked, so this check is incomplete."
             yield f"The leader knows more: run this on the host of {view.leader}, too."
 
 
@@ -126,7 +131,8 @@ def _collect_report(address: str) -> NodeReport:
                 lambda: int(client.stats()["term"]) > int(before["term"]) + 1, _SAMPLE_INTERVAL
             )
             stats, clock = client.stats(), time.time()
-            view, settings = ClusterView(client, ask_leader(client)), client.reloadable_config()
+            of_leader, failure = _ask_leader(client)
+            view, settings = ClusterView(client, of_leader), client.reloadable_config()
             peers, leader = view.own.peers, view.leader
             troubles = list(_check_progress(before, stats, peers))
             if leader == view.own.id:
@@ -137,8 +143,21 @@ def _collect_report(address: str) -> NodeReport:
     ahead = float(stats["wall_clock"]) - clock
     timeouts = settings.heartbeat_timeout, settings.election_timeout
     return NodeReport(
-        view.own.id, troubles, stats, leader, peers, ahead, timeouts, view, of_functions
+        view.own.id, troubles, stats, leader, peers, ahead, timeouts, view, of_functions, failure
     )
+
+
+def _ask_leader(client: RaftClient) -> tuple[Report | None, list[Finding]]:
+    """Return the leader's report, or else the problem that has kept it back.
+
+    A refusal is no problem, because a leader in Go or without a socket can never be asked.
+    """
+    try:
+        return fetch_report(client, of_leader=True), []
+    except (AnswerLostError, TimeoutError) as error:
+        return None, [Finding(Kind.OTHER, f"The leader sent no report: {error}.", servers=[])]
+    except RaftError:
+        return None, []
 
 
 def _check_functions(client: RaftClient, stats: dict[str, str]) -> list[Finding]:

@@ -79,6 +79,8 @@ def test_a_healthy_cluster(doctor: Doctor) -> None:
         )
         status, said = doctor(follower.node)
         assert status == EXIT_OK
+        term = leader.node.current_term()
+        assert f"leads in term {term}.\nThe leader could not be asked, so this check" in said
         assert f"The leader knows more: run this on the host of {leader.id}, too." in said
 
 

@@ -137,3 +137,15 @@ def test_a_leader_of_an_old_release_still_reports(fleet, monkeypatch, host):
     lead_like_an_old_release(monkeypatch)
 
     assert len(fleet.connect(host).peers(of_leader=True)) == len(DELETED) + 2
+
+
+def test_doctor_fails_if_an_old_leader_cannot_send_its_report(fleet, monkeypatch):
+    lead_like_an_old_release(monkeypatch)
+    monkeypatch.setattr(admin, "_MAX_RESULT_BYTES", 3000)
+
+    status, said = fleet.run("n3", "doctor")
+
+    assert status == EXIT_UNHEALTHY
+    assert "The leader could not be asked" in said
+    assert "The leader sent no report: the result is too large" in said
+    assert "sent no report" not in fleet.run("n3", "doctor", "--socket", fleet.socket("n1"))[1]
