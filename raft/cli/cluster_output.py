@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from raft.service.cluster_view import ClusterView, ServerRow
-from raft.status.merged_findings import MergedFinding
+from raft.status.merged_findings import MergedFinding, list_ids
 from raft.types import Peer, one_line
 from raft.util.durations import format_duration
 
@@ -51,26 +51,27 @@ def align(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def format_servers(view: ClusterView, *, with_links: bool = False) -> list[str]:
-    """Return a header, and a line for each server."""
+    """Return a header, and a line for each server. A large cluster's non-voters are summed up."""
     names = [*_COLUMNS[:-1], *(_LINK_COLUMNS if with_links else ()), _COLUMNS[-1]]
-    rows = [_cells(row, view.peers.get(row.id)) for row in view.rows()]
+    shown, others = view.brief_rows()
+    rows = [_cells(row, view.peers.get(row.id)) for row in shown]
 
     def table(columns: list[str]) -> list[str]:
         return list(align([columns, *([row[name] for name in columns] for row in rows)]))
 
-    if max(map(len, whole := table(names))) <= _width():
-        return whole
-    details = [name for name in names if name in _DETAILS]
-    return [*table([i for i in names if i not in details]), "", *table([names[0], *details])]
+    if max(map(len, lines := table(names))) > _width():
+        details = [name for name in names if name in _DETAILS]
+        lines = [*table([i for i in names if i not in details]), "", *table([names[0], *details])]
+    return [*lines, others] if others else lines
 
 
 def format_versions(view: ClusterView) -> Iterator[str]:
     """Yield a line with the library's version on each server, and one with their uptimes."""
-    rows, by_version = view.rows(), dict[str, list[str]]()
-    for row in rows:
+    (rows, _), by_version = view.brief_rows(), dict[str, list[str]]()
+    for row in dict.fromkeys([*rows, *view.rows()]):
         by_version.setdefault(row.version or "unknown", []).append(row.id)
     if uptimes := [f"{i.id} {format_duration(i.uptime)}" for i in rows if i.uptime is not None]:
-        yield "library: " + "; ".join(f"{i} on {', '.join(ids)}" for i, ids in by_version.items())
+        yield "library: " + "; ".join(f"{i} on {list_ids(ids)}" for i, ids in by_version.items())
         yield f"uptime: {', '.join(uptimes)}"
 
 

@@ -72,7 +72,8 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
     others, found = [each.own for each in views if each is not view], _own_findings(reports)
     findings = view.findings(others, found) if view else merge_findings(found)
     problems = [*(view.troubles(others) if view else ()), *((i.reporter, str(i)) for i in found)]
-    lines = [*(_summarize(view, findings) if view else ()), *format_findings(findings)]
+    shown = view.brief_findings(findings) if view else findings
+    lines = [*(_summarize(view, findings) if view else ()), *format_findings(shown)]
     data = {
         "leader": (view and view.leader) or None,
         "troubles": [{"server": who or None, "text": text} for who, text in problems],

@@ -159,7 +159,7 @@ def format_table(now: StatusSample, before: StatusSample | None) -> Iterator[str
         )
     yield ""
     yield from format_servers(now.view, with_links=True)
-    yield from format_findings(findings)
+    yield from format_findings(now.view.brief_findings(findings))
 
 
 def _fit_to_terminal(text: str, *, has_color: bool) -> str:

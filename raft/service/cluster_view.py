@@ -6,6 +6,7 @@ leader may be out of reach, and one of an earlier version reports less.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -17,7 +18,7 @@ from raft.encoding.health import MAX_LAG_ENTRIES, Health
 from raft.errors import RaftError
 from raft.service.operations import parse_releases
 from raft.status.findings import Finding, Kind
-from raft.status.merged_findings import MergedFinding, merge_findings
+from raft.status.merged_findings import MAX_LISTED, MergedFinding, list_ids, merge_findings
 from raft.status.release_state import ReleaseState
 from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
 
@@ -85,6 +86,9 @@ class ClusterView:
         """Ask the client's node. `of_leader` is the result of `ask_leader`."""
         self.own = fetch_report(client)
         self.members: Configuration = client.get_configuration()
+        servers = self.members.servers if len(self.members.servers) > MAX_LISTED else ()
+        # The non-voters that a display may sum up. A small cluster is shown in full.
+        self._crowd = {each.id for each in servers if each.suffrage is ServerSuffrage.NONVOTER}
         self.leader_address, self.leader = client.leader_with_id()
         self.is_ready = client.is_ready()
         reports = (each for each in (self.own, of_leader) if each and each.id == self.leader)
@@ -175,7 +179,40 @@ class ClusterView:
         ]
         return sorted(merge_findings([*found, *of_tool]), key=lambda each: each.is_forecast)
 
+    def brief_findings(self, findings: Sequence[MergedFinding]) -> list[MergedFinding]:
+        """Put the findings about non-voters last, and show only the first of each kind in full."""
+        shown, by_kind = [], dict[str, list[MergedFinding]]()
+        for each in findings:
+            if each.servers and self._crowd.issuperset(each.servers):
+                by_kind.setdefault(each.kind, []).append(each)
+            else:
+                shown.append(each)
+        for kind, (first, *rest) in by_kind.items():
+            if len(rest) > 1:
+                ids = list(dict.fromkeys(i for each in rest for i in each.servers))
+                line = f"{len(rest)} more findings of the kind {kind} concern {list_ids(ids)}."
+                rest = [first._replace(lines=[line, "`raft doctor --json` has all."], steps=[])]
+            shown += [first, *rest]
+        return sorted(shown, key=lambda each: each.is_forecast)
+
     # ---- servers ----
+
+    def brief_rows(self) -> tuple[list[ServerRow], str]:
+        """Return the rows to display, and a sentence that sums up the others, if there are any.
+
+        Voters come first, then this host, and then non-voters with problems, the rarest first.
+        """
+        rows = self.rows()
+        shown = [each for each in rows if each.id not in self._crowd]
+        shown += [each for each in rows if each.id in self._crowd and each.id == self.own.id]
+        rest = [each for each in rows if each not in shown]
+        counts = Counter(each.problem for each in rest)
+        troubled = sorted((i for i in rest if i.problem), key=lambda i: counts[i.problem])
+        shown += troubled[:MAX_LISTED]
+        counts -= Counter(each.problem for each in troubled[:MAX_LISTED])
+        labels = {None: "unknown", "": "healthy"}
+        parts = ", ".join(f"{count} {labels.get(i, i)}" for i, count in counts.items())
+        return shown, parts and f"Other non-voters: {parts}. `raft status --json` lists all."
 
     def rows(self) -> list[ServerRow]:
         """Return a row for each member."""

@@ -8,6 +8,9 @@ from typing import NamedTuple
 from raft.status.findings import Finding, Kind
 from raft.types import ServerID, one_line
 
+MAX_LISTED = 10
+"""Displays name at most this many servers in a list, and sum up a larger cluster."""
+
 # A finding of these kinds is left out if one of its servers also has one of the listed kinds.
 _EXPLAINED_BY: dict[str, tuple[Kind, ...]] = {
     Kind.REFUSING: (Kind.DISK_FAILED, Kind.LOST_WRITES),
@@ -41,6 +44,12 @@ def merge_findings(findings: Sequence[Finding]) -> list[MergedFinding]:
     return [each for each in merged if not any(_explains(other, each) for other in merged)]
 
 
+def list_ids(ids: Sequence[ServerID]) -> str:
+    """Join ids with commas, but only count the end of a long list."""
+    more = f" and {len(ids) - MAX_LISTED} more" if len(ids) > MAX_LISTED else ""
+    return ", ".join(ids[:MAX_LISTED]) + more
+
+
 def _explains(cause: MergedFinding, effect: MergedFinding) -> bool:
     is_possible = cause.kind in _EXPLAINED_BY.get(effect.kind, ())
     return is_possible and not set(cause.servers).isdisjoint(effect.servers)
@@ -53,7 +62,7 @@ def _merge(reports: list[Finding]) -> MergedFinding:
     lines = list(dict.fromkeys(one_line(each.summary) for each in shown))
     summary = " ".join(lines)
     if reports[0].servers is None:
-        lines[0] = f"{', '.join(servers)}: {lines[0]}"
+        lines[0] = f"{list_ids(servers)}: {lines[0]}"
     steps = list(dict.fromkeys(one_line(step) for each in reports for step in each.steps))
     # A diagnosis ends with its conclusion.
     last = next((each for each in reversed(reports) if each.kind != Kind.OTHER), reports[0])

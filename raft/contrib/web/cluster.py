@@ -67,6 +67,8 @@ class PageStatus:
     can_snapshot: bool
     can_grow: bool
     servers: list[ServerView]
+    other_servers: str
+    """Sums up the non-voters that `servers` leaves out; empty if none."""
     can_change_members: bool
     outdated_voters: str
     """Names the voters that must be upgraded before durable functions can run; empty if none."""
@@ -148,12 +150,13 @@ class ClusterMonitor:
         findings = view.findings(of_tool=list(_compare_applications(stats, leaders)))
         summary, severity = _summarize_health(view, read, findings)
         has_news = int(stats["applied_index"]) > int(stats["last_snapshot_index"])
+        rows, other_servers = view.brief_rows()
         return PageStatus(
             stats=stats,
             leader=view.leader,
             health_summary=summary,
             severity=severity,
-            findings=findings,
+            findings=view.brief_findings(findings),
             can_write=view.takes_writes is not False,
             can_snapshot=has_news
             and not read.failure
@@ -161,8 +164,9 @@ class ClusterMonitor:
             can_grow=_can_change_members(view) and view.leader_address != DEVELOPMENT_ADDRESS,
             servers=[
                 ServerView(row, view.peers.get(row.id), _available_actions(view, row))
-                for row in view.rows()
+                for row in rows
             ],
+            other_servers=other_servers,
             can_change_members=_can_change_members(view),
             outdated_voters=voters_without("raft.shared", 3, leaders.get("fsm_versions", "")),
             read_seconds=read.seconds,

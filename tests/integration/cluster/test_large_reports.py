@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -12,11 +13,13 @@ import pytest
 from raft import RaftClient
 from raft.cli.admin import EXIT_OK, EXIT_UNHEALTHY
 from raft.cli.main import main
+from raft.contrib.web import make_page
 from raft.endpoint import Endpoint
 from raft.ipc import admin
 from raft.status.findings import Finding, Kind
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.page_login import TOKEN, log_in
 
 pytestmark = pytest.mark.slow
 
@@ -149,3 +152,44 @@ def test_doctor_fails_if_an_old_leader_cannot_send_its_report(fleet, monkeypatch
     assert "The leader could not be asked" in said
     assert "The leader sent no report: the result is too large" in said
     assert "sent no report" not in fleet.run("n3", "doctor", "--socket", fleet.socket("n1"))[1]
+
+
+# ---- displays ----
+
+
+def test_status_lists_voters_and_problems_first_and_sums_up_the_rest(fleet, monkeypatch):
+    rare = fleet.add_nonvoter().id
+    add_finding(fleet, monkeypatch, Finding(Kind.DISK_SLOW, "A slow disk.", servers=[rare]))
+
+    _, table, *_ = fleet.run("n1", "status")[1].split("\n\n")
+
+    _, *rows, summary = table.splitlines()
+    assert [row.split()[0] for row in rows] == ["n1", "n3", rare, *DELETED[:9]]
+    assert summary == "Other non-voters: 1 healthy, 15 unreachable. `raft status --json` lists all."
+
+
+def test_a_non_voter_sees_its_own_row(fleet):
+    assert re.search(r"^n3 .*\nn2 ", fleet.run("n2", "status")[1], re.MULTILINE)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_many_missing_non_voters_take_two_paragraphs_after_the_voters(fleet, monkeypatch, command):
+    add_finding(fleet, monkeypatch, Finding(Kind.DISK_SLOW, "A slow disk.", servers=["n3"]))
+
+    *_, of_voter, first, others = fleet.run("n1", command)[1].split("\n\n")
+
+    assert of_voter == "A slow disk."
+    assert first.startswith(DELETED[0])
+    assert others.startswith(f"23 more findings of the kind unreachable concern {DELETED[1]}, ")
+    assert f"{DELETED[10]} and 13 more." in others
+    assert len(json.loads(fleet.run("n1", command, "--json")[1])["findings"]) == len(DELETED) + 1
+
+
+def test_the_page_sums_up_non_voters(fleet, monkeypatch):
+    monkeypatch.setattr("raft.contrib.web.cluster.QUERY_TIMEOUT", ANSWER)
+
+    page = log_in(make_page(fleet.connect("n1"), token=TOKEN).test_client())
+
+    assert re.findall(r"<h3>(\S+)", page) == ["n1", "n3", *DELETED[:10]]
+    assert "Other non-voters: 1 healthy, 14 unreachable." in page
+    assert page.count('class="trouble"') == 2
