@@ -270,7 +270,7 @@ def test_a_replacement_goes_on_where_an_interrupted_one_has_ended(
     assert members.server(old.id) is None
     assert operator.run("replace", old.id, new.id, new.address).splitlines() == said[2:]
     operator.run("replace", new.id, "n8", new.address, status=EXIT_FAILED)
-    assert "remove it first, then add n8" in operator.errors
+    assert "run `raft remove n4` first, then add n8" in operator.errors
     operator.run("replace", "n9", "n8", "n8:1", status=EXIT_FAILED)
     assert "n9 is not a voter" in operator.errors
 

@@ -13,6 +13,7 @@ from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
     EnqueueTimeoutError,
+    InvalidConfigurationError,
     LeadershipLostError,
     LeadershipTransferInProgressError,
     NotAppliedError,
@@ -450,3 +451,20 @@ def test_of_two_removals_that_are_right_one_by_one_the_second_is_refused():
     assert (first.result(0), third.result(0)) == (None, None)
     assert isinstance(second.error(0), NotAppliedError)
     assert leader.core.membership.latest == servers("n1", "n3")
+
+
+# ---- an address that a member has ----
+
+
+@pytest.mark.parametrize("kind", [ADD, ADD_NONVOTER])
+@pytest.mark.parametrize("holder", ["n1", "n2", "n3"])
+def test_the_refusal_of_a_used_address_advises_removing_only_a_silent_member(kind, holder):
+    leader = without("n3")
+    leader.runtime.advance(0.15)
+
+    error = leader.change(kind, "n4", THREE.server(holder).address).error(0)
+
+    assert isinstance(error, InvalidConfigurationError)
+    assert "duplicate address" in str(error)
+    advice = f"{holder} does not answer. If its host is gone, run `raft remove {holder}`"
+    assert (advice in str(error)) == (holder == "n3")

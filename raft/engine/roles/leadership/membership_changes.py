@@ -25,6 +25,7 @@ from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
     EnqueueTimeoutError,
+    InvalidConfigurationError,
     NotAppliedError,
     RaftError,
     ShutdownOutcomeUnknownError,
@@ -282,9 +283,22 @@ class MembershipChanges:
                 staged = Server(*target, ServerSuffrage.STAGING)
                 return Configuration([staged if i.id == staged.id else i for i in moved.servers])
             return changed
+        except InvalidConfigurationError as error:
+            message.fail(InvalidConfigurationError(f"{error}{self._advise_on_address(message)}"))
         except RaftError as error:
             message.fail(error)
-            return None
+        return None
+
+    def _advise_on_address(self, message: ChangeConfiguration) -> str:
+        """Return how to free the requested address, if a silent member has it."""
+        spared = {self._core.local_id, message.server_id, *self._peers.reachable_headers()}
+        for each in self._core.membership.latest.servers:
+            if each.address == message.address and each.id not in spared:
+                return (
+                    f". {each.id} does not answer. If its host is gone, run"
+                    f" `raft remove {each.id}`, and try again"
+                )
+        return ""
 
     def _append_configuration(self, message: ChangeConfiguration) -> bool:
         """Append and adopt the configuration that results from a change.
