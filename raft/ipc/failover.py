@@ -10,12 +10,14 @@ own cluster responds. It cannot refuse altogether, because a recovery changes th
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import suppress
 from functools import partial
+from random import Random
 from typing import Any, NamedTuple, Protocol
 
 from raft.encoding.results import decode_result
@@ -75,6 +77,7 @@ class Nodes:
         self.preferred: tuple[Address | None, AddressInfo] = None, ()
         self.cluster_id = ""  # of the last ready node that the client has used
         self.certificates: CertificateFolder | None = None
+        self._seed = THREADS.random()
 
     def __str__(self) -> str:
         return ",".join(map(str, self.addresses))
@@ -120,6 +123,15 @@ class Nodes:
         responder = search.run()
         responder.stream.close()
         return responder if all(search.rank(responder)) else None
+
+    def spread(self, targets: Sequence[AddressInfo]) -> list[AddressInfo]:
+        """Return a name's IP addresses in an order of this client's own.
+
+        `getaddrinfo` sorts them alike for all clients. Its choice between IPv4 and IPv6 is kept.
+        The order is stable, so that successive probes of the first address reach the same node.
+        """
+        seed = self._seed, os.getpid()  # forked workers spread, too
+        return sorted(targets, key=lambda i: (i[0] != targets[0][0], Random(f"{seed}{i}").random()))
 
     def refresh_names(self) -> None:
         """Resolve all names in the background, so that the client can move in a DNS outage."""
@@ -215,7 +227,8 @@ class _Search:
     # ---- attempts ----
 
     def _resolve(self, address: Address) -> list[_Attempt]:
-        targets = self._nodes.resolver.resolve(*address.host_and_port, self._deadline)
+        nodes = self._nodes
+        targets = nodes.spread(nodes.resolver.resolve(*address.host_and_port, self._deadline))
         ordered = sorted(targets, key=lambda each: (each == self._last_target) == self._is_leaving)
         return [partial(self._connect, address, target) for target in ordered]
 
