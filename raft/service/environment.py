@@ -24,9 +24,11 @@ from raft.runtime import THREADS
 from raft.service.http_port import HTTPPort
 from raft.transport import TCPTransport, TLSTransport
 from raft.transport.listening import listen_with_retry, split_address
+from raft.transport.network import DEFAULT_MAX_INBOUND
 from raft.transport.secret import is_blank
 from raft.types import ServerAddress, ServerID, check_name
 from raft.util.durations import parse_duration
+from raft.util.system import connection_limit
 from raft.util.variables import QUOTES, read_variable, split_list
 
 _log = get_logger(__name__)
@@ -224,10 +226,11 @@ def open_transport(
     if any(map(is_blank, secret or ())):
         _refuse_unless_deployed(BLANK_SECRET_MESSAGE, folder)
     wait = 0.0 if interception.is_active() else _BIND_TIMEOUT  # `raft recover` replaces no process
+    limit = connection_limit(DEFAULT_MAX_INBOUND)  # a busy non-voter opens about three
     if tls:
-        return TLSTransport(*where, ssl_context=tls, bind_timeout=wait)
+        return TLSTransport(*where, ssl_context=tls, bind_timeout=wait, max_inbound=limit)
     if secret is not None or listen:
-        return TCPTransport(*where, secret=secret, bind_timeout=wait)
+        return TCPTransport(*where, secret=secret, bind_timeout=wait, max_inbound=limit)
     return None
 
 

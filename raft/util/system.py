@@ -167,6 +167,11 @@ def open_file_limit() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
+def connection_limit(least: int) -> int:
+    """Return how many connections of strangers a port can afford: `least`, or up to 1,024."""
+    return max(least, min(1024, open_file_limit() // 8))
+
+
 def raise_open_file_limit() -> None:
     """Raise the soft limit on open files to the hard limit. Each client uses two descriptors."""
     if sys.platform != "win32":
