@@ -960,8 +960,25 @@ def test_large_requests_and_answers_pass_a_port(
             assert all(answer == LARGE for answer in answers)
 
 
-def test_strangers_at_a_port_give_way(follower: Member, port: str) -> None:
+@pytest.mark.slow
+def test_a_crowd_of_handshakes_evicts_none_if_descriptors_are_plenty(
+    follower: Member, port: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.util.system.open_file_limit", lambda: 1 << 19)
+    monkeypatch.setattr("raft.endpoint.HANDSHAKE_TIMEOUT", 600.0)
+    host, number = port.removeprefix("tcp://").rsplit(":", 1)
+    with Endpoint(follower.node, port, secret=SECRET) as endpoint, ExitStack() as crowd:
+        for _ in range(2 * _MAX_UNAUTHENTICATED):
+            crowd.enter_context(socket.create_connection((host, int(number)), ANSWER))
+
+        wait_for(lambda: len(endpoint._unauthenticated) == 2 * _MAX_UNAUTHENTICATED, ANSWER)
+
+
+def test_strangers_at_a_port_give_way(
+    follower: Member, port: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They have a thread each until they prove who they are."""
+    monkeypatch.setattr("raft.util.system.connection_limit", lambda least: least)
     host, number = port.removeprefix("tcp://").rsplit(":", 1)
     with (
         Endpoint(follower.node, port, secret=SECRET),
