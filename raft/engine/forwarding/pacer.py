@@ -132,9 +132,10 @@ class CallPacer:
 
     def send_due(self) -> float | None:
         """Send the calls whose turn has come. Return the seconds until the next look, if any."""
-        if self._held:
-            entries = self._backlog().entries + len(self._held)
-            self._held.try_without_shedding(self._workload.seconds_for(entries) / _USABLE_TIME)
+        if not self._held:
+            return None
+        entries = self._backlog().entries + len(self._held)
+        self._held.try_without_shedding(self._workload.seconds_for(entries) / _USABLE_TIME)
         while call := self._held.take(self._is_due):
             self._send(call)
         return _POLL_INTERVAL if self._held else None
