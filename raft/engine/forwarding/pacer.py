@@ -178,7 +178,8 @@ class CallPacer:
             return True  # whatever the estimate says, because only a command can correct it
         if is_below_share:
             # A quiet host uses the margin that the busy ones leave.
-            return latency <= (_USABLE_TIME if waited else 1.0) * left
+            is_quiet = not waited and not self._held.is_shedding()
+            return latency <= (1.0 if is_quiet else _USABLE_TIME) * left
         if wait > _MAX_BACKLOG_PER_TTL * backlog.shortest_ttl:
             return False
         if not self._held.is_shedding():

@@ -11,8 +11,8 @@ from raft.metrics import count_later
 Work: TypeAlias = Literal["commands", "queries"]
 
 # The estimate is the higher of two averages, of about the last 20 entries and of the last 4. So it
-# rises quickly when commands get slower, and a few quick ones do not lower it.
-_DECAYS_PER_ENTRY = (0.95, 0.75)
+# rises quickly when commands get slower, and a few quick ones hardly lower it.
+_SLOW_DECAY_PER_ENTRY, _QUICK_DECAY_PER_ENTRY = 0.95, 0.75
 _WINDOW_SECONDS = 5.0  # the time constant of `busy_share`
 _BATCH_OVERHEADS = 4  # a batch that takes this many times its overhead is efficient
 _DECAY_PER_QUERY = 0.9
@@ -26,7 +26,7 @@ class Workload:
     def __init__(self, context: NodeContext) -> None:
         self._now, self._metrics = context.runtime.monotonic, context.metrics
         self.seconds_per_entry = 0.0
-        self._averages = [0.0] * len(_DECAYS_PER_ENTRY)
+        self._slow_average = self._quick_average = 0.0
         self._batch_overhead = 0.0
         self.batch: tuple[float, int] | None = None  # the start and size of the running batch
         # The share of the time that each kind of work took, and when that was measured.
@@ -36,10 +36,13 @@ class Workload:
 
     def record_entries(self, count: int, seconds: float) -> None:
         """Record how long the log took to advance by `count` entries."""
-        averages, latest = self._averages, seconds / count
-        for place, decay in enumerate(_DECAYS_PER_ENTRY):
-            averages[place] = latest + decay**count * (averages[place] - latest)
-        self.seconds_per_entry = max(averages)
+        latest = seconds / count
+        slow = latest + _SLOW_DECAY_PER_ENTRY**count * (self._slow_average - latest)
+        # A rise that lasts counts for both averages, but a single slow command does not.
+        slow = max(slow, min(latest, self._quick_average))
+        quick = latest + _QUICK_DECAY_PER_ENTRY**count * (self._quick_average - latest)
+        self._slow_average, self._quick_average = slow, quick
+        self.seconds_per_entry = max(slow, quick)
 
     def record_batch(self, count: int, seconds: float) -> None:
         """Record a call of `apply_batch`, which may take as long for one entry as for many."""

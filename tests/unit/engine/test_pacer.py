@@ -187,6 +187,14 @@ def test_a_node_does_not_wait_for_a_lagging_voter_in_vain(node, reported, age, o
     assert node.count_sent(1, timeout=10.0) == 1
 
 
+def test_a_quick_entry_hardly_lowers_an_estimate_that_has_just_risen(node):
+    for _ in range(15):
+        node.workload.record_entries(1, 1.0)
+    node.workload.record_entries(1, 0.0)
+
+    assert node.workload.seconds_per_entry > 0.9
+
+
 def test_calls_are_held_behind_a_command_that_hangs(node):
     node.entries, node.workload.batch = 1, (node.runtime.now, 1)
     node.runtime.advance(3.0)
