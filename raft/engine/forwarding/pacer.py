@@ -46,7 +46,7 @@ _Send: TypeAlias = Callable[[], bool]  # returns False if the caller has given u
 
 
 class Backlog(NamedTuple):
-    """What a node knows about the entries that a new call would wait for."""
+    """The entries that a new call would wait for, and the facts that limit their number."""
 
     entries: int
     last_index: int
@@ -184,9 +184,11 @@ class CallPacer:
             return False
         if not self._held.is_shedding():
             return latency <= _USABLE_TIME * left
-        max_backlog = max(_MAX_BACKLOG_WHEN_SHEDDING, 2 * workload.efficient_batch_seconds())
+        max_backlog = _MAX_BACKLOG_WHEN_SHEDDING
         if backlog.is_idle:  # the disks or the network are slow, and need more entries in flight
             max_backlog = _MAX_UNCOMMITTED_WHEN_SHEDDING
+        elif workload.do_batches_pay():
+            max_backlog = max(max_backlog, 2 * workload.efficient_batch_seconds())
         return wait <= max_backlog and latency <= _USABLE_TIME_WHEN_SHEDDING * left
 
     def _is_ahead_of_peer(self, entries: int) -> bool:

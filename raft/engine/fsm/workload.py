@@ -15,6 +15,8 @@ Work: TypeAlias = Literal["commands", "queries"]
 _SLOW_DECAY_PER_ENTRY, _QUICK_DECAY_PER_ENTRY = 0.95, 0.75
 _WINDOW_SECONDS = 5.0  # the time constant of `busy_share`
 _BATCH_OVERHEADS = 4  # a batch that takes this many times its overhead is efficient
+_CHEAP_ENTRY_SHARE = 0.6  # of the overhead; batches pay off if an entry in them costs less
+_BATCH_WEIGHT = 0.25  # of each batch in the average of that share
 _DECAY_PER_QUERY = 0.9
 _MAX_QUERY_NAMES, _MAX_NAME_BYTES = 1024, 80
 _REPORT_SECONDS = 10.0  # how long shedding is reported after the last request has timed out
@@ -28,6 +30,7 @@ class Workload:
         self.seconds_per_entry = 0.0
         self._slow_average = self._quick_average = 0.0
         self._batch_overhead = 0.0
+        self._entry_share = 0.0  # the cost of an entry in a batch, as a share of the overhead
         self.batch: tuple[float, int] | None = None  # the start and size of the running batch
         # The share of the time that each kind of work took, and when that was measured.
         self._shares: dict[Work, tuple[float, float]] = {}
@@ -46,7 +49,17 @@ class Workload:
 
     def record_batch(self, count: int, seconds: float) -> None:
         """Record a call of `apply_batch`, which may take as long for one entry as for many."""
-        self._batch_overhead = seconds if count == 1 else min(self._batch_overhead, seconds)
+        if count == 1:
+            self._batch_overhead = seconds
+            return
+        overhead = self._batch_overhead = min(self._batch_overhead, seconds)
+        if overhead:
+            share = min(1.0, seconds / count / overhead)
+            self._entry_share += _BATCH_WEIGHT * (share - self._entry_share)
+
+    def do_batches_pay(self) -> bool:
+        """Return False if batches have lately cost nearly as much as their entries one by one."""
+        return self._entry_share < _CHEAP_ENTRY_SHARE
 
     def efficient_batch_seconds(self) -> float:
         """Return the duration from which larger batches gain little, or 0 without `apply_batch`."""

@@ -148,6 +148,15 @@ def test_a_machine_with_a_high_cost_for_each_batch_keeps_its_backlog(node):
     assert node.count_sent(1000, timeout=10.0) == pytest.approx(100, abs=2)
 
 
+def test_a_machine_whose_batches_save_no_time_keeps_a_short_backlog(node):
+    node.start_shedding()
+    node.workload.record_batch(1, 0.25)
+    for seconds in (1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 0.5):  # the last one has two cheap commands
+        node.workload.record_batch(4, seconds)
+
+    assert node.count_sent(1000, timeout=10.0) == pytest.approx(13, abs=1)
+
+
 @pytest.mark.parametrize("exception", ["", "non-voter", "no timeout yet", "hangs"])
 def test_a_voter_that_sheds_calls_reports_its_backlog(node, exception):
     if exception != "no timeout yet":
