@@ -26,6 +26,7 @@ Send = Callable[[RaftClient, str, int, float], object]  # takes a tag, an amount
 
 _CALIBRATION_AMOUNT = 100_000
 _CALIBRATION_ROUNDS = 7
+_ITERATIONS_PER_CHECK = 1000
 _CREATE_TABLE = "create table totals (tag text, total integer)"
 _SLOW_INSERT = """
 with recursive numbers(n) as (values (1) union all select n + 1 from numbers where n < ?)
@@ -51,22 +52,24 @@ class Sleeper:
         reader.read()
 
 
-def _compute(amount: int) -> int:
-    value = 1
-    for number in range(amount):
-        value = (value * 31 + number) % 65_521
-    return value
+def _compute(microseconds: int) -> None:
+    """Use this much processor time, so that the capacity does not vary with the machine's speed."""
+    value, until = 1, time.thread_time() + microseconds / 1e6
+    while time.thread_time() < until:
+        for number in range(_ITERATIONS_PER_CHECK):
+            value = (value * 31 + number) % 65_521
 
 
 @dataclass
 class Calculator(StateMachine):
-    """A dataclass that computes in pure Python. The amount is a number of iterations."""
+    """A dataclass that computes in pure Python. The amount is in microseconds."""
 
     total: int = 0
 
     @command
     def add(self, tag: str, amount: int) -> str:
-        self.total += _compute(amount)
+        _compute(amount)
+        self.total += amount
         return tag
 
     @query
