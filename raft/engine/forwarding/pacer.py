@@ -9,7 +9,7 @@ would be in time is therefore held only once others have timed out, or to save a
 node may fill its own share of the backlog, because `apply` and earlier versions are not paced.
 
 A voter that applies more slowly than the others would fall ever further behind in an overload, and
-serve nobody. So heartbeats carry its backlog, and the nodes that shed calls anyway leave it time.
+serve nobody. So heartbeats carry its backlog, and the other overloaded nodes leave it time.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ _MAX_BACKLOG_PER_TTL = 0.4  # a lock must outlast the waits of two renewals
 # A node waits for a voter whose backlog exceeds its own by seconds in this range, but keeps working
 # for a share of the time. So a voter that is much slower costs the others little, and not for long.
 _MIN_PEER_LAG, _MAX_PEER_LAG, _MIN_BUSY_SHARE = 0.25, 15.0, 0.6
+_SATURATED_TIMEOUTS = 3  # for which a node counts as overloaded after it has had a long backlog
 
 _Send: TypeAlias = Callable[[], bool]  # returns False if the caller has given up
 
@@ -76,6 +77,8 @@ class CallPacer:
         self._in_flight: set[object] = set()  # the futures of the calls that were let through
         self._expected_index = 0  # where the log will end once those calls are in it
         self._peer_backlogs: dict[ServerID, tuple[int, float]] = {}  # each with its expiry
+        self._saturated_until = -math.inf
+        self._is_polling = False  # True while `send_due` will be called again without a wake-up
         self._is_stopped = False
 
     def hold(self, command: bytes, future: Future[Any], deadline: Deadline, send: _Send) -> bool:
@@ -168,6 +171,8 @@ class CallPacer:
         """Decide on a call that has waited for `waited` seconds, and can wait for `left` more."""
         own, workload = len(self._in_flight), self._workload
         wait, latency = workload.seconds_for(entries), workload.seconds_for(entries + 1)
+        if wait > _USABLE_TIME_WHEN_SHEDDING * (timeout := self.usual_timeout()):
+            self._saturated_until = self._now() + _SATURATED_TIMEOUTS * timeout
         # The shares add up to less than the whole, so they alone cannot keep a backlog long.
         is_below_share = not own or (own + 1) * (backlog.servers + 1) <= entries
         is_ahead = bool(self._peer_backlogs) and self._is_ahead_of_peer(entries)
@@ -196,5 +201,7 @@ class CallPacer:
         lag = (self.peer_backlog() - entries) * self._workload.seconds_per_entry
         can_catch_up = _MIN_PEER_LAG < lag < _MAX_PEER_LAG
         is_busy = self._workload.busy_share("commands") > _MIN_BUSY_SHARE
-        # A node whose own calls all succeed must not fail them for the sake of another.
-        return can_catch_up and is_busy and self._held.has_shed_lately()
+        # A node that keeps up must not fail its calls for the sake of another. But one that has had
+        # a long backlog may keep up only because the others hold their calls back.
+        is_overloaded = self._now() < self._saturated_until or self._held.has_shed_lately()
+        return can_catch_up and is_busy and is_overloaded

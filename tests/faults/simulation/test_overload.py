@@ -141,13 +141,14 @@ def test_a_busy_host_does_not_starve_a_quiet_one(scheduler, busy, quiet, is_exac
 
 
 @on_leader_and_follower
+@pytest.mark.parametrize("factor", [1.8, 3])
 @simulated
-def test_a_slower_host_keeps_its_share_in_a_long_burst(scheduler, place):
+def test_a_slower_host_keeps_its_share_in_a_long_burst(scheduler, place, factor):
     with three_servers(scheduler, is_exactly_once=True) as load:
         calls = Stream(load.hosts, 1 / COST, COST)
         load.hosts[place].fsm.delay = 0.3 * COST
 
-        burst = load.burst(20.0, [calls.times(0.4)], [calls.times(3)])
+        burst = load.burst(20.0, [calls.times(0.4)], [calls.times(factor)])
 
         expect_no_starvation(burst, load.hosts)
         expect_goodput(burst, 1.3 * COST, 0.85)

@@ -181,6 +181,19 @@ def test_a_node_that_sheds_waits_for_a_lagging_voter_for_a_part_of_its_time(node
     assert node.count_sent(1, timeout=10.0) == 1
 
 
+@pytest.mark.parametrize(("earlier_backlog", "expected"), [(200, 1), (300, 0)])
+def test_a_node_that_has_shed_nothing_waits_for_a_lagging_voter_only_after_a_long_backlog(
+    node, earlier_backlog, expected
+):
+    node.entries = earlier_backlog
+    node.pacer.finish(node.call(10.0))
+    node.workload.record_time("commands", 60.0)
+    node.pacer.note_peer_backlog("n2", 100)
+    node.entries = 0
+
+    assert node.count_sent(1, timeout=10.0) == expected
+
+
 @pytest.mark.parametrize(
     ("reported", "age", "own_backlog"),
     [(100, 1.1, 0), (1000, 0.0, 0), (400, 0.0, 300)],
