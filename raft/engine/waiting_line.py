@@ -46,7 +46,7 @@ class WaitingLine(Generic[T]):
         self._passed_over: deque[Waiting[T]] = deque()  # served last, and newest first
         self._served = 0
         self.usual_timeout = 0.0
-        self._is_too_long = False
+        self.is_too_long = False  # True while the newest requests go first
         self._shedding_since = self._shedding_until = self._retried_at = self._swept_at = -math.inf
 
     def __len__(self) -> int:
@@ -79,7 +79,7 @@ class WaitingLine(Generic[T]):
         now, usual = self._now(), self.usual_timeout
         is_due = self._shedding_since + _RETRY_TIMEOUTS * usual < now < self._shedding_until
         if is_due and seconds_to_serve < usual:
-            self._shedding_until, self._retried_at, self._is_too_long = now, now, False
+            self._shedding_until, self._retried_at, self.is_too_long = now, now, False
 
     def take(self, may_start: Callable[[Waiting[T]], bool] | None = None) -> Waiting[T] | None:
         """Remove and return the request whose turn it is, unless `may_start` refuses it."""
@@ -89,7 +89,7 @@ class WaitingLine(Generic[T]):
                 return None
             waiting = line.pop() if end else line.popleft()
         except IndexError:  # the line is empty, perhaps because another thread has just drained it
-            self._is_too_long = False
+            self.is_too_long = False
             return None
         self._served += 1
         return waiting
@@ -106,7 +106,7 @@ class WaitingLine(Generic[T]):
                 self._discard(line.popleft())
         if passed_over and self._now() > self._swept_at + _SWEEP_INTERVAL:
             self._sweep()
-        if self._is_too_long:
+        if self.is_too_long:
             passed_over.extend(drain(in_order))
         while passed_over and passed_over[-1].future.done():
             self._discard(passed_over.pop())
@@ -138,4 +138,4 @@ class WaitingLine(Generic[T]):
         # A fixed number of callers never fills a line that is short enough, however fast they call
         # again. They must get their order back, or the oldest would time out forever.
         served = self._served - ended.served_before
-        self._is_too_long = len(self) * (now - ended.arrived_at) > served * self.usual_timeout
+        self.is_too_long = len(self) * (now - ended.arrived_at) > served * self.usual_timeout

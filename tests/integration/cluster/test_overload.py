@@ -144,6 +144,25 @@ def test_a_command_gets_its_turn_between_slow_queries(start):
     assert host.machine.work[-1] == b"slow"
 
 
+def test_queries_that_a_node_sheds_share_their_read_index(start, monkeypatch):
+    host = start()
+    core, sent_at = host.node._core, []
+    send_local = core.leader_client.send_local
+
+    def record(*arguments):
+        sent_at.append(THREADS.monotonic())
+        send_local(*arguments)
+
+    monkeypatch.setattr(core.leader_client, "send_local", record)
+    monkeypatch.setattr(core.fsm.queries, "surplus_timeout", lambda: 2.0)
+
+    for _ in range(3):
+        host.client.query(b"quick", ANSWER)
+
+    assert len(sent_at) == 3
+    assert sent_at[2] - sent_at[0] > 0.15
+
+
 def test_a_node_knows_the_shortest_ttl_of_the_locks_that_are_held(start, monkeypatch):
     host = start(SharedMachine)
     shared, backlog = Shared(host.client), host.node._core.forwarder.pacer._backlog

@@ -41,7 +41,7 @@ BUGS = (
         "oldest request goes first in an overload",
         "0.7.0: each query started just before its caller gave up",
         "WaitingLine._find_next",
-        "        if self._is_too_long:\n",
+        "        if self.is_too_long:\n",
         "        if False:\n",
         caught_by="tests/unit/engine/test_waiting_line.py::test_the_newest_requests_go_first_in_a_line_that_is_too_long",
     ),
