@@ -101,6 +101,8 @@ class WaitingLine(Generic[T]):
     def _find_next(self) -> tuple[deque[Waiting[T]], int]:
         """Discard the requests that have ended, and return the place of the next one."""
         in_order, passed_over = self._in_order, self._passed_over
+        if not (passed_over or self.is_too_long or in_order[0].future.done()):
+            return in_order, 0
         for line in (passed_over, in_order):
             while line and line[0].future.done():
                 self._discard(line.popleft())

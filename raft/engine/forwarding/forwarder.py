@@ -87,6 +87,7 @@ class Forwarder:
         leader_client: LeaderClient,
         is_standing_by: Callable[[], object],
         workload: Workload,
+        unapplied: Callable[[], int],
         backlog: Callable[[], Backlog],
         lifetime: float | None = None,
     ) -> None:
@@ -121,7 +122,7 @@ class Forwarder:
         self._stopped = False
         self.calls = ForwardedCalls(self._send_again, self.wake)
         self.relay = RelayClient(context, leader_client, self.calls, self._wakeup.open)
-        self.pacer = CallPacer(context, workload, backlog, self._wakeup.open)
+        self.pacer = CallPacer(context, workload, unapplied, backlog, self._wakeup.open)
         self._is_standing_by = is_standing_by
         self._session = (
             None

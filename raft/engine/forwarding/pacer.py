@@ -32,7 +32,9 @@ OVERLOADED = (
     " says what takes the time"
 )
 
-_POLL_INTERVAL = 0.01  # seconds between two looks at the backlog, while calls are held
+# While calls are held, the backlog is checked about once for each entry, within these seconds.
+_MIN_POLL_INTERVAL, _MAX_POLL_INTERVAL = 0.01, 0.05
+_NEGLIGIBLE_WAIT = 0.05  # seconds; no rule holds a call behind so short a backlog
 _USABLE_TIME = 0.9  # of a call's remaining time; the rest covers errors of the estimate
 _USABLE_TIME_WHEN_SHEDDING = 0.5
 # The seconds of work that calls may then put into the log, and the same while nothing commits.
@@ -47,9 +49,8 @@ _Send: TypeAlias = Callable[[], bool]  # returns False if the caller has given u
 
 
 class Backlog(NamedTuple):
-    """The entries that a new call would wait for, and the facts that limit their number."""
+    """The facts about a node's unapplied entries that decide how many more it may add."""
 
-    entries: int
     last_index: int
     servers: int
     is_idle: bool  # none of the entries is committed yet
@@ -64,15 +65,14 @@ class CallPacer:
         self,
         context: NodeContext,
         workload: Workload,
+        unapplied: Callable[[], int],
         backlog: Callable[[], Backlog],
         wake: Callable[[], None],
     ) -> None:
-        self._now, self._config, self._workload = (
-            context.runtime.monotonic,
-            context.config,
-            workload,
-        )
-        self._backlog, self._wake = backlog, wake
+        """`unapplied` returns the number of entries that a new call would wait for."""
+        self._now, self._config = context.runtime.monotonic, context.config
+        self._workload, self._wake = workload, wake
+        self._unapplied, self._backlog = unapplied, backlog
         self._held = WaitingLine[_Send](context.runtime, partial(workload.record_shed, "commands"))
         self._in_flight: set[object] = set()  # the futures of the calls that were let through
         self._expected_index = 0  # where the log will end once those calls are in it
@@ -91,11 +91,12 @@ class CallPacer:
         if left is None or is_library_command(command):
             return False
         self._held.note_timeout(left)
-        if not self._held and self._reserve(left, waited=0.0):
+        if not self._held and (self._is_calm(left) or self._reserve(left, waited=0.0)):
             self._in_flight.add(future)
             return False
         self._held.add(send, future, left)
-        self._wake()
+        if not self._is_polling:
+            self._wake()
         if self._is_stopped:
             self.stop()
         return True
@@ -117,9 +118,8 @@ class CallPacer:
         if not (self._held and self._held.is_shedding()):
             return 0
         # Waiting would not help a state machine that hangs, or is busy with other work.
-        backlog, workload = self._backlog(), self._workload
-        is_applying = workload.busy_share("commands") > _MIN_BUSY_SHARE
-        return backlog.entries if backlog.is_voter and is_applying else 0
+        is_applying = self._workload.busy_share("commands") > _MIN_BUSY_SHARE
+        return self._unapplied() if is_applying and self._backlog().is_voter else 0
 
     def note_peer_backlog(self, server_id: ServerID, entries: int) -> None:
         """Record what a follower reports, or the longest backlog that the leader knows of."""
@@ -130,18 +130,24 @@ class CallPacer:
 
     def peer_backlog(self) -> int:
         """Return the longest backlog that has lately been reported."""
+        if not self._peer_backlogs:
+            return 0
         reports = self._peer_backlogs.copy().values()
         return max((entries for entries, until in reports if self._now() < until), default=0)
 
     def send_due(self) -> float | None:
         """Send the calls whose turn has come. Return the seconds until the next look, if any."""
+        self._is_polling = False
         if not self._held:
             return None
-        entries = self._backlog().entries + len(self._held)
+        entries = self._unapplied() + len(self._held)
         self._held.try_without_shedding(self._workload.seconds_for(entries) / _USABLE_TIME)
         while call := self._held.take(self._is_due):
             self._send(call)
-        return _POLL_INTERVAL if self._held else None
+        if not self._held:
+            return None
+        self._is_polling = True
+        return min(max(_MIN_POLL_INTERVAL, self._workload.seconds_per_entry), _MAX_POLL_INTERVAL)
 
     def stop(self) -> None:
         """Let all calls through, so that they fail as others do on a node that has stopped."""
@@ -154,6 +160,12 @@ class CallPacer:
         if not call.request():
             self.finish(call.future)
 
+    def _is_calm(self, left: float) -> bool:
+        """Return True if a call would hardly wait. This is much cheaper than `_reserve`."""
+        latency = self._workload.seconds_for(self._unapplied() + len(self._in_flight) + 1)
+        is_quick = latency <= _NEGLIGIBLE_WAIT and latency <= _USABLE_TIME_WHEN_SHEDDING * left
+        return is_quick and not self._peer_backlogs
+
     def _is_due(self, call: Waiting[_Send]) -> bool:
         waited = self._now() - call.arrived_at
         return self._reserve(call.timeout - waited, waited)
@@ -162,7 +174,7 @@ class CallPacer:
         """Count a call toward the backlog and return True, if it may be sent now."""
         backlog, own = self._backlog(), len(self._in_flight)
         on_the_way = min(max(0, self._expected_index - backlog.last_index), own)
-        entries = max(backlog.entries + on_the_way, own)
+        entries = max(self._unapplied() + on_the_way, own)
         if may_send := self._may_send(backlog, entries, left, waited):
             self._expected_index = backlog.last_index + on_the_way + 1
         return may_send

@@ -98,7 +98,8 @@ class Way:
             line,
             lambda: False,
             Workload(world),
-            lambda: Backlog(0, 0, 3, False, 9, True),
+            lambda: 0,
+            lambda: Backlog(0, 3, False, 9, True),
             **options,
         )
         self.runtime.spawn("forward", self.forwarder.run)

@@ -24,10 +24,12 @@ class Node:
         context = NodeContext(self.runtime, Config("n1"), get_logger(__name__))
         self.workload = Workload(context)
         self.workload.record_entries(1000, 20.0)
-        self.pacer = CallPacer(context, self.workload, self.backlog, lambda: None)
+        self.pacer = CallPacer(
+            context, self.workload, lambda: self.entries, self.backlog, lambda: None
+        )
 
     def backlog(self):
-        return Backlog(self.entries, self.last_index, 3, self.is_idle, self.ttl, self.is_voter)
+        return Backlog(self.last_index, 3, self.is_idle, self.ttl, self.is_voter)
 
     def call(self, timeout, command=b"x"):
         future = Future()
