@@ -168,7 +168,7 @@ def open_file_limit() -> int:
 
 
 def connection_limit(least: int) -> int:
-    """Return how many connections of strangers a port can afford: `least`, or up to 1,024."""
+    """Return a port's limit on inbound connections, from `least` to 1,024 by `ulimit -n`."""
     return max(least, min(1024, open_file_limit() // 8))
 
 

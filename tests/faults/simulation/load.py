@@ -274,24 +274,24 @@ class Load:
         return outcomes
 
 
-# ---- what a burst demands of a cluster without faults ----
+# ---- the checks of a burst on a cluster without faults ----
 
 
 def expect_goodput(outcomes: Outcomes, cost: float, share: float) -> None:
-    """Demand that the requests which succeed use `share` of the capacity at the end of a burst."""
+    """Check that the requests which succeed use `share` of the capacity at the end of a burst."""
     if (used := outcomes.goodput() * cost) < share:
         raise SimulationError(f"goodput is {used:.2f} of the capacity, not {share}: {outcomes}")
 
 
 def expect_known_outcomes(outcomes: Outcomes) -> None:
-    """Demand that nearly all calls that fail say that they had no effect."""
+    """Check that nearly all calls that fail say that they had no effect."""
     unknown, failed = outcomes.count(UNKNOWN), len(outcomes.failures())
     if unknown > math.ceil(_MAX_UNKNOWN_SHARE * failed):
         raise SimulationError(f"{unknown} of {failed} failures have an unknown outcome: {outcomes}")
 
 
 def expect_no_starvation(outcomes: Outcomes, hosts: Sequence[SimServer]) -> None:
-    """Demand that each of several equally busy hosts gets its turns once the burst is under way."""
+    """Check that each of several equally busy hosts gets its turns once the burst is under way."""
     fair = outcomes.goodput(2 / 3) / len(hosts)
     for host in hosts:
         if (own := outcomes.on(host).goodput(2 / 3)) < _MIN_SHARE_OF_HOST * fair:
@@ -299,7 +299,7 @@ def expect_no_starvation(outcomes: Outcomes, hosts: Sequence[SimServer]) -> None
 
 
 def expect_single_copies(copies: Counter[bytes]) -> None:
-    """Demand that a leader has appended each command about once."""
+    """Check that a leader has appended each command about once."""
     if copies.total() > _MAX_COPIES * len(copies):
         raise SimulationError(f"{len(copies)} commands took {copies.total()} log entries")
 
