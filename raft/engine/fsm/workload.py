@@ -14,6 +14,7 @@ Work: TypeAlias = Literal["commands", "queries"]
 # rises quickly when commands get slower, and a few quick ones hardly lower it.
 _SLOW_DECAY_PER_ENTRY, _QUICK_DECAY_PER_ENTRY = 0.95, 0.75
 _WINDOW_SECONDS = 5.0  # the time constant of `busy_share`
+_NEGLIGIBLE_SECONDS = 0.005  # of work, which are added up before they change that share
 _BATCH_OVERHEADS = 4  # a batch that takes this many times its overhead is efficient
 _CHEAP_ENTRY_SHARE = 0.6  # of the overhead; batches pay off if an entry in them costs less
 _BATCH_WEIGHT = 0.25  # of each batch in the average of that share
@@ -34,6 +35,7 @@ class Workload:
         self.batch: tuple[float, int] | None = None  # the start and size of the running batch
         # The share of the time that each kind of work took, and when that was measured.
         self._shares: dict[Work, tuple[float, float]] = {}
+        self._unrecorded: dict[Work, float] = {"commands": 0.0, "queries": 0.0}
         self._shed_at: dict[Work, float] = {}
         self._query_seconds: dict[bytes, float] = {}  # by name
 
@@ -67,6 +69,11 @@ class Workload:
 
     def record_time(self, work: Work, seconds: float) -> None:
         """Record that the thread has spent the last `seconds` on one kind of work."""
+        seconds += self._unrecorded[work]
+        if seconds < _NEGLIGIBLE_SECONDS:
+            self._unrecorded[work] = seconds
+            return
+        self._unrecorded[work] = 0.0
         added = -math.expm1(-seconds / _WINDOW_SECONDS)
         self._shares[work] = self.busy_share(work) + added, self._now()
 

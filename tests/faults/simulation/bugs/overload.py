@@ -33,7 +33,7 @@ BUGS = (
         "all queries run before the next command",
         "0.7.0: slow queries starved cheap writes",
         "QueryQueue.run_pending",
-        "            if self._now() >= until:\n",
+        "            if left > 1 and self._now() >= until:\n",
         "            if False:\n",
         caught_by="tests/integration/cluster/test_overload.py::test_a_command_gets_its_turn_between_slow_queries",
     ),
