@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import sys
 
 from benchmarks.fleet.simulated import VOTERS, Fleet
 from raft.cli.cluster_output import align
@@ -49,9 +48,6 @@ def main() -> None:
     if min(sizes) < len(VOTERS):
         parser.error(f"--servers counts the {len(VOTERS)} voters too")
     logging.disable(logging.CRITICAL)
-    # A simulated thread inherits the stack depth of the one that ran before it first did, and a new
-    # leader starts two for each peer.
-    sys.setrecursionlimit(sys.getrecursionlimit() + 100 * max(sizes))
     print("\n".join(align(list(zip(_ROWS, *map(measure, sizes), strict=True)))))
 
 

@@ -192,8 +192,9 @@ class Scheduler:
         self._end = self.now + limit
         try:
             while (task := self._next()) is not None:
-                self.current = task
-                task.greenlet.switch()
+                while task is not None:  # `_dispatch` returns a task that has yet to start
+                    self.current = task
+                    task = task.greenlet.switch()
         finally:
             self.current = None
             self._dispose()
@@ -340,8 +341,9 @@ class Scheduler:
         me = self.current
         task = self._next()
         self.current = task
-        if task is None:
-            self._hub.switch()
+        # A greenlet inherits the recursion depth of the one that starts it, so only the hub does.
+        if task is None or not task.greenlet:
+            self._hub.switch(task)
         elif task is not me:
             task.greenlet.switch()
 

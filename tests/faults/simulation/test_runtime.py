@@ -396,3 +396,21 @@ def test_one_seed_is_one_run_and_another_is_another():
     assert run_race(3) == run_race(3)
     assert len({run_race(seed)[0] for seed in range(10)}) == 10
     assert len({run_race(seed)[1] for seed in range(10)}) > 5
+
+
+def test_a_task_does_not_inherit_the_stack_depth_of_the_one_before_it():
+    scheduler, finished = Scheduler(1), []
+
+    def block_deeply(depth, then):
+        return block_deeply(depth - 1, then) if depth else then()
+
+    def start_next(left):
+        if left:
+            process = scheduler.current_task().process
+            scheduler.add_task("next", process, lambda: start_next(left - 1))
+        block_deeply(100, lambda: scheduler.sleep(1.0 + left))
+        finished.append(left)
+
+    scheduler.run(lambda: start_next(30))
+
+    assert len(finished) == 31
