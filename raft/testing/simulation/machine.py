@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from raft.codec import dumps, loads
 from raft.compat.shared_format import shared_version_of
 from raft.errors import RaftError
+from raft.futures import Future
 from raft.interfaces import FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM
 from raft.messages import SnapshotReader
 from raft.testing.fsm import BatchingRecordingFSM, RecordingFSM
@@ -113,6 +114,7 @@ class MarkedFSM(RecordingFSM):
         self.sleep: Callable[[float], None] = lambda _: None
         self.stall: Callable[[str], None] = lambda _: None  # takes "snapshot" or "restore"
         self.work: Callable[[bytes], None] = lambda _: None  # takes a command's or a query's time
+        self._waiters: list[Future[bytes]] = []  # for the next command
 
     def _sleep_for_delay(self) -> None:
         taken = 0.0
@@ -152,13 +154,21 @@ class MarkedFSM(RecordingFSM):
                 log.index, log.term, data=log.data, extensions=b"%b%d" % (_CODE_PREFIX, self.code)
             )
         count = super().apply(log)
+        while self._waiters:
+            self._waiters.pop().respond(b"applied")
         if _FAILING_COMMAND.fullmatch(log.data):
             raise CommandRefusedError(f"command {log.data!r} is the {count}th")
         return count + CODE_FACTOR * self.code
 
-    def query(self, question: bytes) -> bytes:
-        """Return the whole state, or only its newest command if the question begins with "last"."""
+    def query(self, question: bytes) -> bytes | Future[bytes]:
+        """Return the whole state, or only its newest command if the question begins with "last".
+
+        The question "next" is answered once the next command has been applied.
+        """
         self.work(question)
+        if question == b"next":
+            self._waiters.append(Future())
+            return self._waiters[-1]
         return pack_state(self.mark, self._logs[-1:] if question[:4] == b"last" else self._logs)
 
     def snapshot(self) -> FSMSnapshot:

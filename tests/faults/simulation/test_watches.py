@@ -73,4 +73,4 @@ def test_a_watch_does_not_fall_back_with_a_failed_restore():
 
 @pytest.mark.parametrize("seed", [2, 7, 11])
 def test_watches_keep_their_guarantees_amid_other_topics(seed):
-    assert run_seed(seed, has_watches=True).strikes["watch_results"] > 100
+    assert run_seed(seed, ["watches"]).strikes["watch_results"] > 100

@@ -1,8 +1,9 @@
 """One run that combines several topics of the simulation, which the seed draws.
 
 A run is short: it has one trial or a few faults of each topic, in random order, with random faults
-in between. Besides the topics of `raft.testing.simulation`, there are five more:
+in between. Besides the topics of `raft.testing.simulation`, there are six more:
 
+- "fleet": dozens of non-voters join, serve callers, vanish and get promoted.
 - "leaving": servers without application code are upgraded, and leave releases.
 - "named": all servers have the same release, and nothing is deployed.
 - "overload": commands and queries take time, and arrive in bursts of up to ten times the capacity.
@@ -13,7 +14,7 @@ in between. Besides the topics of `raft.testing.simulation`, there are five more
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from raft.config import Config
 from raft.node import Raft
@@ -36,6 +37,7 @@ from raft.testing.simulation.state_faults import StateFaults
 from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.combined.first_elections import SlowFounding
+from tests.faults.simulation.combined.fleet import FleetTrial
 from tests.faults.simulation.combined.leaving import LeavingTrial
 from tests.faults.simulation.combined.overload import OverloadTrials
 from tests.faults.simulation.combined.readmission import UnattendedDisks
@@ -54,6 +56,7 @@ TOPICS = (
 )
 _SLOW_PROBABILITY = 1 / 3  # of the topic "slow", which goes with any others
 _OVERLOAD_PROBABILITY = 1 / 5  # likewise. A burst costs about as much as the rest of a run
+_FLEET_PROBABILITY = 1 / 6  # likewise. A fleet costs several times as much
 _CONFLICTS = (
     {"losing", "persistent"},  # a state on disk that has the lost writes rightly halts its server
     # These topics need an application's state machine, or send commands for one.
@@ -68,16 +71,18 @@ _MAX_FAULT_INTERVAL = 0.5  # seconds
 _READINESS_SECONDS = 10.0
 
 
-def draw_topics(seed: int, *, is_slow: bool = False, is_overloaded: bool = False) -> list[str]:
-    """Return the topics of a seed, which are at least two. The options force their topics."""
+def draw_topics(seed: int, forced: Collection[str] = ()) -> list[str]:
+    """Return at least two topics for a seed. `forced` may have "slow", "overload" and "fleet"."""
     rng, topics = random.Random(f"topics {seed}"), []
     while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
         topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
-    if rng.random() < _SLOW_PROBABILITY or is_slow:
+    if rng.random() < _SLOW_PROBABILITY or "slow" in forced:
         topics.append("slow")
     # Only an application has slow commands, and the servers of "leaving" have none.
-    if (rng.random() < _OVERLOAD_PROBABILITY or is_overloaded) and "leaving" not in topics:
+    if (rng.random() < _OVERLOAD_PROBABILITY or "overload" in forced) and "leaving" not in topics:
         topics.append("overload")
+    if rng.random() < _FLEET_PROBABILITY or "fleet" in forced:
+        topics.append("fleet")
     return topics
 
 
@@ -91,6 +96,7 @@ class CombinedNemesis(Nemesis):
     def __init__(self, cluster: SimCluster, topics: list[str], *, is_forgetful: bool) -> None:
         self._topics = topics
         self._decks: dict[str, list[Fault]] = {}
+        self.fleet: FleetTrial | None = None
         super().__init__(cluster, is_forgetful=is_forgetful)
         self._plain_faults = _deck(i for i in self._groups if isinstance(i, _PLAIN_GROUPS))
         self.counts |= {fault.__name__: 0 for deck in self._decks.values() for fault in deck}
@@ -115,6 +121,10 @@ class CombinedNemesis(Nemesis):
                 self._add_slow_hosts()
             elif topic == "overload":
                 self._add_overload()
+            elif topic == "fleet":
+                self.fleet = FleetTrial(
+                    cluster, self._operations, self.end, self._inject_plain_fault
+                )
             elif topic == "named":
                 self._name_programs()
             else:
@@ -187,6 +197,9 @@ class CombinedNemesis(Nemesis):
             self._scheduler.sleep(_MAX_FAULT_INTERVAL * rng.random())
             if self._scheduler.pick(2):
                 self._inject_plain_fault()
+        if self.fleet is not None:
+            self._scheduler.note("fault fleet")
+            self.counts["fleet"] = int(self.fleet.run(self.releases))
 
     def _inject_plain_fault(self) -> None:
         self._inject_from(self._plain_faults)
@@ -207,6 +220,8 @@ class CombinedScenario(Scenario):
         self._topics = topics
         scheduler, nodes = Scheduler(seed), _CLUSTER_SIZES[seed % len(_CLUSTER_SIZES)]
         super().__init__(scheduler, seed, nodes, 0.0, about="releases")
+        if self._nemesis.fleet is not None:
+            self._nemesis.fleet.write = self._probe
         if "leaving" in topics:
             self.command_prefix = b"\0raft.shared 1\n"
         if "service" in topics:
