@@ -144,3 +144,16 @@ def test_a_finding_names_the_query_that_cannot_keep_up(node):
 @pytest.mark.parametrize("body", [1, [], [True, []], [True, {1: b""}], [True, {"a": b""}]])
 def test_a_malformed_poll_is_refused(node, body):
     assert isinstance(node.watches.add(POLL_PREFIX + dump_value(body)).error, ProtocolError)
+
+
+def test_a_thousand_clients_are_answered_within_two_seconds_although_sending_is_slow(node):
+    def send(_):
+        node.now += 0.0005
+
+    for _ in range(3):
+        began, polls = node.now, [node.poll(b"a 0") for _ in range(1000)]
+        for poll in polls:
+            poll.add_done_callback(send)
+        node.answer(polls[-1])
+
+        assert node.now - began < 2

@@ -144,7 +144,7 @@ class Watches:
             self.run_slice()
 
     def _run_round(self) -> Iterator[float]:
-        """Yield after each step, with its seconds if another budget has paid for them."""
+        """Yield after each step, with its seconds if they are charged separately."""
         now = self._now()
         index = self._round_index = self._machine.position.index
         listed = self._forget_unlisted(now)
@@ -165,8 +165,12 @@ class Watches:
                 budget.charge(min(question.seconds, limit))
                 yield question.seconds
         for poll in polls:
+            # A round's charge for its polls is capped, or a thousand clients would time out.
+            began = self._now()
             self._answer(poll)
-            yield 0.0
+            seconds = self._now() - began
+            self._unpaid += seconds
+            yield seconds
         now = self._now()  # a long round must not outlast the retention
         for question in listed:
             question.listed_at = now
