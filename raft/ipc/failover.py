@@ -42,6 +42,10 @@ _READY_NODE_GRACE = 1.0  # seconds to look for a ready node, once another one ha
 _PROBE_INTERVAL = 1.0  # seconds between the requests that ask whether the node is ready
 _FAILOVER_TIMEOUT = 3.0  # seconds for which a node may be silent or not ready
 _RETURN_PROBES = 2  # times in a row that the first address must be ready before a client returns
+# A slow probe of the first address delays the next by up to this many times its duration, so that
+# the clients of a restarted node do not overload it by returning all at once.
+_RETURN_DELAY_FACTOR = 50
+_MAX_RETURN_DELAY = 30.0
 # Seconds for the first search for a ready node. Each further search may take longer, which suits a
 # distant node, and spares a leaderless cluster the handshakes of all its clients.
 _SEARCH_TIMEOUT = 1.0
@@ -312,6 +316,7 @@ class NodeMonitor:
         self._is_ready = self._knows_cluster = False
         self._first_probe: futures.Future[Any] | None = None
         self._ready_probes = 0
+        self._next_probe_at = 0.0  # of the first address
 
     def run(self) -> None:
         """Leave the node once it fails while another is ready. Return when the connection ends."""
@@ -335,7 +340,7 @@ class NodeMonitor:
     def _return_if_ready(self) -> None:
         """Probe the first address in the background, because its host may be silent."""
         if (probe := self._first_probe) is not None:
-            if not probe.done():
+            if not probe.done() or THREADS.monotonic() < self._next_probe_at:
                 return
             first = None if probe.exception() else probe.result()
             self._ready_probes = self._ready_probes + 1 if first else 0
@@ -344,7 +349,15 @@ class NodeMonitor:
                 self._connection.hand_over()
                 return
         with suppress(RuntimeError):  # no thread can be started
-            self._first_probe = _start_attempt(self._nodes.probe_first)
+            self._first_probe = _start_attempt(self._probe_first)
+
+    def _probe_first(self) -> _Responder | None:
+        began = THREADS.monotonic()
+        first = self._nodes.probe_first()
+        now = THREADS.monotonic()
+        limit = min(_RETURN_DELAY_FACTOR * (now - began), _MAX_RETURN_DELAY)
+        self._next_probe_at = now + limit * THREADS.random()
+        return first
 
     def _learn_cluster(self) -> None:
         """Ask a ready node once for its cluster, which may have formed after the client came."""

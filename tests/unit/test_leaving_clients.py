@@ -1,0 +1,54 @@
+"""Test that a node's clients neither overload it by returning, nor are cut off while they leave."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raft import endpoint
+from raft.ipc import failover
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=100.0, random=lambda: 0.5)
+    clock.monotonic = clock.elapsed = lambda: clock.now
+    monkeypatch.setattr(failover, "THREADS", clock)
+    monkeypatch.setattr(endpoint, "THREADS", clock)
+    return clock
+
+
+@pytest.mark.parametrize(("probe_seconds", "return_seconds"), [(0.005, 2), (0.4, 22), (4, 32)])
+def test_a_client_returns_later_to_a_node_that_answers_slowly(clock, probe_seconds, return_seconds):
+    def probe_first():
+        clock.now += probe_seconds
+        return SimpleNamespace(address="first", target=())
+
+    returns, seconds = [], 0
+    connection = SimpleNamespace(hand_over=lambda: returns.append(seconds))
+    monitor = failover.NodeMonitor(SimpleNamespace(probe_first=probe_first), connection)
+
+    while not returns:
+        monitor._return_if_ready()
+        monitor._first_probe.result(10)
+        clock.now, seconds = clock.now + 1, seconds + 1
+
+    assert returns[0] == pytest.approx(return_seconds, abs=2)
+
+
+@pytest.mark.parametrize(("interval", "drain_seconds"), [(0.3, 3), (0.9, 5.5), (2, 1)])
+def test_a_stopping_endpoint_waits_while_clients_keep_leaving(clock, interval, drain_seconds):
+    began, clients = clock.now, [object() for _ in range(10)]
+
+    def remaining_clients():
+        clock.now += 0.1
+        return set(clients[int((clock.now - began) / interval) :])
+
+    stopping = SimpleNamespace(
+        _clients_to_drain=remaining_clients,
+        _announce_closing=lambda clients, told: None,
+        _has_commands_in_progress=lambda clients: False,
+    )
+
+    endpoint.Endpoint._drain(stopping)
+
+    assert clock.now - began == pytest.approx(drain_seconds, abs=0.5)
