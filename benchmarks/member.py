@@ -153,11 +153,12 @@ def main(
                 "barrier": lambda _: node.read_barrier().result(TIMEOUT),
                 "lease": lambda _: node.read_barrier(lease=True).result(TIMEOUT),
             }
+            handlers: Handlers = {"count": lambda _: fsm.count, "paced": partial(send_paced, node)}
             serve_requests(
                 lambda: node.wait_for_leader(TIMEOUT)[1],
                 operations,
                 lambda command: partial(node.apply(command, TIMEOUT).result, TIMEOUT),
-                control_handlers(node) | {"count": lambda _: fsm.count} | more(node),
+                control_handlers(node) | handlers | more(node),
             )
 
 
@@ -322,6 +323,21 @@ def measure_outstanding(begin: Submit, count: int, seconds: float, size: int) ->
         take(count // 4)
     take(len(pending))
     return summarize(waits, time.monotonic() - began)
+
+
+def send_paced(node: Raft, order: dict[str, Any]) -> int:
+    """Start writes or reads at a fixed rate, wait for all of them, and return their number."""
+    command, count = b"x" * order["bytes"], order["count"]
+    is_read = order["operation"] == "read"
+    start = node.read_barrier if is_read else partial(node.apply, command, TIMEOUT)
+    began, futures = time.monotonic(), []
+    for number in range(count):
+        if (delay := began + number / count * order["seconds"] - time.monotonic()) > 0.0:
+            time.sleep(delay)
+        futures.append(start())
+    for future in futures:
+        future.result(TIMEOUT)
+    return len(futures)
 
 
 def summarize(latencies: list[float], elapsed: float) -> dict[str, float]:

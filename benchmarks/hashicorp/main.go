@@ -221,10 +221,32 @@ func obey(node *raft.Raft, fsm *counter, writes *writer, o order) any {
 		return node.AppliedIndex()
 	case "write":
 		return write(node)
+	case "paced":
+		return paced(node, o)
 	case "callers":
 		return callers(node, o)
 	}
 	return outstanding(node, o)
+}
+
+// paced starts writes or reads at a fixed rate, waits for all of them, and returns their number.
+func paced(node *raft.Raft, o order) any {
+	command := make([]byte, o.Bytes)
+	interval := time.Duration(o.Seconds / float64(o.Count) * float64(time.Second))
+	began := time.Now()
+	var all sync.WaitGroup
+	for i := range o.Count {
+		time.Sleep(time.Until(began.Add(time.Duration(i) * interval)))
+		all.Go(func() { // both methods block until the leader takes the request
+			if o.Operation == "read" {
+				must(node.VerifyLeader().Error())
+			} else {
+				must(node.Apply(command, patience).Error())
+			}
+		})
+	}
+	all.Wait()
+	return o.Count
 }
 
 func callers(node *raft.Raft, o order) any {
