@@ -61,6 +61,7 @@ _EPOCHS_KEPT = 100
 _EPOCH_TIMEOUTS = 600
 
 COMMIT_FLOOR_KEY = b"CommittedAsTold"
+FIRST_TERM_KEY = b"FirstLeaderTerm"
 
 
 def new_incarnation(runtime: Runtime) -> str:
@@ -586,6 +587,8 @@ def clear_commit_floor(stable: StableStore) -> None:
     This is needed, for example, after a manual recovery has redefined what is committed.
     """
     stable.set(COMMIT_FLOOR_KEY, encode_entry_id(NO_ENTRY))
+    if read_value(stable, FIRST_TERM_KEY, bool, False):
+        stable.set(FIRST_TERM_KEY, b"")
 
 
 class CommitFloor:
@@ -613,11 +616,28 @@ class CommitFloor:
         # The highest term and the highest index reported, which may belong to different entries.
         self.floor = NO_ENTRY
         self._is_stored = False
+        self._first_term = NO_TERM  # of the latest leader that has found this server's log empty
 
     def load(self) -> None:
         """Load the commit index that leaders reported earlier. Call before the node starts."""
         self.floor = read_value(self._stable, COMMIT_FLOOR_KEY, decode_entry_id, NO_ENTRY)
         self._is_stored = self.floor != NO_ENTRY
+        self._first_term = read_value(self._stable, FIRST_TERM_KEY, int, NO_TERM)
+
+    def observe_leader(self, term: int) -> Callable[[], None] | None:
+        """Return a function that stores a leader's term, if this server's log is still empty."""
+        if term <= self._first_term or self._raft_log.last() != NO_ENTRY:
+            return None
+        self._first_term = term
+        return lambda: self._stable.set(FIRST_TERM_KEY, b"%d" % term)
+
+    def is_before_first_leader(self) -> bool:
+        """Return True if this server started empty, and has no entry of that leader's term yet.
+
+        Its latest configuration may then be long outdated. The floor does not show that, because a
+        new leader reports no commit index at first.
+        """
+        return self._raft_log.last().term < self._first_term
 
     def clear(self, write: Callable[[str, Callable[[], None]], None]) -> None:
         """Forget the commit index that leaders have reported, usually as the log has reached it.

@@ -9,7 +9,7 @@ from raft.engine.disk_loss.incarnations import COMMIT_FLOOR_KEY, CommitFloor, cl
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.errors import StorageFailedError
 from raft.messages import AppendEntriesRequest
-from raft.testing.script import ScriptedNode, entries, header, servers
+from raft.testing.script import ScriptedNode, configuration_entry, entries, header, servers
 from raft.types import EntryID
 from tests.unit.roles.fixtures import failing
 from tests.votes import pre_vote, vote
@@ -67,11 +67,46 @@ def test_a_candidate_must_reach_the_commit_floor_to_get_a_vote(prev, commit, log
 def test_an_emptied_server_does_not_lead_while_it_catches_up():
     """An old configuration may give it a vote, and a majority with a blank server."""
     node = ScriptedNode(configuration=servers())
+    early = [configuration_entry(1, 4, servers("n1", "n3")), *entries(2, terms=[4])]
 
-    told(node, (0, 0), 3, entries(1, terms=[4, 4]))
+    told(node, (0, 0), 3, early)
     assert reason_not_to_lead(node.core) == "it has yet to get entries that are committed"
 
     told(node, (4, 2), 3, entries(3, terms=[4]))
+    assert reason_not_to_lead(node.core) is None
+
+
+def wiped_founder():
+    """Return a server that has only the entries from when it was the sole voter, in term 2."""
+    node = ScriptedNode(configuration=servers())
+    early = [configuration_entry(1, 1, servers("n1")), *entries(2, terms=[2])]
+    assert told(node, (0, 0), 0, early).success  # a new leader reports no commit index
+    return node
+
+
+def test_a_wiped_founder_does_not_lead_alone_before_it_has_an_entry_of_its_leaders_term():
+    node = wiped_founder()
+
+    for same in (node, node.restarted()):
+        assert reason_not_to_lead(same.core) == "it has yet to get entries that are committed"
+
+    told(node, (2, 2), 0, entries(3, terms=[5]))
+    assert reason_not_to_lead(node.core) is None
+
+
+def test_a_recovery_lets_a_wiped_founder_lead_alone():
+    node = wiped_founder()
+
+    clear_commit_floor(node.store)
+
+    assert reason_not_to_lead(node.restarted().core) is None
+
+
+def test_a_new_server_may_campaign_among_other_voters_without_an_entry_of_its_leaders_term():
+    node = ScriptedNode(configuration=servers())
+
+    told(node, (0, 0), 0, [configuration_entry(1, 1, servers("n1", "n2", "n3"))])
+
     assert reason_not_to_lead(node.core) is None
 
 
