@@ -380,6 +380,11 @@ class Incarnations:
             return False
         if record.server_id == self._context.config.local_id:
             return False
+        is_replacement = own is not None and own.incarnation != record.incarnation
+        if is_replacement and record.since > self._membership.latest_index:
+            # The new disk counts only in a configuration that this server lacks, and in which this
+            # server may have no vote. The leader repeats the record once the log has come so far.
+            return False
         if own is None or _supersedes(record, own):
             return True
         return record.incarnation == own.incarnation and record.run > own.run

@@ -127,8 +127,8 @@ def test_a_change_to_two_voters_that_is_not_committed_is_not_enough():
 # ---- learning from a leader ----
 
 
-def told(node, *notes):
-    request = AppendEntriesRequest(from_directory("", "n3"), 2, 2, 1, notes=notes)
+def told(node, *notes, logs=()):
+    request = AppendEntriesRequest(from_directory("", "n3"), 2, 2, 1, logs, notes=notes)
     assert node.ask(request).response.success
 
 
@@ -146,8 +146,19 @@ def test_a_follower_believes_its_own_note_unless_the_leaders_is_newer():
 
     told(node, Note("n2", OTHER, 1))
     assert verdict(node, B) is IncarnationVerdict.KNOWN
-    told(node, Note("n2", OTHER, 2))
+    told(node, Note("n2", OTHER, 3), logs=(configuration_entry(3, 2, THREE),))
+    told(node, Note("n2", OTHER, 3))
     assert verdict(node, B) is IncarnationVerdict.ANOTHER
+
+
+def test_a_follower_does_not_count_a_new_disk_before_it_has_the_configuration_that_admits_it():
+    """That configuration may have demoted this follower, which the wiped server could elect."""
+    node = node_with()
+    note(node)
+
+    told(node, Note("n2", OTHER, 3))
+
+    assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
 
 
 def test_nobody_is_told_about_himself():
