@@ -79,6 +79,8 @@ class CorruptionTracker:
         Must complete before any entry is discarded. Runs on the disk thread, or before the node
         starts.
         """
+        # The term of a corrupt last entry is a guess, which must not hide a longer log.
+        end = EntryID(max(end.term, self.former_end.term), max(end.index, self.former_end.index))
         if end > self.former_end:
             self._stable.set(CORRUPTION_KEY, b"%d %d" % (end.index, end.term))
             self.former_end = end

@@ -343,6 +343,15 @@ def test_a_second_damage_does_not_forget_how_far_the_log_once_went():
     )
 
 
+def test_a_corrupt_last_entry_of_unknown_term_does_not_shorten_the_former_end():
+    node = damaged(4, 5)
+    assert append(node, 3, entries(4, terms=(1,))).response.success
+    HardState(3).save(node.store)
+    spoil(node.store, 4)
+
+    assert node.restarted().core.corruption.former_end == EntryID(3, 6)
+
+
 @pytest.mark.parametrize(("term", "is_whole"), [(1, False), (2, True)])
 def test_an_entry_of_a_later_term_makes_a_shorter_log_whole(term, is_whole):
     """All that was committed lies before it. Found by the simulation: nothing more was written."""
