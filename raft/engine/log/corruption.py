@@ -11,6 +11,8 @@ leader. When it votes, it compares the candidate's log with the former end.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.log.writer import DiskWriter
 from raft.engine.state import HardState, decode_entry_id, encode_entry_id, read_value
@@ -20,6 +22,9 @@ from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, EntryID
 
 CORRUPTION_KEY = b"DamagedUpto"
 LOG_REPLACED_KEY = b"LogReplacedBy"
+LATEST_CONFIGURATION_KEY = b"LatestConfiguration"
+
+_FIRST_INDEX = 1  # of the bootstrap configuration, which needs no mark because none precedes it
 
 
 def record_replacing_snapshot(stable: StableStore, snapshot: EntryID) -> None:
@@ -53,7 +58,7 @@ def read_former_log_end(stable: StableStore) -> EntryID:
 class CorruptionTracker:
     """Tracks where this node's log ended before corruption cut it short.
 
-    Main thread only, except for `record_former_end`.
+    Main thread only, except for `record_former_end` and a leader's `prepare_configuration_mark`.
     """
 
     def __init__(
@@ -64,6 +69,7 @@ class CorruptionTracker:
         self._raft_log = raft_log
         self._logger = logger
         self.former_end = NO_ENTRY
+        self.configuration_mark = _FIRST_INDEX  # see `prepare_configuration_mark`
 
     def is_intact(self) -> bool:
         """Return True if corruption has not cost this node any entry that it acknowledged."""
@@ -72,6 +78,25 @@ class CorruptionTracker:
     def load(self) -> None:
         """Load the saved record of where the log ended before corruption. Call before startup."""
         self.former_end = read_former_log_end(self._stable)
+        self.configuration_mark = read_value(
+            self._stable, LATEST_CONFIGURATION_KEY, int, _FIRST_INDEX
+        )
+
+    def prepare_configuration_mark(self, index: int) -> Callable[[], None] | None:
+        """Return a function that stores the latest configuration's index, unless that is stored.
+
+        The write must end before this server's log counts toward a commit. Corruption can then not
+        hide that the members have changed.
+        """
+        index, mark = max(index, _FIRST_INDEX), self.configuration_mark
+        if index == mark or (index < mark and not self.is_intact()):
+            return None
+
+        def store() -> None:
+            self._stable.set(LATEST_CONFIGURATION_KEY, b"%d" % index)
+            self.configuration_mark = index
+
+        return store
 
     def record_former_end(self, end: EntryID) -> None:
         """Durably record that the log reached `end` before entries were corrupted or lost.

@@ -7,7 +7,7 @@ import pytest
 from raft.codec import dumps, pack_incarnation_records
 from raft.engine.disk_loss.incarnations import INCARNATION_RECORDS_KEY
 from raft.engine.inbox_messages import LogCorrupted, SnapshotTaken
-from raft.engine.log.corruption import CORRUPTION_KEY
+from raft.engine.log.corruption import CORRUPTION_KEY, LATEST_CONFIGURATION_KEY
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.engine.state import HardState, save_committed_configuration
@@ -32,7 +32,7 @@ from raft.testing.script import (
     header,
     servers,
 )
-from raft.types import EntryID, RaftState
+from raft.types import ChangeKind, EntryID, RaftState
 from tests.unit.roles.fixtures import NOOP, TERM, LeaderHarness, failing
 from tests.votes import pre_vote, vote
 
@@ -541,3 +541,62 @@ def test_of_two_voters_the_whole_one_can_lead_though_its_log_is_shorter(spoiled,
 )
 def test_no_vote_where_the_shorter_log_may_lack_what_was_committed(node, last, members):
     assert not has_vote_of(node(), last, members=members)
+
+
+def test_a_follower_whose_corrupt_entry_added_a_third_voter_elects_no_shorter_log():
+    node = two()
+    assert append(node, 6, [configuration_entry(7, 1, MEMBERS)]).response.success
+    spoil(node.store, 7)
+
+    assert not has_vote_of(node.restarted(), EntryID(1, 6), members=1)
+
+
+def test_a_partial_repair_does_not_forget_that_the_members_have_changed():
+    node = two()
+    assert append(node, 6, [configuration_entry(7, 1, MEMBERS)]).response.success
+    spoil(node.store, 7)
+    again = node.restarted()
+
+    assert append(again, 6, []).response.success
+
+    assert not has_vote_of(again, EntryID(1, 6), members=1)
+
+
+def test_a_configuration_that_was_truncated_does_not_block_the_election_of_a_pair():
+    node = two()
+    assert append(node, 6, [configuration_entry(7, 1, MEMBERS)]).response.success
+    request = AppendEntriesRequest(header("n2"), 2, 6, 1, tuple(entries(7, terms=(2,))))
+    assert node.ask(request).response.success
+    spoil(node.store, 7)
+    again = node.restarted()
+
+    assert again.ask(vote(3, last=EntryID(1, 6), members=1)).response.granted
+
+
+def test_a_snapshot_is_acknowledged_only_after_its_configuration_is_marked():
+    node = two()
+    node.start(Follower)
+    RecordedSnapshot([]).persist(sink := io.BytesIO())
+    request = InstallSnapshotRequest(header("n2"), 1, 9, 1, MEMBERS, 8, sink.tell())
+    asked = Asked(request, io.BytesIO(sink.getvalue()))
+
+    node.core.inbox.deliver(asked.rpc)
+    node.runtime.run()
+
+    assert asked.response.success
+    assert node.store.get(LATEST_CONFIGURATION_KEY) == b"8"
+
+
+def test_a_leader_commits_nothing_by_a_new_configuration_before_it_has_marked_it():
+    pair = LeaderHarness(servers("n1", "n2"), storing=["n2"])
+    pair.storing.clear()
+    write, marked = pair.node.apply(b"pending"), pair.runtime.event()
+    pair.node.store.before_write = lambda name: "LatestConfiguration" in name and marked.wait()
+
+    removal = pair.change(ChangeKind.REMOVE_SERVER, "n2")
+    assert pair.state.commit_index == NOOP
+
+    marked.set()
+    pair.runtime.run()
+    assert write.done()
+    assert pair.node.store.get(LATEST_CONFIGURATION_KEY) == b"%d" % removal.index()

@@ -310,18 +310,18 @@ class MembershipChanges:
         if (configuration := self._next_configuration(message)) is None:
             return False
         data = encode_configuration(configuration)
-        before = members.latest
+        before, index = members.latest, core.raft_log.last_index() + 1
         if is_third := (len(before.voters()), len(configuration.voters())) == (2, 3):
-            self._commitment.prepare_third_voter(core.raft_log.last_index() + 1, before)
+            self._commitment.prepare_third_voter(index, before)
         # A configuration takes effect as soon as it is appended (thesis 4.1), and commits by its
         # own majority. So switch the quorum before the disk thread can report the entry as stored.
-        self._commitment.set_configuration(configuration)
+        self._commitment.set_configuration(configuration, index)
         pin = self._peers.voters.pin_incarnations(message.server_id, configuration)
         if configuration.has_vote(message.server_id):
             self._readmissions.demoted.discard(message.server_id)
         elif message.server_id in self._readmissions.demoted:
             pin = readmission_mark(message.server_id)
-        index = self._dispatch(Apply(LogType.CONFIGURATION, data, pin, message.future))
+        self._dispatch(Apply(LogType.CONFIGURATION, data, pin, message.future))
         core.incarnations.last_change = index, pin
         members.append_as_leader(index, configuration)
         core.publish_log()

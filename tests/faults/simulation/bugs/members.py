@@ -28,7 +28,7 @@ BUGS = (
         "old majority commits a change",
         "a configuration is not in force when it is appended (§4.1)",
         "MembershipChanges._append_configuration",
-        "        self._commitment.set_configuration(configuration)\n",
+        "        self._commitment.set_configuration(configuration, index)\n",
         "",
         caught_by="tests/unit/roles/test_leader.py::test_a_change_counts_by_its_own_majority_as_soon_as_it_is_appended",
     ),
