@@ -15,12 +15,6 @@ from raft.messages import RPCHeader
 from raft.runtime import Runtime, Throttle, backoff, random_timeout
 from raft.types import Configuration, ServerID
 
-DISK_LOSS_REASON = "another data directory, or another history, than before"
-"""The reason reported when a vote does not count because the server has lost its disk.
-
-Other servers match this text (`disk_loss/first_election.py`), so never reword it.
-"""
-
 _WARNING_INTERVAL = 10.0  # minimum seconds between warnings about lost elections
 # A leader temporarily ignores newer terms from a non-voter that keeps deposing it. This is the
 # longest such period, in seconds.

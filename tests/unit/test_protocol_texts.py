@@ -32,6 +32,21 @@ def test_releases_send_the_texts_that_are_matched(release):
     assert f'"{texts.UNEXPECTED_COMMAND}"' in sources
 
 
+@pytest.mark.parametrize(
+    ("text", "wording"),
+    [
+        (texts.DISK_LOSS_REASON, "another data directory, or another history, than before"),
+        (texts.DISK_IS_UNFIT, "disk is not fit"),
+        (texts.HAS_PROMISED, "it has promised a leader"),
+        (texts.OLDER_TERM, "older term"),
+        (texts.VOTED_FOR, "voted for "),
+        (texts.LONGER_LOG, "log ends earlier than ours"),
+    ],
+)
+def test_the_texts_that_decide_a_first_election_keep_their_released_wording(text, wording):
+    assert text == wording
+
+
 def test_the_matchers_recognize_what_released_servers_say():
     held_back = "raft.shared: version 1, and 3 waits for n2, n3"
 

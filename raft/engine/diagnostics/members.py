@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raft.compat.texts import (
+    DISK_LOSS_REASON,
     leader_named_in,
 )
 from raft.engine.core import Core
 from raft.engine.diagnostics.peer_reports import PeerReports
-from raft.engine.election_history import DISK_LOSS_REASON
 from raft.engine.state import PublishedState
 from raft.messages import RPCHeader
 from raft.status.findings import Finding, Kind

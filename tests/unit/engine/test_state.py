@@ -6,10 +6,11 @@ from raft import Config, Raft
 from raft.codec import encode_hard_state
 from raft.engine.disk_loss.incarnations import (
     COMMIT_FLOOR_KEY,
+    FIRST_TERM_KEY,
     INCARNATION_KEY,
     INCARNATION_RECORDS_KEY,
 )
-from raft.engine.log.corruption import CORRUPTION_KEY, LOG_REPLACED_KEY
+from raft.engine.log.corruption import CORRUPTION_KEY, LATEST_CONFIGURATION_KEY, LOG_REPLACED_KEY
 from raft.engine.state import (
     CLUSTER_ID_KEY,
     HARD_STATE_KEY,
@@ -56,8 +57,9 @@ def test_term_and_vote_are_one_record(runtime):
             INCARNATION_KEY,
             INCARNATION_RECORDS_KEY,
             COMMIT_FLOOR_KEY,
+            FIRST_TERM_KEY,
         ),
-        *(CORRUPTION_KEY, LOG_REPLACED_KEY),
+        *(CORRUPTION_KEY, LOG_REPLACED_KEY, LATEST_CONFIGURATION_KEY),
     ],
 )
 def test_a_node_does_not_start_over_values_that_are_not_its_own(key):
