@@ -50,8 +50,8 @@ def check_leader_history(
             return  # nothing is replaced yet, and the entries will show where exactly the logs part
         if not _save(core, conflict, last_held):
             raise CommittedConflictError(" ".join(map(str, describe_lost_writes(core))))
-        if conflict.reuses_term:
-            _truncate(core, conflict.first_lost)
+        if conflict.reuses_term:  # replication would take these entries for the leader's own
+            core.truncate_log(conflict.first_lost)
     core.commit_history.forget_after(conflict.last_shared)
     core.write("commit record", core.commit_history.store_durably)
 
@@ -60,16 +60,6 @@ def _can_discard(core: Core, conflict: Conflict) -> bool:
     """Return True if this server can save the lost entries, and then get rid of all of them."""
     is_exact = conflict.last_shared + 1 == conflict.first_lost and core.corruption.is_intact()
     return core.commit_history.files is not None and (is_exact or not conflict.reuses_term)
-
-
-def _truncate(core: Core, first: int) -> None:
-    """Delete the entries from `first` on, which replication would take for the leader's own."""
-    if first <= core.hard_state.log_end.index:
-        core.save_hard_state(core.hard_state, keeps_log=False)
-    core.write("truncation", lambda: core.raft_log.truncate(first))
-    core.incarnations.truncate(first)
-    core.membership.truncate(first)
-    core.publish_log()
 
 
 def is_in_effect(core: Core, index: int) -> bool:

@@ -17,13 +17,11 @@ from functools import partial
 
 from raft.engine.core import Core
 from raft.engine.fsm.releases import Report
-from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded, TailWriteFailed
-from raft.engine.log.writer import Write
+from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.transfer import LeadershipTransfers, is_ready_to_lead
 from raft.engine.roles.leadership.user_restore import UserRestores
-from raft.engine.state import HardState
 from raft.errors import DiskFullError, LeadershipTransferInProgressError
 from raft.types import Peer, ServerID
 
@@ -121,23 +119,20 @@ class ClockJumpHandover:
     cannot expire TTLs early. If the timestamps end up far from the wall clock, only a new term can
     realign them.
 
-    A sole voter has no successor, but it wins an election by storing its own vote. It does so in
-    the background, and keeps serving meanwhile. `on_elected` is called once that vote is durable.
+    A sole voter has no successor, so it calls `vote_for_next_term` instead.
     """
 
     def __init__(
         self,
         core: Core,
-        term: int,
         timers: LeaderTimers,
         transfers: LeadershipTransfers,
-        on_elected: Callable[[HardState], None],
+        vote_for_next_term: Callable[[], None],
     ) -> None:
         self._core = core
-        self._term = term
         self._timers = timers
         self._transfers = transfers
-        self._on_elected = on_elected
+        self._vote_for_next_term = vote_for_next_term
         self._next_attempt_at = 0.0
 
     def on_tick(self, now: float, *, is_busy: bool) -> None:
@@ -155,19 +150,7 @@ class ClockJumpHandover:
         else:
             self._next_attempt_at = math.inf  # this term ends, whether or not the write succeeds
             self._vote_for_next_term()
-
-    def _vote_for_next_term(self) -> None:
-        core = self._core
-        vote = HardState(self._term + 1, core.local_id, core.header.address)
-
-        def on_written(write: Write) -> None:
-            if write.error is not None:
-                core.inbox.post(TailWriteFailed(write.error))
-            else:
-                core.inbox.post(LeaderCallback(self._term, partial(self._on_elected, vote)))
-
-        core.disk.submit("vote record", partial(vote.save, core.stable), on_written)
-        core.logger.warning("local wall clock jumped, starting a new term")
+            core.logger.warning("local wall clock jumped, starting a new term")
 
 
 class HealthHandover:
