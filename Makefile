@@ -19,6 +19,9 @@ INPUTS ?= 100000
 COUNT ?= 1000
 # How many seeds `make simulate` and `make combine` run.
 SEEDS ?= 300
+# The share of single faults that `make explore` tries, and how many pairs it adds to each story.
+PART ?= 1/1
+PAIRS ?= 30
 # KEEP=1 leaves the cluster of `make demo` up.
 KEEP ?=
 
@@ -33,7 +36,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-watch bench-pauses bench-overload bench-fleet bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
+.PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine explore bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-watch bench-pauses bench-overload bench-fleet bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 ##@ Everyday work
 
@@ -87,6 +90,9 @@ simulate: $(VENV)/.installed-dev  ## test simulated clusters under random faults
 
 combine: $(VENV)/.installed-dev  ## simulate several kinds of faults together, also during deployments
 	$(RUN) -m tests.faults.simulation.combined.run --count $(SEEDS) --jobs 2 $(ARGS)
+
+explore: $(VENV)/.installed-dev  ## interrupt short stories at each message and disk write; PART=1/30 runs a sample
+	$(RUN) -m tests.faults.explorer.run --part $(PART) --pairs $(PAIRS) --jobs 2 $(ARGS)
 
 bugs: $(VENV)/.installed-dev  ## inject known bugs, and check that the tests catch each
 	$(RUN) -m tests.faults.simulation.bugs.run $(ARGS)

@@ -9,11 +9,24 @@ from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.disk import SimSnapshotStore
 from raft.testing.simulation.founding import FoundingTrials
 from raft.testing.simulation.isolation import RECOVERY_TIMEOUT
+from raft.testing.simulation.runtime import SimRuntime
 from raft.testing.simulation.scenario import TIMEOUT
 from raft.types import Configuration
 from tests.faults.simulation.combined.slow_hosts import slow_hosts
 
 _DRAIN_SECONDS = 8.0  # until no message is in flight
+
+
+def recover(server: SimServer, members: Configuration, process: SimRuntime) -> None:
+    """Run `recover_cluster` on the disk of a stopped server, from a task of `process`."""
+    fsm = server._make_machine()
+    fsm.code = server.program.code
+    if server.cluster.oracle.is_exactly_once:
+        fsm = ExactlyOnce(fsm)
+    server.disk.check()
+    store = server.make_store(server.disk, process)
+    snapshots = SimSnapshotStore(server.disk, process)
+    recover_cluster(server.config, fsm, store, store, snapshots, members)
 
 
 class SlowFounding(FoundingTrials):
@@ -58,20 +71,10 @@ class SlowFounding(FoundingTrials):
         wiped.reset_disk()
         voters = [newer, older, wiped]
         for server in newer, older:
-            self._recover(server, Configuration([each.server() for each in voters]))
+            recover(server, Configuration([each.server() for each in voters]), self._driver_process)
         self._start_in_turn(voters)
         cluster.wait_for(cluster.leader, RECOVERY_TIMEOUT, "a leader after a recovery")
         return True
-
-    def _recover(self, server: SimServer, members: Configuration) -> None:
-        fsm = server._make_machine()
-        fsm.code = server.program.code
-        if self._cluster.oracle.is_exactly_once:
-            fsm = ExactlyOnce(fsm)
-        server.disk.check()
-        store = server.make_store(server.disk, self._driver_process)
-        snapshots = SimSnapshotStore(server.disk, self._driver_process)
-        recover_cluster(server.config, fsm, store, store, snapshots, members)
 
     def _check_first_leader(self, newer: SimServer, older: SimServer) -> None:
         if newer.is_leader():
