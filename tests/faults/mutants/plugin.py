@@ -51,7 +51,8 @@ def _judge(number: int, module: str, passes: dict[pytest.Item, _Pass]) -> str:
     limits = [_HANG_FACTOR * passes[test].seconds + _HANG_MARGIN for test in tests]
     passed = len(_run_in_fork(tests, number, limits))
     if passed < len(tests):  # a test that needs its usual predecessors proves nothing
-        return CAUGHT if _run_in_fork([tests[passed]], limits=[limits[passed]]) else UNDECIDED
+        is_sound = _run_in_fork([tests[passed]], limits=[limits[passed]])
+        return f"{CAUGHT} by {tests[passed].nodeid}" if is_sound else UNDECIDED
     # A fork is too late for code that runs during imports.
     return UNDECIDED if number in switches.reached else SURVIVED
 

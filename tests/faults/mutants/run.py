@@ -40,10 +40,8 @@ PASSED = 0  # what pytest exits with
 PYTEST = ("-m", "pytest", "-x", "-q", "--tb=no", "--no-header", "-p", "no:cacheprovider")
 
 
-def find_survivors(
-    shop: Workshop, mutants: Sequence[Mutant], tests: Sequence[str] = TESTS
-) -> list[Mutant]:
-    """Return the mutants with which all tests pass. Raise unless they pass without any."""
+def judge(shop: Workshop, mutants: Sequence[Mutant], tests: Sequence[str]) -> list[str]:
+    """Return the plugin's verdict on each mutant. Raise unless the tests pass without any."""
     edits = [
         Switches(file, {number: each for number, each in enumerate(mutants) if each.file == file})
         for file in {each.file for each in mutants}
@@ -53,13 +51,23 @@ def find_survivors(
         ran = shop.python(*PYTEST, "-p", plugin.__name__, f"--mutated={modules}", *tests)
     if ran.returncode != PASSED:
         raise WrongCheckError(f"the tests fail without any mutant:\n{ran.stdout[-3000:]}")
-    verdicts = re.findall(rf"(?m)^{plugin.PREFIX}(\w+)$", ran.stdout)
-    return [
-        mutant
-        for mutant, verdict in zip(mutants, verdicts, strict=True)
-        if verdict == plugin.SURVIVED
-        or (verdict == plugin.UNDECIDED and survives_in_new_process(shop, mutant, tests))
-    ]
+    return re.findall(rf"(?m)^{plugin.PREFIX}(.+)$", ran.stdout)
+
+
+def find_survivors(
+    shop: Workshop, mutants: Sequence[Mutant], tests: Sequence[str] = TESTS
+) -> list[Mutant]:
+    """Return the mutants with which all tests pass, and print the test that catches each other."""
+    survivors = []
+    for mutant, verdict in zip(mutants, judge(shop, mutants, tests), strict=True):
+        is_undecided = verdict == plugin.UNDECIDED
+        if verdict == plugin.SURVIVED or (
+            is_undecided and survives_in_new_process(shop, mutant, tests)
+        ):
+            survivors.append(mutant)
+        else:
+            print(f"{mutant}: {plugin.CAUGHT if is_undecided else verdict}")
+    return survivors
 
 
 def survives_in_new_process(shop: Workshop, mutant: Mutant, tests: Sequence[str]) -> bool:
