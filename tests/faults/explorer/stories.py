@@ -17,6 +17,7 @@ from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.runtime import SimRuntime
 from raft.testing.simulation.scenario import TIMEOUT
 from raft.types import Configuration, LogType, SnapshotMeta
+from tests.faults.explorer.busy_hosts import Client, begin_snapshot, let_peers_answer
 from tests.faults.explorer.world import STEP_SECONDS, World
 from tests.faults.simulation.combined.first_elections import recover
 
@@ -299,6 +300,23 @@ def resent_command(world: World) -> Steps:
     calls = [caller.spawn("caller", partial(world.write, i, STEP_SECONDS)) for i in (n2, n3)]
     for call in calls:
         call.join()
+
+
+@story
+def peer_answers(world: World) -> Steps:
+    """n2 is busy with a snapshot, so a peer answers its client. The client reads its own writes."""
+    world.cluster.oracle.is_exactly_once = True
+    _, n2, _ = hosts = world.start_calmly()
+    client = Client(world, n2)
+    client.write()
+    for host in hosts:
+        let_peers_answer(host)
+    begin_snapshot(world, n2, TIMEOUT)
+    world.sleep(TIMEOUT / 10)
+    yield Scene()
+    client.write()
+    assert client.peer_answers == 1
+    client.read(may_ask_peer=False)
 
 
 @story

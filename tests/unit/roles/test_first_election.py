@@ -207,3 +207,9 @@ def test_a_port_that_never_responds_is_given_up_with_a_warning(node, caplog):
 
     assert has_won(node)
     assert "may have newer data voters=n3" in caplog.text
+
+
+def test_a_voter_that_has_answered_is_awaited_again_when_it_restarts(node):
+    node.play(Candidate, *round_with(node, SHORTER), DEADLINE, *silent_rounds(node, 3))
+
+    assert not has_won(node)

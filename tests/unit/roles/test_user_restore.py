@@ -155,3 +155,20 @@ def test_a_deposed_leader_returns_to_its_own_state(stage):
     loaded.set()
     assert isinstance(led.finish(future), LeadershipLostError)
     assert led.is_untouched()
+
+
+@pytest.mark.parametrize(("timeouts", "is_leading"), [(25, True), (35, False)])
+def test_followers_that_may_be_loading_count_for_the_lease_for_thirty_timeouts(
+    timeouts, is_leading
+):
+    leader = Restoring()
+    leader.runtime.advance(0.05)
+    leader.begin()
+    leader.storing.clear()
+    leader.finish()
+    leader.beating.clear()
+
+    for _ in range(10 * timeouts):
+        leader.runtime.advance(leader.core.config.election_timeout / 10)
+
+    assert leader.is_leading() == is_leading
