@@ -142,8 +142,11 @@ class CallPacer:
             return None
         entries = self._unapplied() + len(self._held)
         self._held.try_without_shedding(self._workload.seconds_for(entries) / _USABLE_TIME)
-        while call := self._held.take(self._is_due):
+        # Calls that are sent together may overtake each other, so all must end by the earliest.
+        earliest_end = math.inf
+        while call := self._held.take(partial(self._is_due, earliest_end)):
             self._send(call)
+            earliest_end = min(earliest_end, call.arrived_at + call.timeout)
         if not self._held:
             return None
         self._is_polling = True
@@ -166,9 +169,9 @@ class CallPacer:
         is_quick = latency <= _NEGLIGIBLE_WAIT and latency <= _USABLE_TIME_WHEN_SHEDDING * left
         return is_quick and not self._peer_backlogs
 
-    def _is_due(self, call: Waiting[_Send]) -> bool:
-        waited = self._now() - call.arrived_at
-        return self._reserve(call.timeout - waited, waited)
+    def _is_due(self, earliest_end: float, call: Waiting[_Send]) -> bool:
+        now, end = self._now(), min(earliest_end, call.arrived_at + call.timeout)
+        return self._reserve(end - now, waited=now - call.arrived_at)
 
     def _reserve(self, left: float, waited: float) -> bool:
         """Count a call toward the backlog and return True, if it may be sent now."""

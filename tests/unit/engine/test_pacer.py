@@ -241,3 +241,18 @@ def test_no_call_is_held_after_a_stop(node):
     node.pacer.stop()
 
     assert node.sent == [first, node.call(2.0)]
+
+
+def test_calls_that_are_sent_together_all_fit_into_the_time_of_the_most_urgent(node):
+    node.entries = 1000
+    node.call(1.0), node.call(1.0)
+    node.runtime.advance(0.8)
+    for _ in range(30):
+        node.call(1.0)
+    node.entries, node.sent = 0, []
+
+    node.pacer.send_due()
+    assert len(node.sent) == pytest.approx(9, abs=1)
+
+    node.pacer.send_due()
+    assert len(node.sent) > 25
