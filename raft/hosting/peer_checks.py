@@ -51,12 +51,12 @@ def check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None
         "If no leader is elected even then, as when a responding server has lost its data, start"
         " another voter, or stop the other servers and run this again"
     )
+    voters = [each["id"] for each in report["members"] if each["suffrage"] == "voter"]
     if later := heard.voters_newer_than(report["members_since"]):
-        details = describe_missed_changes(own, stopped.address, *later)
+        details = describe_missed_changes(own, stopped.address, *later, had_vote=own in voters)
         raise CantRecoverError(
             f"{own} is out of date, so it was not recovered. {details} {last_resort}"
         )
-    voters = [each["id"] for each in report["members"] if each["suffrage"] == "voter"]
     living = [name for name in voters if name in heard.voters]
     start = f"Start its service: `raft doctor` says what else is wrong. {last_resort}"
     if living and len({own, *living} & set(voters)) > len(voters) // 2:

@@ -116,9 +116,10 @@ class ClusterView:
 
     def headline(self, findings: Sequence[MergedFinding]) -> str:
         """Answer both questions, and name a divergence or a deployment."""
-        if not self.leader and self.members.server(self.own.id) is None:
-            return "This host takes no writes, because its server is not in a cluster."
         kinds = {each.kind for each in self.own.findings}
+        is_outside = self.members.server(self.own.id) is None or Kind.NOT_A_MEMBER in kinds
+        if not self.leader and is_outside:
+            return "This host takes no writes, because its server is not in a cluster."
         if not self.leader and Kind.DISK_FAILED in kinds:  # it could not follow any leader
             return "This host takes no writes, because its disk has failed. Ask the other hosts."
         if not self.leader:
@@ -210,6 +211,9 @@ class ClusterView:
         troubled = sorted((i for i in rest if i.problem), key=lambda i: counts[i.problem])
         shown += troubled[:MAX_LISTED]
         counts -= Counter(each.problem for each in troubled[:MAX_LISTED])
+        standby = f"({ReleaseState.STANDBY})"
+        idle = sum(i.problem == "" and (i.release or "").endswith(standby) for i in rest)
+        counts = counts - Counter({"": idle}) + Counter({"standing by": idle})
         labels = {None: "unknown", "": "healthy"}
         parts = ", ".join(f"{count} {labels.get(i, i)}" for i, count in counts.items())
         return shown, parts and f"Other non-voters: {parts}. `raft status --json` lists all."

@@ -92,7 +92,12 @@ def _is_refusal(error: RaftError) -> bool:
 
 
 def describe_missed_changes(
-    own: ServerID, address: ServerAddress, who: ServerID, voters: tuple[ServerID, ...]
+    own: ServerID,
+    address: ServerAddress,
+    who: ServerID,
+    voters: tuple[ServerID, ...],
+    *,
+    had_vote: bool = True,
 ) -> Finding:
     """Return advice for the operator of a server that has missed membership changes."""
     known = (
@@ -105,12 +110,13 @@ def describe_missed_changes(
             steps=[f"Run `raft doctor` on the host of {who}."],
             servers=[own],
         )
+    option = "" if had_vote else " --nonvoter"
     return Finding(
         Kind.NOT_A_MEMBER,
         f"{known}. So {own} was removed, or has no vote.",
         steps=[
-            f"If it is to come back, run `raft add {own} {address}` on the host of {who} while its"
-            " service runs."
+            f"If it is to come back, run `raft add {own} {address}{option}` on the host of {who}"
+            " while its service runs."
         ],
         servers=[own],
     )

@@ -13,6 +13,9 @@ from typing import Any
 
 from raft.types import ServerID, sendable_text
 
+# Follows advice to run `raft add`. A host that gets a vote and is then deleted can cost the quorum.
+NONVOTER_ADVICE = "Add `--nonvoter` for a host that is not to vote."
+
 
 class Kind(StrEnum):
     """The category of a finding. Scripts rely on these values, which docs/operating.md lists."""

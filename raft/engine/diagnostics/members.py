@@ -14,7 +14,7 @@ from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.state import PublishedState
 from raft.messages import RPCHeader
 from raft.status.findings import Finding, Kind
-from raft.types import Peer, ServerAddress, ServerID
+from raft.types import Peer, ServerAddress, ServerID, ServerSuffrage
 from raft.util.network_errors import advise
 
 # A candidate that is still running requests votes again within this many election timeouts.
@@ -82,8 +82,8 @@ def address_problems(core: Core) -> Iterator[Finding]:
             f"A machine at {asker.address} asks for votes as {asker.id}, which is not a member any"
             " more.",
             steps=[
-                "Add it again if it is to come back. Otherwise stop and disable the service there,"
-                " but keep its data."
+                "Add it again if it is to come back, with `--nonvoter` if it is not to vote."
+                " Otherwise stop and disable the service there, but keep its data."
             ],
             servers=[],
         )
@@ -137,9 +137,10 @@ def servers_never_removed(core: Core) -> Iterator[Finding]:
     reports = PeerReports(core)
     for peer in reports.peers if core.seed_addresses else ():
         if peer.failures and peer.id not in core.seed_addresses and reports.is_silent(peer):
+            is_nonvoter = peer.suffrage is ServerSuffrage.NONVOTER  # MEMBERS need not list those
             yield Finding(
                 Kind.UNREACHABLE,
-                f"MEMBERS does not list {peer.id}.",
+                f"{peer.id} has no vote." if is_nonvoter else f"MEMBERS does not list {peer.id}.",
                 steps=[f"If that server will not return, run `raft remove {peer.id}`."],
                 servers=[peer.id],
                 cause=f"failure of {peer.id}",

@@ -16,7 +16,7 @@ from raft.engine.diagnostics.divergence import REPAIR_ADVICE, find_diverged
 from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.diagnostics.stats import describe_peers
-from raft.errors import ClusterMismatchError
+from raft.errors import ClusterMismatchError, WrongServerError
 from raft.status.findings import Finding, Kind
 from raft.types import Peer, ServerSuffrage, sanitize_for_log
 from raft.util.durations import format_duration
@@ -108,6 +108,8 @@ def _describe_failing_peer(core: Core, peer: Peer, reports: PeerReports) -> Find
     found = Finding(kind, f"{peer.id} {what}: {error}", steps, [peer.id], f"failure of {peer.id}")
     if is_silent:
         return replace(found, kind=Kind.UNREACHABLE)
+    if reports.of(peer.id).error is WrongServerError:
+        steps = [f"If {peer.id} is gone for good, run `raft remove {peer.id}`."]
     steps = steps or [f"Run `raft doctor` on the host of {peer.id}."]
     return replace(found, steps=steps, text=str(found))
 

@@ -321,6 +321,40 @@ def test_a_server_that_was_removed_while_it_was_down_comes_back(hosts, command):
     hosts.assert_healthy()
 
 
+@follows()
+def test_a_removed_nonvoter_is_told_to_come_back_without_a_vote(hosts):
+    hosts.form()
+    hosts.members["n4"] = free_address()
+    hosts.start("n4")
+    hosts.succeed(hosts.leader(), f"raft add n4 {hosts.members['n4']} --nonvoter")
+    hosts.read("n4", "this non-voter follows", "raft ping")
+    hosts.stop("n4")
+    hosts.succeed(hosts.leader(), "raft remove n4")
+    restart(hosts, hosts.leader())  # it would tell n4 of its removal
+    hosts.start("n4")
+
+    said = hosts.read("n4", "The cluster has gone on", "raft doctor")
+
+    assert said.startswith("This host takes no writes, because its server is not in a cluster.")
+    assert f"`raft add n4 {hosts.members['n4']} --nonvoter`" in said
+
+
+@follows(_describe_failing_peer="remove")
+def test_a_deleted_host_whose_address_has_passed_to_another_is_removed(hosts):
+    hosts.form()
+    hosts.members["n4"] = free_address()
+    hosts.start("n4")
+    hosts.succeed(hosts.leader(), f"raft add n4 {hosts.members['n4']} --nonvoter")
+    hosts.stop("n4")
+    hosts.members["n5"] = hosts.members.pop("n4")
+    hosts.start("n5")
+
+    message(hosts, hosts.leader(), "If n4 is gone for good").run("remove")
+
+    hosts.succeed(hosts.leader(), f"raft add n5 {hosts.members['n5']} --nonvoter")
+    hosts.assert_healthy()
+
+
 @follows(describe_missed_changes="doctor")
 def test_a_server_that_has_missed_a_change_is_sent_to_one_that_knows_it(hosts):
     hosts.form()

@@ -168,6 +168,13 @@ def test_status_lists_voters_and_problems_first_and_sums_up_the_rest(fleet, monk
     assert summary == "Other non-voters: 1 healthy, 15 unreachable. `raft status --json` lists all."
 
 
+def test_the_summary_does_not_count_a_non_voter_that_stands_by_as_healthy(fleet, monkeypatch):
+    releases = {"n2": {"release": "old", "state": "standby"}}
+    monkeypatch.setattr("raft.service.cluster_view.parse_releases", lambda _: releases)
+
+    assert "Other non-voters: 14 unreachable, 1 standing by." in fleet.run("n1", "status")[1]
+
+
 def test_a_non_voter_sees_its_own_row(fleet):
     assert re.search(r"^n3 .*\nn2 ", fleet.run("n2", "status")[1], re.MULTILINE)
 
