@@ -3,6 +3,7 @@
 import pytest
 
 from raft.codec import dumps, loads
+from raft.engine.disk_loss.admission import Admission
 from raft.engine.disk_loss.incarnations import INCARNATION_RECORDS_KEY, IncarnationVerdict
 from raft.engine.disk_loss.rollback_check import mark_rolled_back
 from raft.engine.roles.candidate import Candidate
@@ -181,3 +182,44 @@ def test_a_candidate_neither_counts_a_rebuilt_voter_nor_blames_it_for_refusing(g
 
     assert candidate.tally.granted == {"n1"}
     assert node.core.incarnations.replaced_voters() == accused
+
+
+# ---- the record itself ----
+
+OWN = RPCHeader("n1", "n1:1", incarnation=REBUILT)
+
+
+def test_an_admission_takes_effect_only_once_the_log_matches_up_to_its_index():
+    admission = Admission()
+    admission.offer([Note("n1", REBUILT, ADDED)], OWN)
+
+    assert not admission.confirm(ADDED - 1)
+    assert admission.to_present(OWN, ADDED) == ()
+    assert admission.confirm(ADDED)
+    assert admission.to_present(OWN, ADDED) == (Note("n1", REBUILT, ADDED),)
+
+
+@pytest.mark.parametrize("record", [Note("n1", FORMER, ADDED), Note("n2", REBUILT, ADDED)])
+def test_the_record_of_another_disk_or_server_is_no_admission(record):
+    admission = Admission()
+
+    admission.offer([record], OWN)
+    admission.adopt_pin([record], OWN)
+
+    assert (admission.offered, admission.record) == (None, None)
+
+
+def test_the_admission_of_a_former_disk_is_not_presented():
+    admission = Admission()
+    admission.reset(Note("n1", FORMER, ADDED))
+
+    assert admission.to_present(OWN, ADDED) == ()
+
+
+def test_the_latest_entry_that_admits_a_disk_counts():
+    admission = Admission()
+
+    for index in (ADDED, ADDED + 5, ADDED + 2):
+        admission.adopt_pin([Note("n1", REBUILT, index)], OWN)
+
+    assert admission.record.since == ADDED + 5

@@ -169,3 +169,18 @@ def test_nothing_is_acknowledged_if_the_disk_fails_when_that_is_forgotten():
     asked = node.ask(AppendEntriesRequest(header("n2"), 5, 2, 5, (), 2))
 
     assert isinstance(asked.error, StorageFailedError)
+
+
+def test_a_server_that_restarts_during_its_catch_up_still_does_not_lead():
+    node = ScriptedNode(configuration=servers())
+    told(node, (0, 0), 60, [configuration_entry(1, 4, servers("n1", "n3"))])
+
+    assert reason_not_to_lead(node.restarted().core) is not None
+
+
+def test_a_server_that_has_kept_its_log_may_lead_although_it_lags():
+    node = ScriptedNode(log=entries(2, terms=[1, 1]))
+
+    told(node, (4, 60), 60)
+
+    assert reason_not_to_lead(node.core) is None

@@ -361,3 +361,53 @@ def test_a_pin_goes_with_its_entry():
         IncarnationVerdict.ANOTHER,
         IncarnationVerdict.KNOWN,
     )
+
+
+def test_a_truncation_lowers_the_records_of_its_entries_at_once_and_on_disk():
+    node = node_with()
+    told(node, Note("n2", B, 2))
+
+    node.core.incarnations.truncate(2)
+    assert [each.since for each in node.core.incarnations.records] == [1]
+
+    node.runtime.run()
+    assert [each.since for each in node.restarted().core.incarnations.records] == [1]
+
+
+def test_a_later_epoch_does_not_make_an_earlier_record_of_another_disk_win():
+    node = node_with()
+    told(node, Note("n2", B, 1, run=5))
+
+    told(node, Note("n2", OTHER, 0, run=9))
+
+    assert verdict(node, B) is IncarnationVerdict.KNOWN
+
+
+def test_no_record_of_a_leader_begins_or_ends_a_distrust():
+    node = node_with()
+    told(node, Note("n2", "disowned", 1))
+    assert not node.core.incarnations.is_distrusted("n2")
+
+    disown(node)
+    told(node, Note("n2", B, 1, run=9))
+    assert node.core.incarnations.is_distrusted("n2")
+
+
+def test_a_distrust_can_be_cleared_without_the_other_records():
+    node = node_with()
+    note(node, "n3")
+    disown(node)
+
+    node.core.incarnations.clear_distrust()
+
+    assert [each.server_id for each in node.core.incarnations.records] == ["n3"]
+
+
+def test_an_old_copy_does_not_write_its_outdated_records_again():
+    node = node_with()
+    note(node)
+
+    node.core.incarnations.prepare_clear()()
+    note(node, "n3")
+
+    assert [each.server_id for each in node.core.incarnations.records] == ["n3"]

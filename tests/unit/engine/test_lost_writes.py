@@ -403,3 +403,31 @@ def test_a_loss_of_entries_committed_after_a_recovery_is_reported(recovered, tmp
 
     assert "Acknowledged writes are lost" in findings(recovered)
     assert saved(tmp_path) == [(7, "lost")]
+
+
+def test_discarded_entries_leave_the_commit_record_before_they_leave_the_log(restarted):
+    history, recorded = restarted.core.commit_history, []
+    restarted.store.before_write = lambda name: (
+        "replace" in name and recorded.extend(history._decode(history.files.read_commit_record()))
+    )
+
+    overwrite(restarted)
+
+    assert [(each.term, each.last) for each in recorded] == [(1, 3)]
+
+
+def test_a_rejected_leader_is_forgotten_with_the_commit_index_that_it_has_reported(running):
+    running.core.commit_floor.floor = EntryID(2, 50)
+
+    assert isinstance(overwrite(running).error, CommittedConflictError)
+
+    assert running.core.state.leader() == ("", "")
+    assert running.core.commit_floor.floor == EntryID(0, 0)
+
+
+def test_the_record_covers_every_batch_of_a_term(running, tmp_path):
+    running.ask(append(1, (6, 1), commit=6))
+
+    overwrite(running.restarted())
+
+    assert saved(tmp_path) == [(4, "lost"), (5, "lost"), (6, "lost")]

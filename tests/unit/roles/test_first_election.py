@@ -1,5 +1,7 @@
 """Test the first election check: empty servers never outvote a voter that has data."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from raft.engine.roles.candidate import Candidate
@@ -213,3 +215,13 @@ def test_a_voter_that_has_answered_is_awaited_again_when_it_restarts(node):
     node.play(Candidate, *round_with(node, SHORTER), DEADLINE, *silent_rounds(node, 3))
 
     assert not has_won(node)
+
+
+def test_the_refusal_of_a_server_without_a_vote_holds_nothing_back():
+    node = ScriptedNode(servers("n1", "n2", "n3", nonvoters=["n4"]))
+    refusal = SimpleNamespace(server_id="n4", reason=SHORTER, granted=False, is_foreign=False)
+    refusal.header, refusal.members_index = header("n4"), 1
+
+    node.core.first_election.record(refusal)
+
+    assert node.core.first_election.accepts_majority(node.transport, has_all_responses=True)
