@@ -16,6 +16,7 @@ from raft.types import check_type
 from raft.watching.poller import (
     APPLIED_INDEX,
     CONFIRM_TIMEOUT,
+    ConfirmTimeout,
     Poller,
     Result,
     Source,
@@ -59,6 +60,7 @@ class _Goal(NamedTuple):
     condition: Callable[[Any], object] = lambda _: True
     timeout: float | None = None
     last_digest: bytes = b""
+    counts_earlier_waits: bool = False  # if so, all callers together wait once for one cause
 
 
 class Watch(Generic[T]):
@@ -87,9 +89,10 @@ class Watch(Generic[T]):
     def get(self, max_age: float = 10.0) -> T:
         """Return the result from memory. It has every write that is older than `max_age` seconds.
 
-        The first call waits, and so does one that finds an older result, unless the cluster has
-        been unavailable for ten seconds. Pass `math.inf` to keep serving through an outage. All
-        callers get the same object, so do not change it.
+        The first call waits, and so does one that finds an older result. Once this process has
+        been without a leader for ten seconds, or without the release that the query needs, such
+        calls raise at once until that changes. Pass `math.inf` to keep serving through an outage.
+        All callers get the same object, so do not change it.
         """
         poller, subject, found = self._poller(), self._subject, self._cached
         result = poller.results.get(subject)
@@ -102,9 +105,7 @@ class Watch(Generic[T]):
                 if self._adapter.fit(result.release) == subject.question:
                     found = self._cached = _Found(result, self._adapter.decode(result))
                     return found.value
-            elif age > CONFIRM_TIMEOUT and poller.problem is not None:
-                raise _unconfirmed_error(poller)
-        found = self._cached = self._wait(_Goal())
+        found = self._cached = self._wait(_Goal(counts_earlier_waits=True))
         return found.value
 
     def wait_for(self, condition: Callable[[T], object], timeout: float | None = None) -> T:
@@ -188,17 +189,20 @@ class Watch(Generic[T]):
         self, poller: Poller, waiter: Waiter, goal: _Goal, until: float
     ) -> Iterator[float | _Found[T]]:
         """Yield the steps of a wait. Return if it needs another poller or subject."""
-        first_poll, confirmed_at = poller.confirm(), self._now()
+        first_poll, timeout = poller.confirm(), ConfirmTimeout(self._now())
         found: _Found[T] | None = None
         gap: RaftError | None = None
         while poller is self._poller():
             result = poller.results.get(waiter.subject)
-            is_current = result is not None and result.poll >= first_poll
-            if result and is_current and not waiter.has_seen(result):
+            if result is not None and result.poll < first_poll:
+                result = None  # it may lack writes from before this call
+            if result is not None and not waiter.has_seen(result):
                 waiter.seen, found, gap = result, None, None
                 question = self._adapter.fit(result.release)
                 if isinstance(question, RaftError):
                     gap = question
+                    if poller.lacking_release[0] != result.release:
+                        poller.lacking_release = result.release, self._now()
                 elif question != waiter.subject.question:
                     self._subject = waiter.subject._replace(question=question)
                     return
@@ -207,19 +211,29 @@ class Watch(Generic[T]):
                     if goal.condition(found.value):
                         yield found
                 continue  # a poll may have ended before `seen` was set, or during the condition
-            if result and is_current and gap is None:
-                confirmed_at = max(confirmed_at, result.sent_at)
-            failure = poller.failure
-            if failure is not None and failure[0] >= first_poll:
+            if result is not None and gap is None and result.sent_at > timeout.since:
+                timeout = ConfirmTimeout(result.sent_at)
+            if (failure := poller.failure) is not None and failure[0] >= first_poll:
                 raise copy_error(failure[1])
-            now, end = self._now(), confirmed_at + CONFIRM_TIMEOUT
+            now = self._now()
             if found and now >= until:
                 yield found
-            if found or gap:
-                end = min(end, until)
-            if now >= end:
-                raise gap or _unconfirmed_error(poller)
-            yield end - now
+            left = min(timeout.remaining(now), until - now if found or gap else math.inf)
+            yield _next_sleep(poller, goal, gap, now, left)
+
+
+def _next_sleep(
+    poller: Poller, goal: _Goal, gap: RaftError | None, now: float, left: float
+) -> float:
+    """Return how long a caller may wait, which is at most `left`, or raise its error."""
+    if goal.counts_earlier_waits:
+        since = min(poller.failing_since, poller.lacking_release[1] if gap else math.inf)
+        left = min(left, since + CONFIRM_TIMEOUT - now)
+    if left > 0.0:
+        return left
+    if goal.counts_earlier_waits:
+        poller.keep_until = now + CONFIRM_TIMEOUT
+    raise gap or _unconfirmed_error(poller)
 
 
 class _Changes(Iterator[T], AsyncIterator[T]):

@@ -3,7 +3,7 @@
 import pytest
 
 from raft.encoding.values import load_value
-from raft.errors import CommandTooLargeError, NotLeaderError
+from raft.errors import NotAppliedError, NotLeaderError
 from raft.testing.manual import ManualRuntime
 from raft.watching.poller import CONFIRM_INTERVAL, POLL_PREFIX, Poller, Source, Subject
 
@@ -80,8 +80,8 @@ def test_a_failed_poll_is_repeated_and_must_then_be_answered(node):
 
 
 def test_results_are_dropped_when_the_poller_gives_up(node):
-    node.polls[-1].fail(CommandTooLargeError("too large"))
+    node.polls[-1].respond("the answer of an application's own query")
     node.runtime.run()
 
     assert node.poller.results == {}
-    assert isinstance(node.poller.failure[1], CommandTooLargeError)
+    assert isinstance(node.poller.failure[1], NotAppliedError)

@@ -14,7 +14,7 @@ from raft.endpoint import Endpoint
 from raft.engine.fsm import results
 from raft.ipc import isolation
 from raft.testing.cluster import Cluster, wait_for
-from raft.watching import watch as watch_module
+from raft.watching import poller
 from tests.integration.cluster.helpers import ANSWER
 from tests.unit.state.versions import load
 
@@ -125,7 +125,8 @@ def test_a_node_that_is_cut_off_raises_and_then_resumes(cluster, member, source,
     shop.buy("tea")
 
     with monkeypatch.context() as patch:
-        patch.setattr(watch_module, "CONFIRM_TIMEOUT", 0.2)
+        patch.setattr(poller, "CONFIRM_TIMEOUT", 0.2)
+        patch.setattr(poller, "CONFIRM_INTERVAL", 0.1)
         for read in lambda: watch.wait_for(bool), lambda: watch.get(0.1):
             with pytest.raises(ResultTimeoutError, match="outdated"):
                 read()

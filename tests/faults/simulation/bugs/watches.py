@@ -43,8 +43,8 @@ BUGS = (
         "watch steps from memory",
         "an outbox sees the records that it has just marked",
         "Watch._follow",
-        "result.poll >= first_poll",
-        "True",
+        "result.poll < first_poll",
+        "False",
         caught_by=_CUT_OFF,
     ),
     bug(
@@ -59,8 +59,8 @@ BUGS = (
         "watch waits without confirmation",
         "a node that is cut off looks like one on which nothing changes",
         "Watch._follow",
-        "confirmed_at + CONFIRM_TIMEOUT",
-        "self._now() + CONFIRM_TIMEOUT",
+        "timeout.remaining(now)",
+        "CONFIRM_TIMEOUT",
         caught_by=_CUT_OFF,
     ),
 )
