@@ -8,16 +8,15 @@ a refusal, for a result that contradicts its declarations, and before an SQL tra
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 from raft.client import RaftClient
 from raft.errors import (
     EnqueueTimeoutError,
     FSMError,
-    InvalidConfigError,
     NotLeaderError,
     OutcomeUnknownError,
     RaftError,
@@ -30,6 +29,7 @@ from raft.state.reader import Surprise
 from raft.state.schema import Schema
 from raft.status.machine_status import DESCRIBE
 from raft.status.release_state import ReleaseState
+from raft.util.send_hook import HOOK
 
 _POLL_INTERVAL = 0.1  # seconds between the questions of a call that waits
 _CHECK_TIMEOUT = 1.0  # seconds. It is short because an open transaction may hold locks
@@ -44,6 +44,14 @@ class _Answer(NamedTuple):
     expires_at: float
 
 
+class Sent(NamedTuple):
+    """The outcome of a request. `node` is None if it has not reached a real node or client."""
+
+    tree: Any
+    node: Any
+    timeout: float | None
+
+
 _FINAL = _Answer(None, math.inf)
 _UNCONFIRMED = _Answer(None, -math.inf)
 
@@ -56,7 +64,7 @@ class Admission:
 
     def __init__(self, schema: Schema, by_head: Mapping[bytes, Operation], description: str):
         self.schema, self._by_head, self.description = schema, by_head, description
-        self._answers: WeakKeyDictionary[object, _Answer] = WeakKeyDictionary()
+        self._answers: dict[int, _Answer] = {}  # by the node's id, as a subclass may be unhashable
         self._inexact: set[Surprise] = set()  # caused by annotations that both sides share
 
     def admit(
@@ -73,8 +81,7 @@ class Admission:
         If the release still lacks something at the timeout, raise an `EnqueueTimeoutError` whose
         cause is a `GapError`.
         """
-        # A test's stand-in for a node may have only `call` and `query`.
-        answer = self._answers.get(node, _UNCONFIRMED) if hasattr(node, "stats") else _FINAL
+        answer = self._answers.get(id(node), _UNCONFIRMED)
         if answer is _FINAL:
             return request, timeout
         operation = self._by_head[request.partition(b" ")[0]]
@@ -103,8 +110,6 @@ class Admission:
                 if release and release.seems_newer:
                     raise self.refusal(operation, gap) from gap
                 reason: Exception = gap
-            except InvalidConfigError:  # sending raises that too, unless a test has mocked it
-                return fit(None)
             except (NotLeaderError, OutcomeUnknownError, TimeoutError) as error:
                 if operation.role == "query" and gap is None:
                     raise
@@ -160,39 +165,38 @@ class Admission:
         raise self.refusal(operation, TimeoutError("the cluster is switching releases, or is busy"))
 
     def send(
-        self,
-        node: Any,
-        request: bytes,
-        timeout: float | None,
-        method: Callable[..., Any],
-        **options: Any,
-    ) -> Any:
-        """Pass an admitted request to `call` or `query`, and shorten it after a rollback."""
-        try:
-            return method(request, timeout=timeout, **options)
-        except TypeError as error:
-            shortened, has_not_run = request, str(error).endswith(DEPLOYMENT_ADVICE)
-            if has_not_run and hasattr(node, "stats") and not options.get("operation_id"):
-                with suppress(RaftError, TimeoutError):
-                    shortened = self.check_again(node, request, timeout)
-            if shortened == request:
-                raise
-        return method(shortened, timeout=timeout, **options)
+        self, method: Callable[..., Any], request: bytes, timeout: float | None, **options: Any
+    ) -> Sent:
+        """Pass a request to `call` or `query`, which admit it. Shorten it after a rollback."""
+        node, admitted, left = None, request, timeout
 
-    def read_result(
-        self,
-        node: Any,
-        operation: Operation,
-        tree: Any,
-        timeout: float | None,
-        *,
-        is_consistent: bool = True,
-    ) -> Any:
+        def admit(own: Any, _: bytes, seconds: float | None, **given: Any) -> Any:
+            nonlocal node, admitted, left
+            node = own
+            admitted, left = self.admit(node, request, seconds, **given)
+            return admitted, left
+
+        token = HOOK.set((request, admit))
+        try:
+            return Sent(method(request, timeout=timeout, **options), node, left)
+        except TypeError as error:
+            shortened, has_not_run = admitted, str(error).endswith(DEPLOYMENT_ADVICE)
+            if has_not_run and node is not None and not options.get("operation_id"):
+                with suppress(RaftError, TimeoutError):
+                    shortened = self.check_again(node, admitted, left)
+            if shortened == admitted:
+                raise
+        finally:
+            HOOK.reset(token)
+        return Sent(method(shortened, timeout=left, **options), node, left)
+
+    def read_result(self, operation: Operation, sent: Sent, *, is_consistent: bool = True) -> Any:
         """Return a call's result. Raise `TypeError` if a newer release has changed its meaning."""
+        tree, node, timeout = sent
         result, surprises = operation.inspect_result(tree)
-        if surprises <= self._inexact or not hasattr(node, "stats"):
+        if surprises <= self._inexact or node is None:
             return result
-        answer = self._answers.get(node, _UNCONFIRMED)
+        answer = self._answers.get(id(node), _UNCONFIRMED)
         release = answer.release if THREADS.monotonic() < answer.expires_at else None
         title = f"{self.schema.root.__name__}.{operation.name} has run, but"
         if release is None:
@@ -237,7 +241,7 @@ class Admission:
         state = _release_state(node, deadline)
         reply = _query_release(node, deadline, is_consistent) if state else None
         if reply is None:
-            self._answers[node] = _FINAL
+            self._remember(node, _FINAL)
             return None
         release = None
         if reply["description"] != self.description:
@@ -249,10 +253,15 @@ class Admission:
         may_be_catching_up = state == ReleaseState.PENDING and not is_consistent
         if state == ReleaseState.ACTIVE or (reply["has_applied"] and not may_be_catching_up):
             expires_at = THREADS.monotonic() + _REFRESH_INTERVAL
-            self._answers[node] = _Answer(release, expires_at) if release else _FINAL
+            self._remember(node, _Answer(release, expires_at) if release else _FINAL)
         elif operation.role == "command" and _release_state(node, deadline) == ReleaseState.SEALED:
             raise TimeoutError("the cluster is switching releases. See `raft doctor`")
         return release
+
+    def _remember(self, node: object, answer: _Answer) -> None:
+        if id(node) not in self._answers:
+            weakref.finalize(node, self._answers.pop, id(node), None).atexit = False
+        self._answers[id(node)] = answer
 
     def refusal(self, operation: Operation, reason: Exception) -> EnqueueTimeoutError:
         """Return the error for a call that was held back."""
@@ -287,8 +296,12 @@ def _release_state(node: Any, deadline: Deadline) -> ReleaseState | None:
 
 def _query_release(node: Any, deadline: Deadline, is_consistent: bool) -> dict[str, Any] | None:
     """Return the answer to `DESCRIBE`, or None from version 0.6.0 or a hand-written machine."""
+    left = deadline.remaining()
     try:
-        reply = node.query(DESCRIBE, timeout=deadline.remaining(), is_consistent=is_consistent)
+        if isinstance(node, RaftClient):  # whose `query` a subclass or a test may have replaced
+            reply = node._read(left, "query", DESCRIBE, left, is_consistent)
+        else:
+            reply = node.query(DESCRIBE, timeout=left, is_consistent=is_consistent)
     except Exception as error:  # a hand-written `query` may raise anything
         if isinstance(error, RaftError | TimeoutError) and not isinstance(error, FSMError):
             raise

@@ -126,18 +126,14 @@ class StateMachine(WithStatus):
         release waits for the switch, and raises `NotAppliedError` at the timeout.
         """
         definition, call, ask = _define(cls), node.call, node.query
-        admission = definition.admission
-        admit, send, read_result = admission.admit, admission.send, admission.read_result
+        send, read_result = definition.admission.send, definition.admission.read_result
 
         def send_command(operation: Operation, request: bytes) -> Any:
-            request, left = admit(node, request, timeout, operation_id=operation_id)
-            tree = send(node, request, left, call, operation_id=operation_id)
-            return read_result(node, operation, tree, left)
+            return read_result(operation, send(call, request, timeout, operation_id=operation_id))
 
         def send_query(operation: Operation, request: bytes) -> Any:
-            request, left = admit(node, request, timeout, is_consistent=is_consistent)
-            tree = send(node, request, left, ask, is_consistent=is_consistent)
-            return read_result(node, operation, tree, left, is_consistent=is_consistent)
+            sent = send(ask, request, timeout, is_consistent=is_consistent)
+            return read_result(operation, sent, is_consistent=is_consistent)
 
         return cast(Self, definition.proxy({_COMMAND: send_command, _QUERY: send_query}))
 

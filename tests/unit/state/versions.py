@@ -5,6 +5,7 @@ import sys
 import textwrap
 import types
 
+from raft.util.send_hook import before_sending
 from tests.unit.state.graphs import entry
 
 IMPORTS = """
@@ -56,10 +57,12 @@ class Host(Node):
     def stats(self):
         return {"release_state": self.state} if self.state else {}
 
-    def call(self, data, **_):
+    def call(self, data, timeout=None, **options):
+        data, _ = before_sending(self, data, timeout, **options)
         self.log.append(data)
         return super().call(data)
 
-    def query(self, data, **_):
+    def query(self, data, timeout=None, **options):
+        data, _ = before_sending(self, data, timeout, **options)
         self.questions.append(data)
         return (self.inherited if self.state == "sealed" else self.machine).query(data)
