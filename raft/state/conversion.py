@@ -142,8 +142,8 @@ class Conversion:
     def _migrate_and_compare(self, lines: list[bytes]) -> list[bytes]:
         """Return the migrated lines. Migrate twice, unless the cluster is waiting for them."""
         is_in_order = self._pending == list(self._migrations)[-len(self._pending) :]
-        # A serving node must decide like those of 0.6.0, which accept any order.
-        if not (is_in_order or self._status.is_serving):
+        # Only new code is refused, because 0.6.0 has accepted any order and acknowledged writes.
+        if not (is_in_order or self._status.is_serving or self._status.has_run_migrations):
             raise ValueError(
                 f"the new migration {self._pending[0]} is above one that has run, so an older"
                 " backup would get them in another order. Move it to the end of"

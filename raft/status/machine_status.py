@@ -26,6 +26,7 @@ class MachineStatus:
     is_development = False  # such a node starts with data that it cannot convert
     is_small = True  # while it is, that node compares the state around a command that raises
     is_serving = False  # False until the node's startup has checked the code
+    has_run_migrations = False  # True if this server has started with all of them before
     migrated: Mapping[str, float] = {}  # the seconds of each migration in the latest restore
     is_converted = False  # the latest restore has run a migration or `restore_legacy`
     skipped_migrations: Sequence[str] = ()

@@ -32,7 +32,8 @@ class _Summary(NamedTuple):
     imports: list[str]
 
 
-_hashes: dict[type, int] = {}  # an imported class does not change when its files do
+# The hashes of the trees and of the text. An imported class does not change when its files do.
+_hashes: dict[type, tuple[int, int]] = {}
 
 
 def hash_code(kind: type, cache: Path | None = None) -> int:
@@ -40,6 +41,15 @@ def hash_code(kind: type, cache: Path | None = None) -> int:
 
     Only the files are read, so the result does not depend on what else this process has imported.
     """
+    return _hash_project(kind, cache)[0]
+
+
+def hash_text(kind: type, cache: Path | None = None) -> int:
+    """Hash the bytes of the same files, which do not change with the version of Python."""
+    return _hash_project(kind, cache)[1]
+
+
+def _hash_project(kind: type, cache: Path | None) -> tuple[int, int]:
     if kind in _hashes:
         return _hashes[kind]
     known: dict[str, _Summary] = {}
@@ -47,8 +57,9 @@ def hash_code(kind: type, cache: Path | None = None) -> int:
         with suppress(OSError, zlib.error):  # zlib's checksum detects a torn write
             stored = json.loads(zlib.decompress(read_file(cache, _MAX_CACHE_BYTES)))
             known = {key: _Summary(*fields) for key, fields in stored.items()}
-    checksum, found = NO_SOURCE, dict(_summarize_project(kind, known))
-    for summary in found.values():
+    checksum, text_checksum, found = NO_SOURCE, 0, dict[str, _Summary]()
+    for key, summary, source in _summarize_project(kind, known):
+        found[key], text_checksum = summary, zlib.crc32(source, text_checksum)
         # A CRC is linear, so this equals `crc32(dumped_tree, checksum)`.
         zeros = bytes(summary.size)
         checksum = summary.checksum ^ zlib.crc32(zeros, checksum) ^ zlib.crc32(zeros)
@@ -58,11 +69,13 @@ def hash_code(kind: type, cache: Path | None = None) -> int:
         with suppress(OSError), open(open_file(cache, flags), "wb") as file:
             file.write(zlib.compress(json.dumps(found).encode(), 1))
             file.truncate()
-    return _hashes.setdefault(kind, checksum)
+    return _hashes.setdefault(kind, (checksum, text_checksum))
 
 
-def _summarize_project(kind: type, known: dict[str, _Summary]) -> Iterator[tuple[str, _Summary]]:
-    """Yield the cache key and the summary of each file. Parse only those that are not `known`."""
+def _summarize_project(
+    kind: type, known: dict[str, _Summary]
+) -> Iterator[tuple[str, _Summary, bytes]]:
+    """Yield each file's cache key, summary and text. Parse only those that are not `known`."""
     module = sys.modules.get(kind.__module__)
     if not (file := getattr(module, "__file__", None)):
         return
@@ -75,7 +88,7 @@ def _summarize_project(kind: type, known: dict[str, _Summary]) -> Iterator[tuple
             source = (root / path).read_bytes()
             key = hashlib.sha256(os.fsencode(f"{sys.version} {path}\0") + source).hexdigest()
             summary = known.get(key) or _summarize(source, path.split("/")[:-1])
-            yield key, summary
+            yield key, summary, source
             for name in summary.imports:
                 top = name.partition("/")[0]
                 is_library = top in OWN_PACKAGES or (is_installed and [top] != package[:1])

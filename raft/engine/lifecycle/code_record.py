@@ -18,6 +18,8 @@ from raft.interfaces import StableStore
 from raft.status.machine_status import Code, WithStatus
 
 _KEY = b"MachineCode"
+# `CodeRecord.source` and the hash of the same files' text. Earlier versions do not update this.
+_TEXT_KEY = b"MachineText"
 _KEPT_RELEASES = 8
 
 
@@ -42,6 +44,15 @@ class CodeRecord(NamedTuple):
     def save(self, stable: StableStore) -> None:
         """Store the record durably."""
         stable.set(_KEY, json.dumps(self).encode())
+
+    def has_text(self, stable: StableStore, text: int) -> bool:
+        """Return True if the recorded code had this text, so that only Python can have changed."""
+        return read_value(stable, _TEXT_KEY, bytes, b"") == b"%d %d" % (self.source, text)
+
+    def save_text(self, stable: StableStore, text: int) -> None:
+        """Store the hash of this code's text durably, unless it is stored."""
+        if not self.has_text(stable, text):
+            stable.set(_TEXT_KEY, b"%d %d" % (self.source, text))
 
     def after(self, machine: object, release: str, cache: Path | None = None) -> CodeRecord:
         """Return the record once `machine` has started under the name `release`."""

@@ -20,7 +20,7 @@ from raft.engine.fsm.thread import (
     on_this_thread,
     with_callers_context,
 )
-from raft.engine.lifecycle.changed_code import check_changed_code
+from raft.engine.lifecycle.changed_code import check_changed_code, recall_migrations
 from raft.engine.lifecycle.legacy_sessions import load_legacy_limit
 from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
 from raft.engine.state import (
@@ -90,6 +90,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     core.publish_cluster_id(load_cluster_id(core.stable))
     for record in (core.incarnations, core.epochs, core.feature_records, core.last_backup):
         record.load()
+    recall_migrations(core)
     meta, lost = _restore_newest(core, with_callers_context(call))
     if meta is not None:
         last = meta.last

@@ -8,6 +8,7 @@ import pytest
 
 from raft import ExactlyOnce
 from raft.engine.diagnostics.growth import forecasts
+from raft.engine.fsm.releases import RELEASE_KEY, UnreadableStateError
 from raft.engine.lifecycle.code_hash import hash_code
 from raft.engine.lifecycle.code_record import CodeRecord
 from raft.engine.lifecycle.rehearsal import needs_rehearsal
@@ -252,3 +253,28 @@ def test_only_the_users_own_snapshot_code_needs_a_rehearsal(server, wrapper, met
         server.run(fsm=wrapper(server.machine(SHOP + method)), release=release)
 
     assert needs_rehearsal(server.core.features) == is_needed
+
+
+def test_only_new_code_is_refused_for_the_order_of_its_migrations(server):
+    above = MIGRATED.replace("@migration", "@migration\n    def first(self): pass\n    @migration")
+    server.deploy(MIGRATED, "a", BUY)
+    with pytest.raises(UnreadableStateError, match="first is above one that has run"):
+        server.deploy(above, "b")
+    assert not server.core.fsm.checks.is_edited
+
+    # 0.6.0 has started this code, and has taken no snapshot since.
+    CodeRecord().after(server.machine(above), "b").save(server.store)
+    server.store.set(RELEASE_KEY, b"b ")
+    server.deploy(above, "b", BUY)
+
+    assert server.core.fsm.checks.is_edited  # so the servers compare their states
+
+
+@pytest.mark.parametrize(("source", "is_edited"), [(SHOP, False), (DEARER, True)])
+def test_another_version_of_python_is_no_edit(server, monkeypatch, caplog, source, is_edited):
+    server.deploy(SHOP, "a", BUY)
+    monkeypatch.setattr("raft.engine.lifecycle.code_hash.NO_SOURCE", sys.version_info.minor + 1)
+
+    server.deploy(source, "a")
+
+    assert ("code has changed" in caplog.text) == is_edited

@@ -188,9 +188,12 @@ def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> Fi
     )
     harmless = "the results differ, as by a host name"
     if STATES_DIFFER in groups:
-        summary = "The servers' states seem to differ after an edit under the old release name."
+        summary = (
+            "The servers' states seem to differ after an edit under the old release name, or after"
+            " a restart has repeated a migration."
+        )
         first_step = "If `snapshot` had omitted data, see `raft help getting forgotten data back`."
-        harmless, odd = "the sizes of the snapshots differ", []
+        harmless, odd = "the sizes of the snapshots differ", []  # as 0.7.0 has judged
     return Finding(
         Kind.DIVERGED,
         summary,
