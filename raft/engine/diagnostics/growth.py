@@ -35,6 +35,8 @@ def forecasts(core: Core) -> Iterator[Finding]:
         yield _as_forecast(edit)
     yield from map(_as_forecast, explain_lone_seed(core))
     yield from core.fsm.watches.findings()
+    if core.leadership is not None and (sizes := core.size_forecast):
+        yield sizes
     timings, timeout = core.fsm.timings, core.config.heartbeat_timeout
     is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
     is_in_memory = core.fsm.persistent is None

@@ -223,13 +223,14 @@ def edited_cluster(state, sizes=(0, 0, 0), codes=(7, 7, 7)):
         (SAME, (0, 0, 0), False),
         (OTHER, (0, 0, 0), True),
         (OTHER, (9, 9, 9), False),
-        (OTHER, (9, 9, 8), True),
+        (OTHER, (9, 9, 8), False),
         (UNAVAILABLE, (9, 9, 0), False),
     ],
 )
 def test_after_an_edit_the_digests_or_the_sizes_are_compared_once(state, sizes, is_reported):
     cluster = edited_cluster(state, sizes)
     assert cluster.run(10) == [CHECK, VERDICT]
+    assert ("`digest` method" in str(cluster.size_forecast)) == (sizes == (9, 9, 8))
     cluster.elect()
     assert cluster.run(10) == []
     assert ("after an edit" in str(cluster.result_finding)) == is_reported

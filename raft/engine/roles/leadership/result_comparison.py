@@ -7,6 +7,7 @@ from collections.abc import Callable
 from itertools import combinations, permutations
 
 from raft.codec import dumps
+from raft.compat.texts import FORECAST
 from raft.engine.core import Core
 from raft.engine.diagnostics.divergence import REPAIR_ADVICE
 from raft.engine.fsm.marks import STATES_DIFFER, differ
@@ -40,7 +41,7 @@ class ResultComparison:
         self._pause = _MIN_PAUSE
         self._agreeing: Reports = {}  # each peer's latest report that showed no difference
         self._situation: object = None
-        core.result_finding = None
+        core.result_finding = core.size_forecast = None
 
     def on_tick(self, now: float, *, is_refused: bool) -> None:
         """Look at the latest report of each server, and append a barrier if one is due."""
@@ -105,27 +106,33 @@ class ResultComparison:
         self._pause = min(2 * self._pause, _MAX_PAUSE)
         if (own := answers.get(self._core.local_id)) is None:
             return
-        equal, unequal = set[ServerID](), set[ServerID]()
-        for server_id, each in answers.items():
-            if are_comparable(own.state, each.state):
-                (equal if own.state == each.state else unequal).add(server_id)
-            elif UNAVAILABLE in (own.state, each.state):  # the results are the only evidence
-                unequal.add(server_id)
+        equal, unequal = _split_by_state(own, answers)
+        if not entry:
+            self._give_verdict(check, answers, equal, unequal)
+        elif parties <= equal:
+            self._verdict = self._append(VERDICT, check, sorted(equal), entry, False)
+
+    def _give_verdict(
+        self, check: int, answers: Reports, equal: set[ServerID], unequal: set[ServerID]
+    ) -> None:
+        """Append the first entry whose results differ, and whether the states differ too."""
         differing = {i: each.differing for i, each in answers.items() if each.differing}
         judged = equal | unequal | (answers.keys() - differing.keys())
-        if entry:
-            if parties <= equal:
-                self._verdict = self._append(VERDICT, check, sorted(equal), entry, False)
-        else:
-            disputed = [index for i, index in differing.items() if i in unequal]
-            harmless = [index for i, index in differing.items() if i in equal]
-            for one, other in _edited_pairs(answers):
-                if BUSY in (answers[one].state, answers[other].state):
-                    judged.discard(one)  # so it asks again
-                elif _have_different_states(answers[one], answers[other]):
-                    disputed.append(check)
-            first = min(disputed or harmless, default=NO_INDEX)
-            self._verdict = self._append(VERDICT, check, sorted(judged), first, bool(disputed))
+        disputed = [index for i, index in differing.items() if i in unequal]
+        harmless = [index for i, index in differing.items() if i in equal]
+        for one, other in _edited_pairs(answers):
+            first, second = answers[one], answers[other]
+            if BUSY in (first.state, second.state):
+                judged.discard(one)  # so it asks again
+            elif not are_comparable(first.state, second.state):
+                continue
+            elif first.snapshot_size != second.snapshot_size:
+                self._core.size_forecast = _describe_sizes(one, other)
+                self._core.logger.warning("%s", self._core.size_forecast)
+            elif first.state != second.state and not first.snapshot_size:  # so these are digests
+                disputed.append(check)
+        entry = min(disputed or harmless, default=NO_INDEX)
+        self._verdict = self._append(VERDICT, check, sorted(judged), entry, bool(disputed))
 
     def _append(self, kind: bytes, *arguments: object) -> int:
         self._appended_at = self._core.runtime.monotonic()
@@ -151,13 +158,30 @@ def _edited_pairs(reports: Reports) -> list[tuple[ServerID, ServerID]]:
     ]
 
 
-def _have_different_states(one: Report, other: Report) -> bool:
-    """Compare digests, or else the sizes of snapshots, which may list equal data in any order."""
-    if not are_comparable(one.state, other.state):
-        return False
-    if one.snapshot_size:
-        return one.snapshot_size != other.snapshot_size
-    return one.state != other.state
+def _split_by_state(own: Report, answers: Reports) -> tuple[set[ServerID], set[ServerID]]:
+    """Return the servers that have the leader's state, and those that seem to have another."""
+    equal, unequal = set[ServerID](), set[ServerID]()
+    for server_id, each in answers.items():
+        if are_comparable(own.state, each.state):
+            (equal if own.state == each.state else unequal).add(server_id)
+        elif UNAVAILABLE in (own.state, each.state):  # the results are the only evidence
+            unequal.add(server_id)
+    return equal, unequal
+
+
+def _describe_sizes(one: ServerID, other: ServerID) -> Finding:
+    """Return a forecast, because equal states can have snapshots of different sizes."""
+    return Finding(
+        Kind.FORECAST,
+        f"{FORECAST} After an edit under the old release name, the snapshots of {one} and {other}"
+        " have different sizes. That is normal with `pickle` or `gzip`, but their states may"
+        " differ.",
+        steps=[
+            "To find out, give the state machine a `digest` method, restart the servers under the"
+            " same release name, and call `compare_replicas`."
+        ],
+        cause="sizes of snapshots",
+    )
 
 
 def _find_dispute(reports: Reports, *, is_lasting: bool) -> tuple[int, dict[ServerID, int]]:
