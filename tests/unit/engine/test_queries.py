@@ -119,3 +119,22 @@ def test_a_read_that_begins_on_standby_fails_even_if_its_index_is_applied(node):
     node.runtime.run()
     node.core.fsm.notify_when_applied(1, read := Future())
     assert is_standby_error(read.exception(0))
+
+
+def test_cheap_commands_are_not_limited_to_one_for_each_slow_query():
+    class Slow(RecordingFSM):
+        def query(self, _):
+            node.runtime.now += 0.08
+            return len(self.commands())
+
+    node = ScriptedNode(fsm=Slow(), log=entries(2, terms=[1] * 400))
+    node.core.fsm.workload.record_entries(1, 0.08)  # a command has waited for one query
+    node.core.fsm._has_calls = lambda: True
+    queries = [Future() for _ in range(20)]
+    for query in queries:
+        node.core.fsm.queries.submit(b"count", query)
+
+    node.core.fsm.commit(401)
+    node.runtime.run()
+
+    assert queries[-1].result(0) > 200
