@@ -115,11 +115,11 @@ class Deployments(ReleaseTrials):
     def switch_slowly(self) -> bool:
         """Upgrade a bare majority of slow hosts. It must take over, although the old code runs."""
         servers, self._stage = self._begin(), ""
-        voters = [server for server in servers if server in self._voters()]
-        upgraded = voters[: len(voters) // 2 + 1]
         is_switch = bool(self._previous.release and self._target.release)
         if is_switch:
             self._expect(self._serves, "service before a slow switch")
+            voters = [server for server in servers if server in self._voters()]  # now settled
+            upgraded = voters[: len(voters) // 2 + 1]
             with no_periodic_snapshots(self._cluster), slow_hosts(self._cluster):
                 for server in upgraded:
                     self._stop(server)
