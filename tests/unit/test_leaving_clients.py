@@ -52,3 +52,18 @@ def test_a_stopping_endpoint_waits_while_clients_keep_leaving(clock, interval, d
     endpoint.Endpoint._drain(stopping)
 
     assert clock.now - began == pytest.approx(drain_seconds, abs=0.5)
+
+
+def test_a_failed_probe_of_the_first_address_is_repeated(clock):
+    probes = []
+
+    def refuse():
+        probes.append(clock.now)
+        raise ConnectionRefusedError
+
+    monitor = failover.NodeMonitor(SimpleNamespace(probe_first=refuse), None)
+    for _ in range(3):
+        monitor._return_if_ready()
+        monitor._first_probe.exception(10)
+
+    assert len(probes) == 3

@@ -54,3 +54,10 @@ def test_a_lack_of_memory_is_reported_in_one_line(tmp_path, monkeypatch, capsys)
 
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("raft: out of memory")
+
+
+def test_a_file_of_exactly_the_limit_is_read(tmp_path):
+    (path := tmp_path / "input").write_bytes(b"12345")
+
+    with path.open("rb") as file:
+        assert read_limited(file, 5) == b"12345"

@@ -256,3 +256,9 @@ def test_calls_that_are_sent_together_all_fit_into_the_time_of_the_most_urgent(n
 
     node.pacer.send_due()
     assert len(node.sent) > 25
+
+
+def test_a_node_that_sheds_sends_only_calls_with_twice_the_time_that_they_need(node):
+    node.start_shedding()
+
+    assert node.count_sent(10, timeout=0.25) == 6

@@ -4,6 +4,7 @@ import pytest
 
 from raft.encoding.results import decode_answer, dump_answer
 from raft.engine.forwarding.relay import RESULT
+from raft.errors import RPCTimeoutError
 from raft.futures import REMOTE, Future
 from raft.messages import AppendEntriesRequest, RelayRequest, RelayResponse
 from raft.testing.fsm import RecordingFSM
@@ -81,3 +82,18 @@ def test_a_peer_does_not_vouch_for_a_state_beyond_its_commit_index(node, commit_
     node.runtime.run()
 
     assert response.result(0).first_index == reported
+
+
+def test_a_query_that_has_timed_out_at_one_peer_is_not_passed_to_the_next(node):
+    answers, asked, due_at = node.core.peer_answers, [], {}
+    answers.add_query(b"count", Future(REMOTE))
+
+    def time_out(peer, _):
+        asked.append(peer.id)
+        raise RPCTimeoutError("no answer")
+
+    node.core.leader_client.ask_peer = time_out
+    for peer in answers._peers():
+        answers._ask(peer, due_at)
+
+    assert len(asked) == 1

@@ -164,3 +164,13 @@ def test_an_unanswered_question_does_not_make_the_outcome_of_a_command_unknown(h
 
     with pytest.raises(NotAppliedError, match="not sent: no leader"):
         call(OLD, host, "add([])")
+
+
+def test_a_caller_that_is_ahead_asks_for_the_release_once_a_second(host, monkeypatch):
+    monkeypatch.setattr(admission, "_REFRESH_INTERVAL", 1000)
+    shop = load(PARAMETER).Shop.connect(host)
+
+    for _ in range(3):
+        shop.add([])
+
+    assert host.questions == [DESCRIBE]
