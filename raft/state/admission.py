@@ -271,7 +271,8 @@ class Admission:
         return EnqueueTimeoutError(
             f"{title}, because the cluster's active release lacks {reason}. Try again once this"
             " process and a majority of the nodes run the same code. Do not make this call at"
-            " startup or in a health check, where it would stall the deployment"
+            " startup or in a health check, where it would stall the deployment. To avoid the wait,"
+            " deploy the nodes first, or add a new method in one deployment and use it in the next"
         )
 
 
