@@ -36,7 +36,8 @@ class Host:
             "MEMBERS": ",".join(map("=".join, members.items())),
             "RAFT_SOCKET": self.socket,
         }
-        self._web_command = [part.format(http=self.http) for part in web]
+        port = self.http.rpartition(":")[2]
+        self._web_command = [part.format(http=self.http, port=port) for part in web]
         self.node = self.start_node()
         self.web = self.start_web()
 

@@ -2,4 +2,10 @@
 
 from examples.hosts import run
 
-run("waitress", "--listen={http}", "--threads=8", "examples.django_app.wsgi:application")
+run(
+    "waitress",
+    "--listen={http}",
+    "--threads=32",
+    "examples.django_app.wsgi:application",
+    hint="Open /live on one host, then make a change on another.",
+)

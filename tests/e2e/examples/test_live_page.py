@@ -1,62 +1,119 @@
-"""Test the live page of the Flask example in Chromium, on three hosts."""
+"""Test the live pages of the manual and the examples in Chromium, behind nginx, on three hosts."""
 
 import os
+import re
+import statistics
+import time
+from contextlib import ExitStack
 
 import pytest
 
 from examples.hosts import three_hosts
-from raft.testing.cluster import wait_for
+from raft import RaftClient
+from raft.testing.cluster import SCALE, wait_for
+from tests.e2e.examples.proxy import NGINX, Proxy, is_listening
+from tests.e2e.processes.hosts import ROOT
 from tests.e2e.processes.visitor import Visitor
-from tests.e2e.processes.web import PATIENCE, WEB, leader
+from tests.e2e.processes.web import PATIENCE, WEB
 from tests.integration.cluster.browser import PROGRAM, Browser
 
 pytestmark = [
-    pytest.mark.timeout(120),
-    pytest.mark.skipif(PROGRAM is None and "CI" not in os.environ, reason="needs Chromium"),
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(
+        not (PROGRAM and NGINX) and "CI" not in os.environ, reason="needs Chromium and nginx"
+    ),
 ]
 
+SERVERS = {
+    "manual": "gunicorn --bind={http} --threads=100 web:app",
+    "flask": WEB,
+    "django-wsgi": "gunicorn --bind={http} --threads=8 examples.django_app.wsgi:application",
+    "django-asgi": "uvicorn --port={port} examples.django_app.asgi:application",
+}
+MAX_DELAY = 1.0 * SCALE
+
+
+class Site:
+    """A browser that shows the live page of `host`, and a client that writes on `other`."""
+
+    def __init__(self, opened, folder, server):
+        is_manual, self.count = server == "manual", 0
+        machine = "shop:machine" if is_manual else "examples.board:Board"
+        self._element = "sold" if is_manual else "count"
+        self._command = b'@buy {"item": "tea"}' if is_manual else b'{"count": 1}'
+        hosts = three_hosts(folder, *SERVERS[server].split(), node=machine)
+        self.third, self.host, self.other = opened.enter_context(hosts)
+        self._client = opened.enter_context(RaftClient(self.other.socket))
+        self.proxy = opened.enter_context(Proxy(folder, self.host.http))
+        self.browser = opened.enter_context(Browser(folder / "profile"))
+        wait_for(lambda: is_listening(self.host.http), PATIENCE, "the web server")
+        self.browser.open(f"http://{self.proxy.address}/{'' if is_manual else 'live'}")
+
+    def expect(self, element, text):
+        script = f"document.getElementById('{element}').textContent"
+        wait_for(lambda: self.browser.run(script) == text, PATIENCE, f"{text!r} in #{element}")
+
+    def expect_warning(self, *, is_shown=True):
+        script = "!document.getElementById('stale').hidden"
+        wait_for(lambda: self.browser.run(script) == is_shown, PATIENCE, "the warning to change")
+
+    def write(self):
+        """Return the seconds from a write's result until the page shows it."""
+        self._client.call(self._command, PATIENCE)
+        self.count, began = self.count + 1, time.monotonic()
+        self.expect(self._element, str(self.count))
+        return time.monotonic() - began
+
+    def expect_live(self):
+        self.write()  # the page may still be reconnecting
+        self.expect_warning(is_shown=False)
+        assert statistics.median(self.write() for _ in range(3)) < MAX_DELAY
+
 
 @pytest.fixture
-def hosts(tmp_path):
-    """The leader's host, and then the others."""
-    with three_hosts(tmp_path, *WEB.split()) as hosts:
-        first = leader(hosts)
-        yield sorted(hosts, key=lambda host: host is not first)
+def site(request, tmp_path, monkeypatch):
+    guide = (ROOT / "docs/watch.md").read_text()
+    for name, program in re.findall(r"```python\n# (shop.py|web.py)\n(.*?)```", guide, re.DOTALL):
+        (tmp_path / name).write_text(program)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(ROOT), str(tmp_path)]))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with ExitStack() as opened:
+        yield Site(opened, tmp_path, request.param)
 
 
-@pytest.fixture
-def browser(hosts, tmp_path):
-    """A browser that shows the live page of `hosts[1]`."""
-    assert 'href="/live"' in Visitor().look(hosts[1])
-    with Browser(tmp_path / "profile") as browser:
-        browser.open(f"http://{hosts[1].http}/live")
-        expect(browser, "count", "0")
-        yield browser
+@pytest.mark.parametrize("site", SERVERS, indirect=True)
+def test_a_page_stays_live_through_restarts_and_an_outage(site):
+    site.expect_live()
+
+    site.host.web.terminate()
+    site.host.web.wait(20)  # gunicorn would kill a busy worker after 30 s, and uvicorn never
+    site.expect_warning()
+    site.host.start_web()
+    site.expect_live()
+
+    site.proxy.stop()
+    site.proxy.start()
+    site.expect_live()
+
+    site.host.node.terminate()
+    site.host.node.wait(PATIENCE)
+    site.host.start_node()
+    site.expect_live()
+
+    for host in (site.third, site.other):
+        host.node.kill()
+        host.node.wait()
+    site.expect_warning()
+    for host in (site.third, site.other):
+        host.start_node()
+    site.expect_live()
 
 
-def expect(browser, element, text):
-    script = f"document.getElementById('{element}').textContent"
-    wait_for(lambda: browser.run(script) == text, PATIENCE, f"{text!r} in #{element}")
-
-
-def test_it_shows_another_hosts_writes_as_text_before_and_after_the_leader_dies(hosts, browser):
+@pytest.mark.parametrize("site", ["flask"], indirect=True)
+def test_the_example_shows_the_name_of_a_flag_as_text(site):
     name = "<img src=x> & <b>thé</b>\n\ndata: 1"
-    Visitor().send(hosts[2], "flags", flag=name, is_on="1")
-    expect(browser, "flags", f"{name}: on")
+    assert 'href="/live"' in Visitor().look(site.host)
 
-    hosts[0].node.kill()
-    Visitor().send(hosts[2], "count")
+    Visitor().send(site.other, "flags", flag=name, is_on="1")
 
-    expect(browser, "count", "1")
-
-
-def test_gunicorn_stops_cleanly_and_the_page_catches_up_after_its_restart(hosts, browser):
-    hosts[1].web.terminate()
-    assert hosts[1].web.wait(20) == 0  # gunicorn would kill a busy worker after 30 s
-    expect(browser, "status", "Reconnecting…")
-    Visitor().send(hosts[2], "count")
-
-    hosts[1].start_web()
-
-    expect(browser, "count", "1")
-    expect(browser, "status", "Connected.")
+    site.expect("flags", f"{name}: on")

@@ -22,6 +22,7 @@ import asyncio
 from contextlib import closing
 
 import pytest
+from django.conf import settings
 from mailer import send_mails
 from reports import order_counts
 from sales import sales
@@ -47,6 +48,14 @@ def test_the_flags_start_empty_and_show_a_write_at_once(repetition):
     assert app.test_client().get("/banner").text == "Welcome"
     shop.set_flag("sale", True)
     assert app.test_client().get("/banner").text == "Sale!"
+
+
+def test_the_context_processor():
+    settings.configure()
+    from context_processors import feature_flags
+
+    shop.set_flag("sale", True)
+    assert feature_flags(None) == {"flags": {"sale": True}}
 
 
 def test_the_outbox(capsys):
@@ -125,7 +134,7 @@ def test_a_write_reaches_the_stream_the_flags_and_the_mailer(project):
 
 @pytest.mark.parametrize(
     ("machine", "selection", "count"),
-    [("shop:machine", "not test_sqlite", 5), ("test_shop:database", "test_sqlite", 1)],
+    [("shop:machine", "not test_sqlite", 6), ("test_shop:database", "test_sqlite", 1)],
 )
 def test_the_programs_work_on_the_fresh_node_of_a_test(project, machine, selection, count):
     (project / "test_shop.py").write_text(USERS_TESTS)
