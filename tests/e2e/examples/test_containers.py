@@ -57,6 +57,7 @@ def systemd() -> list[dict[str, str]]:
     unit = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/install.md").read_text(), re.DOTALL)[0]
     assert re.search(r"^ExecStart=.* exec \S+/raft serve'$", unit, re.MULTILINE)
     assert "\nEnvironmentFile=/etc/shop/raft.env\n" in unit
+    assert "\nEnvironment=" not in unit, "a recovery in the shell would lack that variable"
     page = (ROOT / "docs/install.md").read_text()
     given = assigned(re.findall(r"^ {3}([A-Z_]+=.*)$", page, re.MULTILINE))
     return [given | {"HOST": name, "RAFT_HEALTH": "added"} for name in ("n1", "n2", "n3")]
