@@ -3,11 +3,13 @@
 # Run this in the root of your repository. See docs/containers.md.
 set -euf
 commit=$(git rev-parse --verify "${1:-HEAD}^{commit}")
-files=$(git show "$commit:node-files" 2>/dev/null || true)
+files=$(git show "$commit:node-files" 2>/dev/null | tr -d '\r')
 if [ -n "$files" ]; then
     # In a shallow clone, the oldest commit seems to have changed every file.
     [ "$(git rev-parse --is-shallow-repository)" = false ] || { echo "run git fetch --unshallow" >&2; exit 1; }
-    for file in $files; do git cat-file -e "$commit:$file"; done  # refuse a mistyped path
+    for file in $files; do
+        git cat-file -e "$commit:$file" || { echo "node-files: $file is mistyped, or a submodule" >&2; exit 1; }
+    done
     commit=$(git rev-list -1 "$commit" -- node-files Containerfile $files)
 fi
 commit=$(git rev-parse --short=12 "$commit")

@@ -146,16 +146,32 @@ def test_the_files_of_an_interrupted_checkout_do_not_run_under_the_old_name(site
     ("edit", "advice"),
     [
         ("echo shpo.py >>node-files", "shpo.py"),
+        (
+            "git init --quiet lib; echo lib >>node-files;"
+            " git -C lib -c user.name=t -c user.email=t commit --quiet --allow-empty -m first",
+            "lib is mistyped, or a submodule",
+        ),
         ("echo 2 >shop.py; git rev-parse HEAD >.git/shallow", "--unshallow"),
     ],
 )
-def test_a_mistyped_path_or_a_shallow_clone_changes_nothing(site, script, edit, advice):
+def test_a_wrong_path_or_a_shallow_clone_changes_nothing(site, script, edit, advice):
     site.commit(edit)
     with pytest.raises(subprocess.CalledProcessError) as failure:
         site.run(script)
 
     assert advice in failure.value.stderr
     assert site.calls() == []
+
+
+@pytest.mark.parametrize("script", [DEPLOY, BUILD], ids=["systemd", "containers"])
+def test_the_list_may_have_the_line_ends_of_windows(site, script):
+    site.commit(r"printf 'shop.py\r\n' >node-files")
+    site.run(script)
+    site.commit("echo 2 >views.py")
+    assert site.run(script) in ([], NO_RESTART)
+
+    site.commit("echo 2 >shop.py")
+    assert site.run(script) in (["build"], RESTART)
 
 
 def test_the_image_changes_only_with_the_files_of_the_node(site):
