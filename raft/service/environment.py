@@ -136,7 +136,7 @@ def _check_members(members: Mapping[ServerID, ServerAddress]) -> None:
 def _check_folder(folder: str) -> None:
     _check_text("FOLDER", folder)
     path = Path(os.path.expanduser(folder))
-    if re.search(r"\$[\w{(]|`.+`", folder) and not os.path.isdir(path):
+    if re.search(r"\$[\w{(]|`.+`|^%[A-Za-z](/|$)", folder) and not os.path.isdir(path):
         raise InvalidConfigError(
             f"FOLDER is {folder!r}, because systemd and Docker expand nothing in an environment"
             " file. Write the whole path. If that is the name you want, create the directory"
