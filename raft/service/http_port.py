@@ -10,10 +10,11 @@ import selectors
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from raft.logs import get_logger
-from raft.runtime import THREADS
+from raft.runtime import THREADS, Deadline
 from raft.transport import forks
 
 _log = get_logger(__name__)
@@ -22,6 +23,11 @@ _RETRY_DELAY = 0.1  # seconds before retrying a failed accept
 _CLOSE_TIMEOUT = 30.0  # seconds
 _MAX_CONNECTIONS = 64
 _MAX_REQUEST_BYTES = 64 * 1024
+_DISCARD_SECONDS = 2.0  # for which the rest of a larger request is read
+_HEADERS_TOO_LARGE = (
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\n"
+    b"Content-Length: 0\r\nConnection: close\r\n\r\n"
+)
 
 # Like a WSGI application, but it gets only the request line and the headers.
 Page = Callable[[dict[str, str], Callable[..., Any]], Iterable[bytes]]
@@ -84,10 +90,20 @@ class HTTPPort:
         request = self._buffers[connection] = self._buffers[connection] + piece
         head, is_complete, _ = request.replace(b"\r", b"").partition(b"\n\n")
         if not is_complete:
-            return bool(piece) and len(request) < _MAX_REQUEST_BYTES
+            if len(request) >= _MAX_REQUEST_BYTES:
+                self._refuse(connection)
+            return bool(piece)
         self._buffers[connection] = _respond(self._page, _parse_head(head))
         self._selector.modify(connection, selectors.EVENT_WRITE, self._write)
         return self._write(connection)
+
+    def _refuse(self, connection: socket.socket) -> None:
+        """Answer 431, and read on, because closing a socket with unread data resets it."""
+        connection.send(_HEADERS_TOO_LARGE)
+        connection.shutdown(socket.SHUT_WR)
+        self._buffers[connection] = b""
+        discard = partial(_discard, Deadline(THREADS, _DISCARD_SECONDS))
+        self._selector.modify(connection, selectors.EVENT_READ, discard)
 
     def _write(self, connection: socket.socket) -> bool:
         sent = connection.send(self._buffers[connection])
@@ -98,6 +114,10 @@ class HTTPPort:
         self._selector.unregister(connection)
         del self._buffers[connection]
         connection.close()
+
+
+def _discard(deadline: Deadline, connection: socket.socket) -> bool:
+    return bool(connection.recv(_MAX_REQUEST_BYTES)) and not deadline.is_over()
 
 
 def _parse_head(head: bytes) -> dict[str, str]:

@@ -72,6 +72,18 @@ def test_silent_and_wrong_requests_keep_no_probe_waiting():
     assert probe(address, "/livez") == 0
 
 
+def test_huge_headers_are_answered_with_431():
+    address = free_address()
+    with (
+        serve_probes(address, lambda: True),
+        closing(HTTPConnection(address, timeout=PATIENCE)) as connection,
+    ):
+        connection.request("GET", "/readyz", headers={"Cookie": "x" * 2**20})
+
+        with connection.getresponse() as response:
+            assert response.status == 431
+
+
 def test_a_large_page_arrives_beside_a_stalled_reader_and_a_failure():
     def page(request, start_response):
         start_response("200 OK", [("Echo", request.get("HTTP_ACCEPT_ENCODING", ""))])
