@@ -43,7 +43,7 @@ class _LazyEvents(Events):
 
     def run_callback(self, callback: Callable[[], None]) -> None:
         """Queue a callback. Raise `RuntimeError` if the thread cannot be started."""
-        if not self.is_started:
+        if not (self.is_started or self._is_abandoned):
             self._starter.start()
             self.is_started = True
         super().run_callback(callback)
@@ -101,12 +101,14 @@ class ClientFutureHost:
         while self._has_unfinished() and not deadline.is_over():
             self._finish_waiters.wait(self._has_unfinished, deadline)
         self.request_close()
-        if self._events.is_started and not self._events.is_current_thread():
+        if self._events.is_current_thread():
+            return
+        if self._events.is_started:
             try:
                 self._events.exited.result(deadline.remaining())
             except TimeoutError:
                 _log.warning("callbacks did not finish in time seconds=%g", _CLOSE_TIMEOUT)
-                self._events.abandon()
+        self._events.abandon()
 
     def _has_unfinished(self) -> bool:
         # `track` may have been interrupted, so ignore a future that has nothing left to do.

@@ -82,6 +82,16 @@ def test_callbacks_run_in_order_on_one_thread_although_one_exits(either):
     assert len(threads) == 1
 
 
+def test_the_first_callback_runs_at_once_if_it_is_added_after_closing(either):
+    (future := either.apply(b"x")).result(ANSWER)
+    either.close()
+    threads = []
+
+    future.add_done_callback(lambda _: threads.append(threading.current_thread()))
+
+    assert threads == [threading.current_thread()]
+
+
 def test_closing_waits_for_slow_callbacks_and_keeps_later_ones_behind_them(either):
     resume, seen = threading.Event(), []
     first, second = either.apply(b"x"), either.apply(b"x")
