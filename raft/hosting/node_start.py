@@ -168,7 +168,9 @@ def _start_dev_node(fsm: FSM, environment: Mapping[str, str], *, is_embedded: bo
     if interception.is_active():
         raise InvalidConfigError(
             "MEMBERS is not set, and a development node needs no recovery. Run this command with"
-            " the same working directory, user and environment variables as the service"
+            " the same working directory, user and environment variables as the service. If your"
+            " program calls open_node itself, pass that function to raft.open_stores in a script"
+            " (`raft help a recovery script`)"
         )
     config = Config(**read_config(environment), release=read_release(environment))
     check_unused_variables(environment, _DEV_FOLDER)

@@ -373,6 +373,17 @@ def test_recover_needs_the_environment_of_the_service(
     assert "program:make_other raised KeyError: 'HOST'. Run this command with the same" in said
 
 
+def test_recover_without_variables_names_the_way_for_a_program_that_opens_its_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    assert main(["recover"]) != 0
+
+    assert "pass that function to raft.open_stores" in capsys.readouterr().err
+    assert main(["help", "a", "recovery", "script"]) == 0
+
+
 def test_recover_is_for_a_service_that_was_stopped(
     app: str, stopped: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
