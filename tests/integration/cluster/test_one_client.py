@@ -34,6 +34,7 @@ from raft.service.dev_node import open_dev_node
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing import Cluster
+from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
 from tests.integration.cluster.helpers import ANSWER
@@ -214,6 +215,19 @@ def test_a_read_that_times_out_is_a_503_and_a_write_is_a_504(node, client, hold_
     assert status_of(lambda: client.query(b"hang", 0.05)) == 503
     assert status_of(lambda: client.read_barrier().result(0.05)) == 503
     assert status_of(lambda: client.apply(b"tea").result(0.05)) == 504
+
+
+def test_a_query_that_times_out_without_a_leader_says_so(tmp_path):
+    with Cluster(3, make_fsm=Shop) as cluster:
+        cluster.leader()
+        cluster.disconnect(alone := cluster.followers()[0])
+        wait_for(lambda: not alone.node.leader_with_id()[1], what="the loss of the leader")
+        address = f"unix://{tmp_path}/raft.sock"
+
+        with Endpoint(alone.node, address), RaftClient(address) as client:
+            client.is_ready()  # connect first
+            with pytest.raises(RaftError, match="no leader is known"):
+                client.query(b"", 1.0)
 
 
 def test_a_read_without_a_leader_is_a_503():
