@@ -155,6 +155,17 @@ def test_programs_and_commands_use_the_port_by_their_environment(
 
 
 @pytest.mark.usefixtures("unit_release")
+def test_a_client_that_dials_the_port_of_the_peers_is_told_so(start, tmp_path, monkeypatch):
+    (secret := tmp_path / "secret").write_text("s" * 32)
+    monkeypatch.setenv("SECRET_FILE", str(secret))
+    peers, health = free_address(), free_address()
+    start(MEMBERS=f"n1={peers}", SECRET_FILE=str(secret), RAFT_HEALTH=health)
+    wait_for(lambda: probe(health, "/readyz") == 200, PATIENCE)
+
+    with RaftClient(f"tcp://{peers}") as client, pytest.raises(RaftError, match="RAFT_CLIENTS"):
+        client.is_ready(2.0)
+
+
 def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path, monkeypatch):
     authority = Authority.create(tmp_path / "ca", "test", 30)
     node, web, other = (authority.issue(name, 30) for name in ("n1", "web", "other"))
