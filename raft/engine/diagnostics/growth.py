@@ -11,6 +11,7 @@ from dataclasses import replace
 from raft.compat.texts import FORECAST
 from raft.engine.core import Core
 from raft.engine.diagnostics.members import explain_lone_seed
+from raft.sessions import ExactlyOnce
 from raft.status.findings import Finding, Kind
 from raft.status.machine_status import WithStatus
 
@@ -20,6 +21,7 @@ _MIN_SECONDS = 0.25  # a busy machine may delay any call this long
 _PROCESS_START_SECONDS = 1.0
 # The snapshots and restores for which the host that completes a switch waits, one after another.
 _SWITCH_STEPS, _REHEARSAL_STEPS = 5, 4
+_MANY_OPERATION_IDS = 10_000
 _ON_DISK_ADVICE = "If the state keeps growing, move it to a SQLiteFSM (`raft help sqlite`)."
 _PIECES_ADVICE = "Write the state in pieces, in `persist` (`raft help state-machines`)."
 _DIGEST_ADVICE = "Hash the state in pieces on another thread (`raft help state-machines`)."
@@ -27,6 +29,20 @@ _DIGEST_ADVICE = "Hash the state in pieces on another thread (`raft help state-m
 
 def _as_forecast(finding: Finding) -> Finding:
     return replace(finding, kind=Kind.FORECAST, summary=f"{FORECAST} {finding.summary}")
+
+
+def _advice_on_size(core: Core) -> list[str]:
+    """Return the steps against a large state, of which operation ids can be the largest part."""
+    steps = [_ON_DISK_ADVICE] if core.fsm.persistent is None else []
+    ids = sum(len(each._operation_ids) for each in core.fsm_layers if isinstance(each, ExactlyOnce))
+    if ids >= _MANY_OPERATION_IDS:
+        steps.insert(
+            0,
+            f"Each snapshot holds {ids:,} operation ids with their results, also with a SQLiteFSM."
+            " Pass `operation_id` only where you retry, or give `ExactlyOnce` a shorter"
+            " `lifetime`.",
+        )
+    return steps
 
 
 def forecasts(core: Core) -> Iterator[Finding]:
@@ -41,7 +57,7 @@ def forecasts(core: Core) -> Iterator[Finding]:
     is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
     is_in_memory = core.fsm.persistent is None
     has_rivals = core.state.published().configuration.has_other_voter(core.local_id)
-    way_out = [_ON_DISK_ADVICE] if is_in_memory else []
+    way_out = _advice_on_size(core)
     for method in ("snapshot", "persist", "digest"):
         seconds = timings.seconds[method]
         # A hand-written method is usually one long call such as `json.dumps`, which holds the GIL.

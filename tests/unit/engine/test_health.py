@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from raft import ExactlyOnce
 from raft.compat.findings import parse_report
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.growth import forecasts
@@ -55,6 +56,17 @@ def test_a_forecast_names_the_method_and_is_no_problem(seconds, release, expecte
 
     assert all(words in str(text) for words, text in zip(expected, forecasts(core), strict=True))
     assert explain(core) == []
+
+
+def test_a_forecast_names_operation_ids_if_there_are_many():
+    core = leader_with(n2={})
+    core.fsm_layers = (sessions := ExactlyOnce(core.fsm_layers[0]), *core.fsm_layers)
+    core.fsm.timings.seconds["snapshot"] = 3.0
+    assert "operation ids" not in str(next(forecasts(core)))
+
+    sessions._operation_ids = dict.fromkeys(range(20_000))
+
+    assert "20,000 operation ids" in str(next(forecasts(core)))
 
 
 def test_the_leader_has_the_forecasts_of_its_peers_apart_from_their_problems():
