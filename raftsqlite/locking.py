@@ -30,8 +30,9 @@ _log = get_logger(__name__)
 REBUILD_ADVICE = (
     "rebuild this node from its peers. First remove the server from the cluster, then move its"
     " directory aside, start it and add it again. An emptied server that is still a member could"
-    " help elect a leader that lacks acknowledged entries. If no other server has the data, keep"
-    " these files, and restore a backup into a new directory"
+    " help elect a leader that lacks acknowledged entries. Of two voters, none can be removed"
+    " while it is down, so only move the directory aside and start the server. If no other server"
+    " has the data, keep these files, and restore a backup into a new directory"
 )
 """Recovery advice that ends the error messages about a store that has lost data."""
 

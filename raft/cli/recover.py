@@ -11,6 +11,7 @@ from raft.bootstrap import describe_other_owner, recover_stores
 from raft.cli.admin import CommandResult
 from raft.cli.offline import describe
 from raft.config import validate_config
+from raft.engine.disk_loss.incarnations import read_commit_floor
 from raft.engine.fsm.validation import check_fsm
 from raft.engine.lifecycle.bootstrap import check_offline_bootstrap
 from raft.engine.lifecycle.interception import NodeArguments, Stores
@@ -77,7 +78,7 @@ def recover(
     others = [each for each in report["members"] if each["id"] != own]
     if not confirmed:
         action = _NEEDS_PEERS if needs_peers else "run this command again with --yes"
-        text = _describe_procedure(own, report, members, action)
+        text = _describe_procedure(own, report, members, action, _describe_gap(stopped, report))
         return CommandResult(text, {"id": own, "recovered": False, **report})
     if needs_peers:
         raise RaftError(
@@ -93,15 +94,31 @@ def recover(
     return CommandResult(text, {"id": own, "recovered": True, "kept": kept, **report})
 
 
+def _describe_gap(stopped: NodeArguments, report: Mapping[str, Any]) -> str:
+    """Return a warning if a stopped server's own files show that it lacks entries."""
+    if isinstance(stopped.storage, Stores):
+        committed = read_commit_floor(stopped.storage.stable).index
+    else:
+        with open_read_only(stopped.storage) as (store, _):
+            committed = read_commit_floor(store).index
+    if report["damaged_entries"] or report["must_reach"] > report["last_index"]:
+        gap = "its log is damaged (see `raft help damaged files`)"
+    elif committed > report["last_index"]:
+        gap = f"it had not caught up, and entries up to at least {committed} were committed"
+    else:
+        return ""
+    return f"But {gap}. Another server or a backup may have more acknowledged writes.\n"
+
+
 def _describe_procedure(
-    own: str, report: Mapping[str, Any], members: Configuration, action: str
+    own: str, report: Mapping[str, Any], members: Configuration, action: str, gap: str
 ) -> str:
     others = [each["id"] for each in report["members"] if each["id"] != own]
     new = ", ".join(server.id for server in members.servers)
     return (
         f"{own} has everything up to entry {report['last_index']} of term {report['last_term']}."
         f" Its cluster has {len(others)} other members: {', '.join(others) or '-'}.\n"
-        "\n"
+        f"{gap}\n"
         "Recover only if a majority of members is permanently lost. Otherwise restart them.\n"
         "1. Stop all servers that are left, and run this command on each.\n"
         "2. Choose the one with the highest term, and among those the highest entry.\n"

@@ -167,6 +167,7 @@ def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
     yield Finding(
         Kind.NO_LEADER, "No leader is known here, so no command works on this host.", servers=[own]
     )
+    yield from _incomplete_log(core)
     if not now.configuration.has_vote(own):
         voters = ", ".join(server.id for server in now.configuration.voters())
         yield Finding(
@@ -228,6 +229,21 @@ def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
                 ],
                 servers=[],
             )
+
+
+def _incomplete_log(core: Core) -> Iterator[Finding]:
+    """Yield a finding if this server lacks entries that only a leader can send it."""
+    if core.commit_floor.is_catching_up() or not core.corruption.is_intact():
+        yield Finding(
+            Kind.NO_LEADER,
+            f"{core.local_id} cannot lead, because it lacks entries that may be committed.",
+            steps=[
+                "Start all other voters.",
+                "If they are permanently lost, or all run and elect nobody, stop this service and"
+                " run `raft recover`, which lists the options.",
+            ],
+            servers=[core.local_id],
+        )
 
 
 def _describe_unheard_leader(core: Core, now: PublishedState, leader: ServerID) -> Finding:

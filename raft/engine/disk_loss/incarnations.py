@@ -586,6 +586,11 @@ class Epochs:
         self.is_rolled_back = False
 
 
+def read_commit_floor(stable: StableStore) -> EntryID:
+    """Return the stored commit floor, or `NO_ENTRY` (see `CommitFloor`)."""
+    return read_value(stable, COMMIT_FLOOR_KEY, decode_entry_id, NO_ENTRY)
+
+
 def clear_commit_floor(stable: StableStore) -> None:
     """Forget the highest commit index that leaders have reported (see `CommitFloor`).
 
@@ -625,7 +630,7 @@ class CommitFloor:
 
     def load(self) -> None:
         """Load the commit index that leaders reported earlier. Call before the node starts."""
-        self.floor = read_value(self._stable, COMMIT_FLOOR_KEY, decode_entry_id, NO_ENTRY)
+        self.floor = read_commit_floor(self._stable)
         self._is_stored = self.floor != NO_ENTRY
         self._first_term = read_value(self._stable, FIRST_TERM_KEY, int, NO_TERM)
 

@@ -598,7 +598,9 @@ class RecentEntries:
 def checksum_error(index: int) -> LogCorruptError:
     """Return the error for an entry that does not match its checksum."""
     return LogCorruptError(
-        f"entry {index} does not match its checksum: it was corrupted on disk", index
+        f"entry {index} does not match its checksum: it was corrupted on disk (see `raft help"
+        " damaged files`)",
+        index,
     )
 
 

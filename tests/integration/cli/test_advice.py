@@ -28,13 +28,16 @@ import pytest
 from examples.ports import free_address
 from raft import Configuration, ExactlyOnce, Raft, RaftClient, RaftError, Server
 from raft.backup import open_backup
-from raft.errors import PeerUnreachableError
+from raft.engine.disk_loss.incarnations import COMMIT_FLOOR_KEY
+from raft.engine.state import encode_entry_id
+from raft.errors import LogCorruptError, PeerUnreachableError
 from raft.hosting import peer_checks
 from raft.shared import Shared, SharedMachine
 from raft.shared.inspection import list_schedules
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from raft.transport import TCPTransport
+from raft.types import EntryID
 from raftsqlite import SQLiteFSM, SQLiteStore
 from tests.integration.cli.hosts import PATIENCE, QUICK, TIMEOUT, Ledger
 
@@ -789,6 +792,70 @@ def test_the_last_server_with_data_is_recovered(hosts, are_others_running):
     hosts.stop(*hosts.nodes)
     rebuild_from(hosts, confirm_recovery(hosts, host, command), "n2", "n3")
 
+    hosts.assert_healthy()
+
+
+def corrupt(hosts, name, row):
+    """Change one byte of a command in the store of a stopped server."""
+    store = hosts.root / name / "raft.db"
+    store.write_bytes(store.read_bytes().replace(row.encode(), row.upper().encode()))
+
+
+@follows(_incomplete_log="recover")
+def test_a_damaged_server_without_a_leader_points_to_the_recovery_of_an_intact_one(hosts):
+    hosts.form(2)
+    row = hosts.write()
+    hosts.settle()
+    hosts.crash("n1", "n2")
+    corrupt(hosts, "n1", row)
+    hosts.start("n1")
+
+    host, command = message(hosts, "n1", "lacks entries").find("recover")
+    hosts.stop("n1")
+    assert "But its log is damaged" in hosts.run(host, command)[1]
+    assert "But " not in hosts.run("n2", command)[1]
+    rebuild_from(hosts, confirm_recovery(hosts, "n2", command), "n1")
+
+    hosts.assert_healthy()
+
+
+@follows()
+def test_a_recovery_warns_of_a_server_that_had_not_caught_up(hosts):
+    hosts.form(2)
+    hosts.stop("n1", "n2")
+    with SQLiteStore(hosts.root / "n2/raft.db") as store:
+        store.set(COMMIT_FLOOR_KEY, encode_entry_id(EntryID(1, 500)))
+
+    assert "entries up to at least 500 were committed" in hosts.run("n2", "raft recover")[1]
+
+
+@follows()
+def test_one_of_two_voters_is_rebuilt_without_a_removal(hosts):
+    hosts.form(2)
+    hosts.stop("n2")
+
+    set_aside(hosts, "n2")
+    hosts.start("n2")
+
+    hosts.assert_healthy()
+
+
+@follows()
+def test_a_sole_server_with_a_corrupt_entry_is_restored_from_a_backup(hosts):
+    hosts.form(1)
+    hosts.succeed("n1", "raft backup intact.raft")
+    row = hosts.write()
+    hosts.crash("n1")
+    corrupt(hosts, "n1", row)
+    with pytest.raises(LogCorruptError, match="raft help damaged files"):
+        hosts.start("n1")
+    assert "raft help damaged files" in hosts.run("n1", "raft inspect n1")[1]
+
+    set_aside(hosts, "n1")
+    hosts.start("n1")
+    hosts.succeed("n1", "raft restore intact.raft --yes")
+
+    hosts.elsewhere.append(row)
     hosts.assert_healthy()
 
 

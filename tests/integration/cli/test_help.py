@@ -132,6 +132,8 @@ def test_help_topics_named_in_released_messages_exist():
 
 
 TOPICS = {
+    "a recovery script": "[backup] ## A recovery script\n",
+    "damaged files": "[messages] ## Damaged files\n",
     "embedded": "# An embedded node inside the web server",
     "containers": "# Containers and Kubernetes\n",
     "transports": "[security] # Security and certificates\n",

@@ -5,6 +5,7 @@ The commit floor is part of disk-loss detection.
 
 import pytest
 
+from raft.engine.diagnostics.explain import find_problems
 from raft.engine.disk_loss.incarnations import COMMIT_FLOOR_KEY, CommitFloor, clear_commit_floor
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.errors import StorageFailedError
@@ -62,6 +63,15 @@ def test_a_candidate_must_reach_the_commit_floor_to_get_a_vote(prev, commit, log
     got = answers(without_leader(node), *last)
 
     assert [granted for granted, _ in got] == [False, True]
+
+
+def test_an_emptied_server_says_why_it_does_not_lead():
+    node = ScriptedNode(configuration=servers())
+    told(node, (0, 0), 3, [configuration_entry(1, 4, servers("n1", "n2"))])
+
+    said = " ".join(map(str, find_problems(without_leader(node).core)))
+
+    assert "n1 cannot lead, because it lacks entries that may be committed" in said
 
 
 def test_an_emptied_server_does_not_lead_while_it_catches_up():
