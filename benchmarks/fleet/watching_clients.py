@@ -40,7 +40,7 @@ class Clients:
         """Stretch the timers of this process's clients, so that they send fewer idle messages."""
         poller.CONFIRM_INTERVAL *= factor
         poller.CONFIRM_TIMEOUT *= factor
-        watch.CONFIRM_TIMEOUT *= factor
+        vars(watch)["CONFIRM_TIMEOUT"] = poller.CONFIRM_TIMEOUT  # its imported copy
         failover._PROBE_INTERVAL *= factor
         failover._FAILOVER_TIMEOUT *= factor
 
