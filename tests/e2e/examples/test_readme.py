@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -133,3 +134,14 @@ def test_a_node_that_cannot_run_says_why_in_one_line(tmp_path: Path) -> None:
     assert done.stderr.startswith("the node cannot run: ")
     assert "host:port" in done.stderr
     assert len(done.stderr.splitlines()) == 1
+
+
+@pytest.mark.timeout(90)
+@pytest.mark.parametrize("release", ["", "v1"])
+@pytest.mark.parametrize("framework", ["flask", "django"])
+def test_no_view_fails_while_the_leader_hands_over(framework: str, release: str) -> None:
+    with tempfile.TemporaryDirectory() as folder:  # its path is short enough for a socket file
+        module = "tests.e2e.examples.views_in_transfers"
+        statuses = json.loads(run("-m", module, framework, folder, release, folder=Path(folder)))
+
+    assert statuses.keys() == {"call 200", "apply 200"}, statuses
