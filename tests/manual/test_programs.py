@@ -27,6 +27,10 @@ PROGRAMS = {
         "README.md": ["# counter.py", "# web.py", "# cluster.py"],
         "state-machines.md": ["# counter.py"],
     },
+    "e2e/examples/views_in_transfers.py": {"README.md": ["# add to web.py"]},
+    "integration/cluster/test_deadlines_guide.py": {
+        "dataclasses.md": ["# auctions.py", "# closer.py", "# test_auctions.py"]
+    },
     "integration/cluster/test_dataclass.py": {
         "dataclasses.md": ["# store.py", "# buy.py", "# flags.py"],
         "dataclass-reference.md": ["# bank.py", "# converted.py"],

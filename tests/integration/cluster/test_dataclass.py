@@ -24,7 +24,10 @@ ROOT = Path(__file__).parents[3]
 PAGE = "".join(
     (ROOT / "docs" / page).read_text() for page in ("dataclasses.md", "dataclass-reference.md")
 )
-STORE, BUY, FLAGS, BANK, *_, CONVERTED = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+STORE, BUY, FLAGS, BANK, CONVERTED = (
+    re.search(rf"```python\n(# {name}\.py\n.*?)```", PAGE, re.DOTALL)[1]
+    for name in ("store", "buy", "flags", "bank", "converted")
+)
 
 
 @dataclass
