@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import urllib.request
+from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,12 +19,23 @@ from flask import Flask
 
 from examples.counter import Counter
 from examples.ports import free_address
-from raft import Config, Configuration, ExactlyOnce, FileSnapshotStore, Raft, Server, open_node
+from raft import (
+    Config,
+    Configuration,
+    ExactlyOnce,
+    FileSnapshotStore,
+    Raft,
+    Server,
+    VersionedFSM,
+    open_node,
+)
 from raft.cli.main import main
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
+from raft.state import StateMachine, command
 from raft.stores import SegmentLog
 from raft.testing import Cluster
+from raft.testing.cluster import wait_for
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
 
@@ -52,6 +64,55 @@ def test_the_state_machine_with_a_version_applies_its_new_command():
         node = cluster.leader().node
 
         assert [node.call(each) for each in (b"buy", b"buy", b"refund")] == [1, 2, 1]
+
+
+@dataclass
+class SalesBefore(StateMachine):
+    sold: int = 0
+
+    @command
+    def sell(self) -> int:
+        self.sold += 1
+        return self.sold
+
+
+@dataclass
+class SalesWithVersion(StateMachine, VersionedFSM):
+    version = 1
+    sold: int = 0
+    rules: int = 0
+
+    def use_version(self, version):
+        self.rules = version
+
+    @command
+    def sell(self) -> int:
+        self.sold += 10 if self.rules >= 1 else 1
+        return self.sold
+
+
+def test_a_dataclass_gets_a_version_in_a_rolling_restart():
+    assert "declares `rules: int = 0` as a field" in (DOCS / "release-reference.md").read_text()
+    with Cluster(3, make_fsm=lambda: ExactlyOnce(SalesBefore())) as cluster:
+
+        def sell():
+            return SalesBefore.connect(cluster.leader().node, timeout=30).sell()
+
+        totals = []
+        for member in cluster.running():
+            totals.append(sell())
+            member.node.snapshot().exception(30)
+            member.make_fsm = lambda: ExactlyOnce(SalesWithVersion())
+            cluster.restart(member)
+        wait_for(lambda: all(each.fsm.fsm.rules for each in cluster.running()), 30)
+        totals.append(sell())
+        cluster["n1"].node.snapshot().exception(30)
+        for member in cluster.running():
+            cluster.restart(member)
+        totals.append(sell())
+
+        assert totals == [1, 2, 3, 13, 23]
+        cluster.assert_same_state()
 
 
 @pytest.mark.parametrize(("is_admin", "status"), [(True, 200), (False, 403)])
