@@ -246,6 +246,7 @@ class Method(Generic[_P, _R]):
     ) -> None:
         self._function, self._role = function, role
         self._owner, self._name = owner, name
+        self._by_owner: dict[type, Method[_P, _R]] = {}
         self.__doc__ = function.__doc__
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -257,7 +258,9 @@ class Method(Generic[_P, _R]):
     def __get__(self, machine: object, owner: type) -> Callable[_P, _R]: ...
     def __get__(self, machine: Any, owner: type) -> Any:
         if machine is None:  # a subclass may know more classes than the one that has the method
-            return Method(self._function, self._role, owner, self._name)
+            if owner not in self._by_owner:  # always the same object, which a test can patch
+                self._by_owner[owner] = Method(self._function, self._role, owner, self._name)
+            return self._by_owner[owner]
         return partial(self, machine)
 
     def encode(self, /, *args: _P.args, **kwargs: _P.kwargs) -> bytes:

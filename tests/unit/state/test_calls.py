@@ -5,6 +5,7 @@ import sys
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from typing import Any
+from unittest import mock
 
 import pytest
 from freezegun import freeze_time
@@ -157,3 +158,14 @@ def test_what_a_django_view_passes_arrives_or_is_refused_by_its_name():
     done = subprocess.run([sys.executable, "-c", VIEW], capture_output=True, text=True)
 
     assert done.returncode == 0, done.stderr
+
+
+def test_a_test_can_patch_the_watch_of_a_query():
+    @dataclass
+    class Flags(StateMachine):
+        @query
+        def flags(self) -> int:
+            return 1
+
+    with mock.patch.object(Flags.flags, "watch", return_value="a fake"):
+        assert Flags.flags.watch(None) == "a fake"
