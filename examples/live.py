@@ -19,7 +19,7 @@ LIVE_PAGE = Path(__file__).with_name("live.html").read_text(encoding="utf-8")
 HEADERS = {"X-Accel-Buffering": "no"}  # or nginx holds the events back
 
 _STREAM_SECONDS = 5.0  # a stopping gunicorn may serve one more stream on each open connection
-_FIRST_EVENT = "retry: 100\n\n"
+_FIRST_EVENT = "retry: 1000\n\n"  # milliseconds until the browser reconnects, if the query fails
 
 _log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ def stream_states(cluster: RaftClient) -> Iterator[str]:
     try:
         while (left := end - time.monotonic()) > 0:
             state = watch.wait_for(partial(operator.ne, state), left)
-            yield f"data: {json.dumps(state)}\n\n"
+            yield f"retry: 100\ndata: {json.dumps(state)}\n\n"
     except RaftError as error:  # the response has begun, so it cannot get an error status
         _log.warning("event stream failed: %s", error)
 
@@ -43,6 +43,6 @@ async def stream_states_async(cluster: RaftClient) -> AsyncIterator[str]:
     try:
         while (left := end - time.monotonic()) > 0:
             state = await watch.wait_for_async(partial(operator.ne, state), left)
-            yield f"data: {json.dumps(state)}\n\n"
+            yield f"retry: 100\ndata: {json.dumps(state)}\n\n"
     except RaftError as error:
         _log.warning("event stream failed: %s", error)

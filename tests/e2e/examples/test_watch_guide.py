@@ -38,9 +38,9 @@ shop = Shop.connect(cluster)
 def test_the_stream():
     with app.test_client().get("/events/tea") as response:
         events = response.iter_encoded()
-        assert [next(events), next(events)] == [b"retry: 100\n\n", b"data: 0\n\n"]
+        assert [next(events), next(events)] == [b"retry: 1000\n\n", b"retry: 100\ndata: 0\n\n"]
         shop.buy("tea")
-        assert next(events) == b"data: 1\n\n"
+        assert next(events) == b"retry: 100\ndata: 1\n\n"
 
 
 @pytest.mark.parametrize("repetition", range(2))
@@ -123,10 +123,12 @@ def test_a_write_reaches_the_stream_the_flags_and_the_mailer(project):
         assert web.wait_for(lambda: fetch(f"http://{address}/banner"), "a banner") == "Welcome"
         (path,) = re.findall(r'EventSource\("(.*?)"', fetch(f"http://{address}/"))
         with urllib.request.urlopen(f"http://{address}{path}", timeout=PATIENCE) as stream:
-            start = b"retry: 100\n\ndata: 0\n\n"
+            start = b"retry: 1000\n\nretry: 100\ndata: 0\n\n"
             assert stream.read(len(start)) == start
             shop.buy("tea")
-            assert stream.read().startswith(b"data: 1\n\n")  # returns when the stream ends
+            assert stream.read().startswith(
+                b"retry: 100\ndata: 1\n\n"
+            )  # returns when the stream ends
         shop.set_flag("sale", True)
         web.wait_for(lambda: fetch(f"http://{address}/banner") == "Sale!", "the new banner")
         mailer.wait_for(lambda: "mail for order 1\n" in mailer.output(), "the mail")
