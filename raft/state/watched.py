@@ -40,6 +40,9 @@ class QueryAdapter(Adapter):
                 raise refusal from gap
             return refusal
 
+    def declarations(self, release: bytes) -> object:
+        return decode_answer(release)["description"]
+
     def decode(self, result: Result) -> Any:
         tree, other = super().decode(result), _other_release(self._admission, result.release)
         if other is None:

@@ -41,6 +41,10 @@ class Adapter:
         """Return the question for a release, or the error to raise if no switch comes in time."""
         return self.question
 
+    def declarations(self, release: bytes) -> object:
+        """Return the part of a release's description that changes only with its code."""
+        return release
+
     def decode(self, result: Result) -> Any:
         """Return the value of a result, or raise the query's exception."""
         value = decode_answer(result.data)
@@ -52,6 +56,10 @@ class Adapter:
 class _Found(NamedTuple, Generic[T]):
     result: Result
     value: T
+
+    def has(self, result: Result) -> bool:
+        """Return True if `result` only confirms this one, so that it need not be decoded."""
+        return result.data is self.result.data and result.release is self.result.release
 
 
 class _Goal(NamedTuple):
@@ -94,15 +102,19 @@ class Watch(Generic[T]):
         calls raise at once until that changes. Pass `math.inf` to keep serving through an outage.
         All callers get the same object, so do not change it.
         """
+        if isinstance(max_age, str):
+            raise TypeError(f"max_age must be seconds. For a key, write `get()[{max_age!r}]`")
         poller, subject, found = self._poller(), self._subject, self._cached
         result = poller.results.get(subject)
         # A test must see its own writes.
-        if found is not None and result is not None and poller.test_node is None:
+        if result is not None and poller.test_node is None:
             age = self._now() - result.sent_at
-            if age < max_age:
-                if result.data is found.result.data and result.release is found.result.release:
+            # The first call reads anew, unless it accepts any age.
+            if age < max_age and (found or max_age == math.inf):
+                if found and found.has(result):
                     return found.value
                 if self._adapter.fit(result.release) == subject.question:
+                    self._subscribe(poller, subject)
                     found = self._cached = _Found(result, self._adapter.decode(result))
                     return found.value
         found = self._cached = self._wait(_Goal(counts_earlier_waits=True))
@@ -136,6 +148,11 @@ class Watch(Generic[T]):
             key = self._source.start_poll, scope
             own.setdefault(scope, _pollers.setdefault(key, Poller(self._source, test_node)))
         return own[scope]
+
+    def _subscribe(self, poller: Poller, subject: Subject) -> None:
+        """Make the poller keep a result current for as long as this watch exists."""
+        subscriptions = poller.subscriptions
+        subscriptions[weakref.ref(self, subscriptions.pop)] = subject
 
     def _wait(self, goal: _Goal) -> _Found[T]:
         wakeup = self._source.runtime.gate()
@@ -177,8 +194,7 @@ class Watch(Generic[T]):
         until = math.inf if goal.timeout is None else self._now() + goal.timeout
         while True:
             poller, waiter = self._poller(), Waiter(self._subject, wake)
-            subscriptions = poller.subscriptions
-            subscriptions[weakref.ref(self, subscriptions.pop)] = waiter.subject
+            self._subscribe(poller, waiter.subject)
             try:
                 poller.waiters[waiter] = None
                 yield from self._follow(poller, waiter, goal, until)
@@ -201,8 +217,9 @@ class Watch(Generic[T]):
                 question = self._adapter.fit(result.release)
                 if isinstance(question, RaftError):
                     gap = question
-                    if poller.lacking_release[0] != result.release:
-                        poller.lacking_release = result.release, self._now()
+                    declared = self._adapter.declarations(result.release)
+                    if poller.lacking_release[0] != declared:
+                        poller.lacking_release = declared, self._now()
                 elif question != waiter.subject.question:
                     self._subject = waiter.subject._replace(question=question)
                     return

@@ -1,6 +1,7 @@
 """Test for how long a watch's callers wait in an outage, in virtual time."""
 
 import gc
+import math
 
 import pytest
 
@@ -64,6 +65,9 @@ class Node:
 class NeedsNewRelease(Adapter):
     about_release = b"release"
 
+    def declarations(self, release):
+        return release.partition(b",")[0]
+
     def fit(self, release):
         return self.question if release == b"new" else EnqueueTimeoutError("the release lacks it")
 
@@ -108,6 +112,21 @@ def test_a_view_that_makes_a_new_watch_for_each_request_waits_once(node):
     assert waits == [10, 0, 0]
 
 
+def test_any_result_of_the_process_serves_an_unlimited_get_in_an_outage(node):
+    flags = Watch(node.source, b"flags")
+    node.time(lambda: flags.wait_for(bool))
+    node.state = "failing"
+    node.run(15)
+
+    assert node.time(lambda: Watch(node.source, b"flags").get(math.inf)) == ("on", 0)
+    assert node.time(lambda: flags.get(math.inf)) == ("on", 0)
+
+
+def test_a_key_is_not_taken_for_an_age(node):
+    with pytest.raises(TypeError, match=r"get\(\)\['sale'\]"):
+        Watch(node.source, b"flags").get("sale")
+
+
 def test_wait_for_has_its_own_ten_seconds_in_an_outage(node):
     node.state, flags = "failing", Watch(node.source, b"flags")
     node.time(flags.get)
@@ -120,6 +139,9 @@ def test_get_waits_once_for_a_release(node):
     flags._use(NeedsNewRelease(b"flags"))
 
     assert [node.time(flags.get) for _ in range(2)] == [(EnqueueTimeoutError, i) for i in (10, 0)]
+
+    node.release = b"old, after its first command"
+    assert node.time(flags.get) == (EnqueueTimeoutError, 0)
 
     node.release = b"new"
     assert node.time(flags.get) == ("on", 0)
