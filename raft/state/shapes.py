@@ -54,6 +54,11 @@ def shape_of(annotation: Any, hints: Callable[[Any], Any], outer: tuple[Any, ...
         return inner(_resolve_alias(kind))
     if typing.is_typeddict(kind):
         return [[_TYPED_DICT, {key: inner(each) for key, each in hints(kind).items()}]]
+    return _shape_of_class(kind, arguments, inner)
+
+
+def _shape_of_class(kind: type, arguments: tuple[Any, ...], inner: Callable[[Any], Shape]) -> Shape:
+    """Return the shape of a class, with `inner` for those of its type arguments."""
     is_abstract = kind.__module__ in ("collections.abc", "numbers")
     if is_abstract and kind not in _ABSTRACT_TYPES:
         return _ANYTHING

@@ -97,9 +97,7 @@ class ResultComparison:
     def _await_answers(self, now: float, reports: Reports, entry: int, parties: set[str]) -> None:
         check, waited = self._check, now - self._appended_at
         answers = {i: each for i, each in reports.items() if each.answered == check}
-        is_late = any(each.applied < check for each in reports.values())
-        is_hashing = any(each.state == PENDING for each in answers.values())
-        if waited < max(is_late * (_LAG_TIMEOUT + self._pause), is_hashing * _DIGEST_TIMEOUT):
+        if self._should_wait(waited, reports, answers):
             return
         self._check = NO_INDEX
         self._next_check_at = now + max(self._pause, min(_PAUSE_FACTOR * waited, _DIGEST_TIMEOUT))
@@ -111,6 +109,14 @@ class ResultComparison:
             self._give_verdict(check, answers, equal, unequal)
         elif parties <= equal:
             self._verdict = self._append(VERDICT, check, sorted(equal), entry, False)
+
+    def _should_wait(self, waited: float, reports: Reports, answers: Reports) -> bool:
+        """Return True while a server has time left to reach the check, or to hash its state."""
+        is_late = any(each.applied < self._check for each in reports.values())
+        if is_late and waited < _LAG_TIMEOUT + self._pause:
+            return True
+        is_hashing = any(each.state == PENDING for each in answers.values())
+        return is_hashing and waited < _DIGEST_TIMEOUT
 
     def _give_verdict(
         self, check: int, answers: Reports, equal: set[ServerID], unequal: set[ServerID]
