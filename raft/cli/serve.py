@@ -37,9 +37,8 @@ _log = logging.getLogger("raft.serve")
 
 _POLL_INTERVAL = 0.5  # seconds between checks for a node that has shut itself down
 _THREAD_EXIT_TIMEOUT = 1.0  # seconds for the last threads of a stopped node to exit
-_GIL_SWITCH_INTERVAL = (
-    0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
-)
+# GIL switch interval in seconds: how long a busy thread can delay others.
+_GIL_SWITCH_INTERVAL = 0.0005
 # New objects between two garbage collections. No application is likely to choose the same number.
 _RESTART_GC_THRESHOLD = 64_001
 _MAX_IDLE_CONNECTIONS = 256  # limit on dashboard connections with no request in progress

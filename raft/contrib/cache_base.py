@@ -36,9 +36,8 @@ _log = get_logger(__name__)
 T = TypeVar("T")
 
 DEFAULT_CALL_TIMEOUT = 2.0  # default timeout of a call to the node, in seconds
-_TIMEOUT_BACKOFF = (
-    3.0  # seconds after a timeout during which calls fail without contacting the node
-)
+# Seconds after a timeout during which calls fail without contacting the node.
+_TIMEOUT_BACKOFF = 3.0
 _WARNING_INTERVAL = 60.0  # minimum seconds between two warnings about the same node
 _MAX_TTL = 100 * 365 * 86400.0  # seconds; a key with a longer TTL never expires
 _KEY_OVERHEAD_BYTES = 200  # approximate bytes that a key uses in addition to its value

@@ -42,9 +42,8 @@ _RAW_LENGTH_FORMATS = {0xD9: ">B", 0xDA: ">H", 0xDB: ">I", 0xC4: ">B", 0xC5: ">H
 _ARRAY_LENGTH_FORMATS = {0xDC: ">H", 0xDD: ">I"}
 _MAP_LENGTH_FORMATS = {0xDE: ">H", 0xDF: ">I"}
 _CONSTANTS: dict[int, bool | None] = {0xC0: None, 0xC2: False, 0xC3: True}
-_MAX_DEPTH = (
-    16  # maximum nesting depth; a configuration needs 4, and the rest allows for unknown keys
-)
+# Maximum nesting depth; a configuration needs 4, and the rest allows for unknown keys.
+_MAX_DEPTH = 16
 # Maximum values per document, enough for 4,000 servers. This bounds memory use: an empty map takes
 # 1 byte encoded but 64 bytes decoded.
 _MAX_VALUES = 32 * 1024

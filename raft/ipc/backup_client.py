@@ -24,6 +24,7 @@ from raft.types import SnapshotMeta
 _log = get_logger("raft.ipc.backup_transfer")  # the released name
 
 _CHUNK_BYTES = 56 * 1024  # bytes per chunk, small enough for a message between servers
+_UNCONFIRMED = 0
 _STALL_ADVICE = (
     "The restore may still take effect, so check the state once the cluster takes writes. If it was"
     " not restored and the leader has logged a stall, `restore` may hold the interpreter lock:"
@@ -48,9 +49,9 @@ def unpack_metadata(data: bytes) -> SnapshotMeta:
 class _RemoteSnapshotReader:
     """A file-like reader for a snapshot that a node has opened for backup."""
 
-    def __init__(self, ask: SendRequest, number: bytes) -> None:
-        self._send_request = ask
-        self._transfer_id = number
+    def __init__(self, send_request: SendRequest, transfer_id: bytes) -> None:
+        self._send_request = send_request
+        self._transfer_id = transfer_id
         self._is_at_end = False  # the node then has dropped the transfer
 
     def read(self, size: int = -1, /) -> bytes:
@@ -73,7 +74,7 @@ def _warn_of_stale_backup() -> None:
 
 
 def download_backup(
-    ask: SendRequest,
+    send_request: SendRequest,
     path: PathOrFile,
     *,
     described: SnapshotMeta | None = None,
@@ -84,35 +85,35 @@ def download_backup(
 
     Calls `on_stale` if the node reports that the backup may lack acknowledged writes.
     """
-    number, packed, *current_at = _open_state(ask, described)
+    transfer_id, packed, current_at = _open_state(send_request, described)
     meta = unpack_metadata(packed)
-    reader = ProgressReader(_RemoteSnapshotReader(ask, number), meta.size, progress)
+    reader = ProgressReader(_RemoteSnapshotReader(send_request, transfer_id), meta.size, progress)
     try:
         index = write_backup(meta, reader, path).index
     finally:
         reader.close()
-    if current_at == [0]:
+    if current_at == _UNCONFIRMED:
         on_stale()
-    elif current_at:
+    elif current_at is not None:
         with suppress(RaftError, TimeoutError):  # the backup is complete nonetheless
-            ask("record_backup", *current_at)
+            send_request("record_backup", current_at)
     return index
 
 
 def download_replaced_state(
-    ask: SendRequest, path: str, saved: int, progress: Progress | None
+    send_request: SendRequest, path: str, saved: int, progress: Progress | None
 ) -> None:
     """Update a backup that ends at entry `saved` to the state that a restore has just replaced.
 
     After an error, the file is unchanged.
     """
 
-    def read_from_leader(_: str, number: bytes, size: int) -> Any:
-        return ask("read_replaced_state", number, min(size, _CHUNK_BYTES))
+    def read_from_leader(_: str, transfer_id: bytes, size: int) -> Any:
+        return send_request("read_replaced_state", transfer_id, min(size, _CHUNK_BYTES))
 
-    number, packed = ask("open_replaced_state")
+    transfer_id, packed = send_request("open_replaced_state")
     meta = unpack_metadata(packed)
-    with closing(_RemoteSnapshotReader(read_from_leader, number)) as reader:
+    with closing(_RemoteSnapshotReader(read_from_leader, transfer_id)) as reader:
         if meta.index < saved:  # that is from an earlier restore
             raise SnapshotError("another server has become the leader")
         if meta.index > saved:
@@ -120,37 +121,52 @@ def download_replaced_state(
 
 
 @contextmanager
-def open_remote_state(ask: SendRequest) -> Iterator[tuple[SnapshotMeta, SnapshotReader, bool]]:
+def open_remote_state(
+    send_request: SendRequest,
+) -> Iterator[tuple[SnapshotMeta, SnapshotReader, bool]]:
     """Open a snapshot of a node, without counting it as a backup. Its reader verifies it.
 
     The last value is False if the node reports that the snapshot may lack acknowledged writes.
     """
-    number, packed, *current_at = _open_state(ask, None)
+    transfer_id, packed, current_at = _open_state(send_request, None)
     meta = unpack_metadata(packed)
-    with closing(_RemoteSnapshotReader(ask, number)) as reader:
-        yield meta, CheckedReader(reader, meta) if meta.checksum else reader, current_at != [0]
+    with closing(_RemoteSnapshotReader(send_request, transfer_id)) as reader:
+        yield (
+            meta,
+            CheckedReader(reader, meta) if meta.checksum else reader,
+            current_at != _UNCONFIRMED,
+        )
 
 
-def open_stored_snapshot(ask: SendRequest, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
+def open_stored_snapshot(
+    send_request: SendRequest, snapshot_id: str
+) -> tuple[SnapshotMeta, SnapshotReader]:
     """Open a snapshot that a node already has. The caller must close the reader."""
-    number, packed = ask("open_snapshot", snapshot_id)
-    return unpack_metadata(packed), _RemoteSnapshotReader(ask, number)
+    transfer_id, packed = send_request("open_snapshot", snapshot_id)
+    return unpack_metadata(packed), _RemoteSnapshotReader(send_request, transfer_id)
 
 
-def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[Any]:
+def _open_state(
+    send_request: SendRequest, described: SnapshotMeta | None
+) -> tuple[bytes, bytes, int | None]:
+    """Return a transfer's id, its packed metadata, and when a majority confirmed the state.
+
+    That time is `_UNCONFIRMED` if none did, and None if the node does not say.
+    """
     request = (
         ["open_current_state"] if described is None else ["open_described_state", described.id]
     )
     try:
-        return cast(list[Any], ask(*request))
+        answer = send_request(*request)
     except NotAppliedError as error:
         if not is_unknown_method(error):  # earlier releases lack these requests
             raise
-    return cast(list[Any], ask("open_state"))
+        answer = send_request("open_state")
+    return answer[0], answer[1], answer[2] if len(answer) > 2 else None
 
 
 def upload_backup(
-    ask: SendRequest,
+    send_request: SendRequest,
     path: PathOrFile,
     *,
     verify: bool = True,
@@ -159,11 +175,11 @@ def upload_backup(
 ) -> int:
     """Replace the state of all servers by a backup file; return the index of its last entry."""
     with open_backup(path, verify=verify) as (meta, content):
-        return upload_snapshot(ask, meta, content, progress, is_forced=is_forced)
+        return upload_snapshot(send_request, meta, content, progress, is_forced=is_forced)
 
 
 def upload_snapshot(
-    ask: SendRequest,
+    send_request: SendRequest,
     meta: SnapshotMeta,
     content: SnapshotReader,
     progress: Progress | None,
@@ -172,27 +188,27 @@ def upload_snapshot(
 ) -> int:
     """Like `upload_backup`, for the content of a snapshot."""
     reader = ProgressReader(content, meta.size, progress)
-    number, offset = ask("begin_restore", pack_metadata(meta)), 0
+    transfer_id, offset = send_request("begin_restore", pack_metadata(meta)), 0
     try:
         if is_forced:  # the caller has saved the state, or has given it up
             with suppress(NotAppliedError):  # 0.5.0 lacks this request
-                ask("force_restore", number)
+                send_request("force_restore", transfer_id)
         while data := reader.read(_CHUNK_BYTES):
-            ask("write_restore", number, offset, data)
+            send_request("write_restore", transfer_id, offset, data)
             offset += len(data)
     except Exception:
         with suppress(RaftError, TimeoutError):  # older releases lack this request
-            ask("drop_copy", number)
+            send_request("drop_copy", transfer_id)
         raise
     try:
-        return cast(int, ask("restore", number))
+        return cast(int, send_request("restore", transfer_id))
     except OutcomeUnknownError as error:
         if "heartbeat_timeout" not in str(error):  # the leader is silent, or too old to say this
             error.args = (f"{error}. {_STALL_ADVICE}", *error.args[1:])
         raise
 
 
-def describe_state(ask: SendRequest) -> SnapshotMeta | None:
+def describe_state(send_request: SendRequest) -> SnapshotMeta | None:
     """Return snapshot metadata for the node's current state, or None if the cluster is new."""
-    packed = ask("describe_state")
+    packed = send_request("describe_state")
     return unpack_metadata(packed) if packed else None

@@ -30,9 +30,8 @@ from raft.node import Raft
 from raft.runtime import THREADS
 from raft.types import LogType, RaftState, SnapshotMeta, check_type
 
-_MAX_NEW_CLUSTER_ENTRIES = (
-    1000  # log entries to scan for a command when deciding whether a cluster is new
-)
+# Log entries to scan for a command when deciding whether a cluster is new.
+_MAX_NEW_CLUSTER_ENTRIES = 1000
 _MAX_TRANSFERS = 16  # concurrent transfers per node; each holds an open file
 _MAX_READ_BYTES = 1 << 20  # bytes returned by one `read_state` request
 # Seconds after which an idle transfer is dropped. A transfer normally ends with its client's

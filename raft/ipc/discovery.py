@@ -27,9 +27,8 @@ NO_NODE_MESSAGE = (
     f" unix:///run/app/raft.sock. {ENDPOINT_ADVICE}"
 )
 
-_STARTUP_TIMEOUT = (
-    3.0  # seconds to wait for the socket of a `raft serve` that may still be starting
-)
+# Seconds to wait for the socket of a `raft serve` that may still be starting.
+_STARTUP_TIMEOUT = 3.0
 _POLL_INTERVAL = 0.05  # seconds between checks for the local socket
 
 

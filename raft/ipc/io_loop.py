@@ -27,9 +27,8 @@ from raft.util.lockfree import drain
 _log = get_logger(__name__)
 
 _READ_BUFFER_BYTES = 256 * 1024  # bytes read from a socket at a time
-_SLOW_CLIENT_TIMEOUT = (
-    60.0  # seconds a client may go without reading its responses before it is dropped
-)
+# Seconds a client may go without reading its responses before it is dropped.
+_SLOW_CLIENT_TIMEOUT = 60.0
 
 
 class Client(Protocol):

@@ -61,14 +61,20 @@ def redirect(
 
 def fresh_node_address(*, start: bool = False) -> Nodes | None:
     """Return the address of the running test's node, or None. With `start`, the node then runs."""
-    for each in _redirects[-1:]:
-        chosen = each.is_outer and read_variable(os.environ, "RAFT_TEST_SOCKET")
-        if chosen and all(chosen != str(other.fresh) for other in _redirects):
-            break  # a fixture has selected a node since the run began
-        if start:
-            each.start()
-        return each.fresh
-    return None
+    redirect = _current_redirect()
+    if redirect is None:
+        return None
+    chosen = redirect.is_outer and read_variable(os.environ, "RAFT_TEST_SOCKET")
+    if chosen and all(chosen != str(other.fresh) for other in _redirects):
+        return None  # a fixture has selected a node since the run began
+    if start:
+        redirect.start()
+    return redirect.fresh
+
+
+def _current_redirect() -> _Redirect | None:
+    last = _redirects[-1:]  # a copy, because another thread may end the test
+    return last[0] if last else None
 
 
 def is_between_tests() -> bool:
@@ -88,9 +94,9 @@ def note_endpoint_opened(endpoint: object, address: str) -> None:
 def note_endpoint_closed(endpoint: object) -> None:
     """Forget an endpoint once the running test ends, which may be testing an outage."""
     if address := _test_endpoints.get(endpoint):
-        for each in _redirects[-1:]:
-            if not each.is_outer:
-                each.closed.add(address)
+        redirect = _current_redirect()
+        if redirect is not None and not redirect.is_outer:
+            redirect.closed.add(address)
         _test_endpoints.pop(endpoint, None)
 
 

@@ -18,9 +18,8 @@ from raft.runtime import Condition, Lock, Queue, QueueEmpty, QueueFull, Task
 
 _MONOTONIC_START = 1000.0  # initial value of the monotonic clock, in seconds
 _WALL_START_NS = 1_700_000_000 * 10**9
-_MAX_TIMERS_PER_WAIT = (
-    100_000  # timers that may fire during one wait before the test counts as stuck
-)
+# Timers that may fire during one wait before the test counts as stuck.
+_MAX_TIMERS_PER_WAIT = 100_000
 
 # Like a thread, a task that has started stays alive until it ends. On Python 3.15 the garbage
 # collector would otherwise free the blocked tasks of an earlier test, which can crash greenlet.

@@ -24,9 +24,8 @@ from raft.types import ServerID
 from raft.util.files import warn_if_secret_exposed
 
 _URI_PREFIX = "raft:server:"
-_MAX_HANDSHAKE_ROUNDS = (
-    10  # limit on the rounds of an in-memory handshake, which normally needs two
-)
+# Limit on the rounds of an in-memory handshake, which normally needs two.
+_MAX_HANDSHAKE_ROUNDS = 10
 _NOT_YET_VALID = "not yet valid"  # appears in OpenSSL's errors for both certificates and CRLs
 _TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
 _NOT_TLS_REASONS = (

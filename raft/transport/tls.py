@@ -51,9 +51,8 @@ logger = get_logger(__name__)
 _DAY = 86400.0  # seconds per day
 # Start warning this many seconds before a certificate or CRL expires.
 _EXPIRY_WARNING_PERIOD = 14 * _DAY
-_MAX_PENDING_TLS_BYTES = (
-    4096  # maximum bytes of OpenSSL's own replies, such as key updates, left unsent
-)
+# Maximum bytes of OpenSSL's own replies, such as key updates, left unsent.
+_MAX_PENDING_TLS_BYTES = 4096
 _ALERT_TIMEOUT = 1.0  # seconds to wait for a rejected peer to read the TLS alert
 
 Authorize: TypeAlias = Collection[ServerID] | Callable[[ServerID], bool]

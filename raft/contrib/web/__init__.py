@@ -59,9 +59,8 @@ _READ_ONLY_ENDPOINTS = ("show", "runs", "run", "locks")  # Flask endpoints that 
 _VIEW_URL_PATTERN = re.compile(r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?")
 _SESSION_LIFETIME = timedelta(hours=12)  # a session cookie expires this long after it was last set
 MAX_REQUEST_BYTES = 64 * 1024  # maximum size of a request body, in bytes
-_REJECTION_LOG_INTERVAL = (
-    1.0  # minimum seconds between log records for each kind of rejected request
-)
+# Minimum seconds between log records for each kind of rejected request.
+_REJECTION_LOG_INTERVAL = 1.0
 
 
 def make_page(

@@ -74,9 +74,8 @@ WATCH_TIMEOUT = 60.0  # maximum duration of one long poll for key changes, in se
 # Seconds after which a waiter retries its acquire without being notified, in case the waiter that
 # was notified never acquired the key.
 _ACQUIRE_RETRY_INTERVAL = 5.0
-_CANCEL_CHECK_INTERVAL = (
-    0.5  # seconds between cancellation checks while a thread is queued behind other waiters
-)
+# Seconds between cancellation checks while a thread is queued behind other waiters.
+_CANCEL_CHECK_INTERVAL = 0.5
 # Seconds to cache whether a legacy namespace is empty. A process that runs a release before 0.1.0
 # may still write to that namespace.
 _LEGACY_CHECK_TTL = 60.0

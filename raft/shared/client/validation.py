@@ -29,9 +29,8 @@ _log = get_logger(__name__)
 
 _MAX_DURATION = 100 * 365 * 86400.0  # upper limit for any TTL or delay: 100 years, in seconds
 _MAX_KEY_BYTES = 16 * 1024  # maximum size of a key, in UTF-8 bytes
-_HASHED_KEY_PREFIX_LENGTH = (
-    200  # characters of an invalid key that are kept as a readable prefix before its hash
-)
+# Characters of an invalid key that are kept as a readable prefix before its hash.
+_HASHED_KEY_PREFIX_LENGTH = 200
 _MAX_AMOUNT_BITS = 128_000  # keeps sums below the 16 KiB limit that `load_value` has for a number
 
 

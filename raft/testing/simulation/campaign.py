@@ -52,9 +52,8 @@ _TOPIC_HELP = {
     "releases": "simulate only deployments under RAFT_RELEASE, with faults at each of their stages",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
-_MIN_SEEDS_FOR_COVERAGE = (
-    50  # With --strict, every fault must occur at least once in a campaign of this many seeds.
-)
+# With --strict, every fault must occur at least once in a campaign of this many seeds.
+_MIN_SEEDS_FOR_COVERAGE = 50
 # Minimum averages per seed that --strict requires.
 _MIN_AVERAGES = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}
 # A trial of --elections or --forgetting lasts for whole elections, so a run has fewer faults and

@@ -29,16 +29,13 @@ _PRE_PAUSE_SLOWDOWN = 20.0
 _MAX_SLOWDOWN_SECONDS = 0.3  # maximum seconds of slow network before the leader is paused
 _MAX_SHORT_PAUSES = 8
 _MAX_SHORT_PAUSE_SECONDS = 0.6  # maximum seconds of one pause that imitates a held GIL
-_CORRUPTIBLE_TAIL_ENTRIES = (
-    3  # number of entries at the end of the log that a power cut may corrupt
-)
-_MAX_POWER_CUT_INTERVAL = (
-    0.4  # maximum seconds between two power cuts; often too short for an election
-)
+# Number of entries at the end of the log that a power cut may corrupt.
+_CORRUPTIBLE_TAIL_ENTRIES = 3
+# Maximum seconds between two power cuts; often too short for an election.
+_MAX_POWER_CUT_INTERVAL = 0.4
 _MAX_CLOCK_RATE_FACTOR = 2.0  # maximum factor by which a clock runs fast or slow
-_CRASH_BEFORE_NEXT_WRITE_SECONDS = (
-    0.002  # seconds; short enough that the next write has barely started
-)
+# In seconds; short enough that the next write has barely started.
+_CRASH_BEFORE_NEXT_WRITE_SECONDS = 0.002
 _MAX_VOTE_WRITE_DELAY = 0.4  # maximum extra seconds to write a vote; equals the election timeout
 # Seconds that a leader gets to step down when it cannot commit. This is six times the commit stall
 # timeout on the slowest clock.

@@ -13,9 +13,8 @@ from raft.types import EntryID
 
 _NEW_LEADER_TIMEOUT = 3.0  # seconds to wait for the other servers to elect a leader
 _STORE_TIMEOUT = 1.0  # seconds to wait for a snapshot or an entry to be stored
-_MAX_UNCOMMITTED_SECONDS = (
-    0.2  # maximum seconds between storing uncommitted data and losing the leader
-)
+# Maximum seconds between storing uncommitted data and losing the leader.
+_MAX_UNCOMMITTED_SECONDS = 0.2
 _BARRIER_COUNT = 6  # barrier entries submitted to extend the leader's log
 _CALL_TIMEOUT = 3.0
 _MAX_STALE_LEADER_SECONDS = 1.0  # maximum seconds that a stale leader coexists with its successor

@@ -12,12 +12,10 @@ from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
 from raft.types import NO_INDEX, NO_TERM
 
-_FULL_DISK_TRANSFER_TIMEOUTS = (
-    10  # election timeouts before a leader with a full disk transfers leadership
-)
-_UNKNOWN_LEADER_TIMEOUTS = (
-    10  # heartbeat timeouts until a server accepts a leader outside its configuration
-)
+# Election timeouts before a leader with a full disk transfers leadership.
+_FULL_DISK_TRANSFER_TIMEOUTS = 10
+# Heartbeat timeouts until a server accepts a leader outside its configuration.
+_UNKNOWN_LEADER_TIMEOUTS = 10
 _MAX_HEARTBEAT_DELAY = 8.0  # maximum seconds that a crashed leader's heartbeat can remain in flight
 _MAX_ELECTIONS = 10  # elections allowed, each taking up to twice the election timeout
 # Elections allowed when pre-vote is disabled. A server with an outdated configuration cannot win,
@@ -25,15 +23,13 @@ _MAX_ELECTIONS = 10  # elections allowed, each taking up to twice the election t
 _MAX_ELECTIONS_WITHOUT_PRE_VOTE = 40
 _MAX_OUTAGE_TIMEOUTS = 8  # maximum election timeouts without a commit, after service has resumed
 _OBSERVATION_SECONDS = 10.0  # seconds for which the cluster must keep committing
-_SLOW_SNAPSHOT_SECONDS = (
-    2.0  # seconds per snapshot transfer; long enough for the next snapshot to be taken
-)
+# Seconds per snapshot transfer; long enough for the next snapshot to be taken.
+_SLOW_SNAPSHOT_SECONDS = 2.0
 _LOST_SNAPSHOT_TIMEOUT = 5.0  # seconds until a sender notices that a snapshot transfer was lost
 _SOLE_VOTER_SNAPSHOT_THRESHOLD = 20  # snapshot threshold, in entries, for a single-voter cluster
 _SLOW_DISK_FACTOR = 40.0  # disk slowdown factor: about a tenth of a second per write
-_BACKGROUND_WORK_TIMEOUT = (
-    12.0  # seconds that a busy leader gets to compact its log or update a follower
-)
+# Seconds that a busy leader gets to compact its log or update a follower.
+_BACKGROUND_WORK_TIMEOUT = 12.0
 _WRITE_SECONDS = 1.0
 _POLL_INTERVAL = 0.1
 

@@ -29,9 +29,8 @@ _WALL_START_NS = 1_700_000_000 * 10**9  # initial wall-clock time, in nanosecond
 _SWITCH_PROBABILITY = 0.3  # probability of rescheduling at a switch point
 _STALL_PROBABILITY = 0.002  # probability of a short delay at a switch point, as on a busy machine
 _MAX_STALL_SECONDS = 0.02  # seconds
-_MAX_STEPS_WITHOUT_PROGRESS = (
-    1_000_000  # task switches without time advancing before a run counts as stuck
-)
+# Task switches without time advancing before a run counts as stuck.
+_MAX_STEPS_WITHOUT_PROGRESS = 1_000_000
 _MAX_TRACE_EVENTS = 400
 _TIMER_EPSILON = 1e-9  # seconds added to timeouts so that rounding cannot make them fire early
 

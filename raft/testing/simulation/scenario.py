@@ -52,9 +52,8 @@ _MAX_CLOCK_DRIFT = 0.05  # maximum deviation of a clock's rate, as a fraction
 _RECOVERY_SECONDS = 30 * TIMEOUT
 _SETTLING_SECONDS = 10 * TIMEOUT  # from equal logs until the cluster must be back to normal
 _TRANSFER_SECONDS = 6.0
-_LARGE_TERM_INCREASE = (
-    2000  # term increase of a removed server that kept campaigning while partitioned
-)
+# Term increase of a removed server that kept campaigning while partitioned.
+_LARGE_TERM_INCREASE = 2000
 _MAX_RUN_SECONDS = 600.0  # virtual seconds after which a run is stuck
 _TRACE_EVENTS_SHOWN = 60
 _NO_THRESHOLD = 1 << 30  # a snapshot threshold so high that it disables automatic snapshots

@@ -16,9 +16,8 @@ from raft.testing.simulation.machine import Program
 from raft.testing.simulation.operations import Operations
 from raft.types import ServerID
 
-_OLD_VERSION_PROBABILITY = (
-    0.3  # probability that a server starts with the old version during an upgrade
-)
+# Probability that a server starts with the old version during an upgrade.
+_OLD_VERSION_PROBABILITY = 0.3
 _OBSERVATION_SECONDS = 2.0  # seconds for which a trial checks that clients are served
 _MAX_RESTART_INTERVAL = 0.5  # maximum seconds between two restarts of a rolling upgrade
 

@@ -81,7 +81,9 @@ class HiddenItems:
         self._surplus[recorded] += 1
         self._surplus[called] -= 1
         self._recorded[recorded] = self._given[called] = result
-        return {self._recorded.get(called, result), self._given.get(recorded, result)} != {result}
+        own_result = self._recorded.get(called, result)
+        other_result = self._given.get(recorded, result)
+        return own_result != result or other_result != result
 
     def is_repeated(self, called: bytes) -> bool:
         """Return True if a new call has the strings of a record that went to another call."""
