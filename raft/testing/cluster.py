@@ -23,6 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
+from weakref import WeakSet
 
 from raft.config import Config
 from raft.errors import InvalidConfigError, TransportShutdownError
@@ -60,6 +61,7 @@ SCALE = _read_scale()
 
 _DEFAULT_TIMEOUT = 10.0  # default seconds to wait before failing the test, multiplied by SCALE
 _POLL_INTERVAL = 0.002  # seconds between evaluations of a predicate
+_open_clusters: WeakSet[Cluster] = WeakSet()  # for the message of a wait that times out
 # Seconds to wait for one node to shut down. The shutdown itself is bounded by
 # `Config.shutdown_timeout`.
 _SHUTDOWN_TIMEOUT = 20.0
@@ -85,14 +87,16 @@ def wait_for(
 ) -> Any:
     """Poll `predicate` until it returns a truthy value, and return that value.
 
-    Raises `AssertionError` after `timeout` seconds (10 by default), multiplied by `SCALE`.
+    Raises `AssertionError` after `timeout` seconds (10 by default), multiplied by `SCALE`. Its
+    message describes each cluster that is open.
     """
     seconds = (_DEFAULT_TIMEOUT if timeout is None else timeout) * SCALE
     deadline = _runtime.monotonic() + seconds
     pause = _runtime.event()
     while not (value := predicate()):
         if _runtime.monotonic() >= deadline:
-            raise AssertionError(f"timed out after {seconds:g} s waiting for {what}")
+            states = "".join(f"\n{cluster.describe()}" for cluster in list(_open_clusters))
+            raise AssertionError(f"timed out after {seconds:g} s waiting for {what}{states}")
         pause.wait(_POLL_INTERVAL)
     return value
 
@@ -199,6 +203,7 @@ class Cluster:
         except BaseException:
             self._stop_all()
             raise
+        _open_clusters.add(self)
 
     def __enter__(self) -> Cluster:
         return self
@@ -214,6 +219,7 @@ class Cluster:
             self.invariants.check()
 
     def _stop_all(self) -> None:
+        _open_clusters.discard(self)
         running = self.running()
         for member in running:
             member.is_running = False
@@ -385,10 +391,7 @@ class Cluster:
         `PersistentFSM` that has one, and otherwise the snapshot bytes. Raises `AssertionError` on
         timeout, for example if there is no leader or a member is disconnected from it.
         """
-        try:
-            wait_for(self._has_converged, timeout, "equal state machines")
-        except AssertionError as error:
-            raise AssertionError(f"{error}: {self.describe()}") from None
+        wait_for(self._has_converged, timeout, "equal state machines")
         return _comparable_state(self.running()[0].fsm)
 
     def _has_converged(self) -> bool:
