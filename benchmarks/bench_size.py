@@ -15,7 +15,7 @@ from pathlib import Path
 
 from raft.client import RaftClient
 from raft.shared import Shared
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 
 LOADS = ((1, 100), (100_000, 100), (10_000, 10_000))  # (number of keys, bytes per value)
 _BATCH_BYTES = 500_000  # approximate bytes per update command
@@ -27,7 +27,7 @@ def measure(folder: Path, keys: int, size: int) -> str:
     try:
         with (
             RaftClient(host.address) as client,
-            closing(Shared(client, timeout=PATIENCE)) as shared,
+            closing(Shared(client, timeout=WAIT_TIMEOUT)) as shared,
         ):
             values, step = shared.dict("values"), _BATCH_BYTES // (size + 100)
             for first in range(0, keys, step):

@@ -17,7 +17,7 @@ from raft.hosting.inspection import inspect_data_directory
 from raft.hosting.node_start import start_node
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
-from tests.integration.cli.hosts import PATIENCE, REPAIR_ARGUMENTS, REPAIR_SCRIPT, TIMEOUT
+from tests.integration.cli.hosts import REPAIR_ARGUMENTS, REPAIR_SCRIPT, TIMEOUT, WAIT_TIMEOUT
 
 ALL = "n1", "n2", "n3"
 _TIMEOUTS = "heartbeat_timeout", "election_timeout", "leader_lease_timeout"
@@ -57,21 +57,23 @@ class Hosts:
 
     def write(self, name):
         self.rows.append(f"row {len(self.rows)}")
-        self.nodes[name].call(self.rows[-1].encode(), PATIENCE)
+        self.nodes[name].call(self.rows[-1].encode(), WAIT_TIMEOUT)
 
     def form(self):
         self.start(*self.members)
         self.write("n1")
         for name, node in self.nodes.items():
             records = node._core.incarnations.records_for_rollback_check
-            wait_for(lambda: name == "n1" or records("n1"), PATIENCE)  # noqa: B023 - called at once
-            node.query(b"", PATIENCE)
+            wait_for(lambda: name == "n1" or records("n1"), WAIT_TIMEOUT)  # noqa: B023 - called at once
+            node.query(b"", WAIT_TIMEOUT)
 
     def stop(self, *names):
         for future in [self.nodes.pop(name).shutdown() for name in names]:
-            future.result(PATIENCE)
+            future.result(WAIT_TIMEOUT)
         if len(self.nodes) == 1:
-            wait_for(lambda: not any(i.leader_with_id()[1] for i in self.nodes.values()), PATIENCE)
+            wait_for(
+                lambda: not any(i.leader_with_id()[1] for i in self.nodes.values()), WAIT_TIMEOUT
+            )
 
     def lose(self, *names):
         self.stop(*names)
@@ -139,7 +141,7 @@ class Hosts:
         if 2 * sum(node.cluster_id() == own for node in self.nodes.values()) <= len(voters):
             return "no majority"
         self.write("n1")
-        assert self.nodes["n1"].query(b"", PATIENCE) == self.rows
+        assert self.nodes["n1"].query(b"", WAIT_TIMEOUT) == self.rows
         return " ".join(voters)
 
 

@@ -26,7 +26,7 @@ from raft.snapshots import InmemSnapshotStore
 from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.page_login import TOKEN, log_in, press
 from tests.integration.cluster.stores import WilfulStore
 from tests.integration.stopped_hosts import ALL, bootstrap, hosts_after, recover
@@ -69,7 +69,9 @@ class Machines:
         self.leader = self.found("a", "n1")
         for machine, server_id in [("b", "n2"), ("c", "n3")][: voters - 1]:
             self.start(machine, server_id)
-            self.leader.add_voter(server_id, self.addresses[machine], catch_up=True).result(ANSWER)
+            self.leader.add_voter(server_id, self.addresses[machine], catch_up=True).result(
+                WAIT_TIMEOUT
+            )
         self.socket = f"unix://{folder}/s"
         stack.enter_context(Endpoint(self.leader, self.socket))
         self.client = stack.enter_context(RaftClient(self.socket))
@@ -82,18 +84,18 @@ class Machines:
         node = Raft(config, RecordingFSM(), disk, disk, InmemSnapshotStore(), transport)
         self.nodes[machine] = node
         # Leaving `with node` would wait for a handover to followers that have already stopped.
-        self._stack.callback(lambda: node.shutdown().result(ANSWER))
+        self._stack.callback(lambda: node.shutdown().result(WAIT_TIMEOUT))
         return node
 
     def found(self, machine: str, server_id: str) -> Raft:
         node = self.start(machine, server_id)
         members = Configuration([Server(server_id, self.addresses[machine])])
-        node.bootstrap_cluster(members).result(ANSWER)
-        node.call(b"first", ANSWER)
+        node.bootstrap_cluster(members).result(WAIT_TIMEOUT)
+        node.call(b"first", WAIT_TIMEOUT)
         return node
 
     def await_failure(self) -> None:
-        self.leader.call(b"noticed", ANSWER)
+        self.leader.call(b"noticed", WAIT_TIMEOUT)
         wait_for(lambda: any(peer.failures > 1 for peer in self.leader.peers()))
 
     def state(self) -> object:
@@ -102,7 +104,7 @@ class Machines:
 
     def outcome(self) -> str:
         """List the members as id@machine, and put non-voters in brackets."""
-        self.leader.call(b"still works", ANSWER)
+        self.leader.call(b"still works", WAIT_TIMEOUT)
         members = self.leader.get_configuration().result()
         machines = {address: name for name, address in self.addresses.items()}
         names = {each.id: f"{each.id}@{machines[each.address]}" for each in members.servers}
@@ -133,11 +135,11 @@ def new_has_its_own_cluster(machines: Machines) -> None:
 
 
 def c_has_no_vote(machines: Machines) -> None:
-    machines.leader.demote_voter("n3").result(ANSWER)
+    machines.leader.demote_voter("n3").result(WAIT_TIMEOUT)
 
 
 def c_is_down(machines: Machines) -> None:
-    machines.nodes["c"].shutdown().result(ANSWER)
+    machines.nodes["c"].shutdown().result(WAIT_TIMEOUT)
     machines.await_failure()
 
 
@@ -175,7 +177,7 @@ def by_calls(*calls: tuple[str, ...], **options: Any) -> dict[str, Way]:
         try:
             for method, *words in calls:
                 arguments = [machines.addresses.get(i, i) for i in words]
-                getattr(target, method)(*arguments, **options).result(ANSWER)
+                getattr(target, method)(*arguments, **options).result(WAIT_TIMEOUT)
         except RaftError as error:
             return repr(error)
         return ""

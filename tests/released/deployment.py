@@ -24,7 +24,7 @@ from raft.client import RaftClient
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
-from tests.e2e.processes.hosts import PATIENCE, Host, read_members
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, read_members
 from tests.released.nodes import ROOT, unpack_sources
 
 VOTERS, REPLICA = ("n1", "n2", "n3"), "n4"
@@ -108,7 +108,7 @@ class Hosts:
         assert self.services[name].wait(), f"{name} goes on, and would differ"
 
     def buy(self, name: str) -> int:
-        rules = self.clients[name].call(b"buy", PATIENCE)
+        rules = self.clients[name].call(b"buy", WAIT_TIMEOUT)
         self.sold[rules] += 1
         return rules
 
@@ -119,7 +119,7 @@ class Hosts:
 
         def write(name: str) -> None:
             while not is_over.wait(0.01):
-                answers.append(self.clients[name].call(b"buy", PATIENCE))
+                answers.append(self.clients[name].call(b"buy", WAIT_TIMEOUT))
 
         threads = [threading.Thread(target=write, args=(name,)) for name in names]
         for thread in threads:
@@ -138,7 +138,7 @@ class Hosts:
         found = {name: self.state(name) for name in names}
         assert all(each == self.sold for each in found.values()), f"{found}, not {self.sold}"
 
-    def invoice(self, name: str, timeout: float = PATIENCE) -> int:
+    def invoice(self, name: str, timeout: float = WAIT_TIMEOUT) -> int:
         return Shared(self.clients[name], timeout=timeout).counter("invoice").add()
 
 
@@ -147,7 +147,7 @@ def change_rules(hosts: Hosts) -> None:
         hosts.start(name, hosts.then)
     assert hosts.invoice("n1") == 1
     hosts.start(REPLICA, hosts.then)
-    hosts.clients["n1"].add_nonvoter(REPLICA, hosts.members[REPLICA], timeout=PATIENCE)
+    hosts.clients["n1"].add_nonvoter(REPLICA, hosts.members[REPLICA], timeout=WAIT_TIMEOUT)
     hosts.buy("n1")
     hosts.clients["n1"].save_backup(f"{hosts.folder}/before.raft")
     before = list(hosts.sold)

@@ -28,7 +28,7 @@ from raft.folder import open_node
 from tests.e2e.processes.hosts import Host, read_members, start_hosts
 from tests.released.nodes import ROOT, Ledger, machine_for, unpack_sources
 
-PATIENCE = 60.0  # seconds for each step, and for each call of a client
+WAIT_TIMEOUT = 60.0  # seconds for each step, and for each call of a client
 TTL = 45.0  # seconds; a lock is kept if the node is back within two thirds of it
 _STARTED, _ACKNOWLEDGED = "client started", "command acknowledged"
 
@@ -73,19 +73,19 @@ def work(name: str) -> None:
         if "SHARED" in os.environ:
             from raft.shared import Shared  # not every released state has it
 
-            shared = Shared(client, timeout=PATIENCE)
+            shared = Shared(client, timeout=WAIT_TIMEOUT)
             lock = stack.enter_context(shared.lock(name, ttl=TTL))
             if "DURABLE" in os.environ:
                 function = shared.durable(add_two)
                 stack.enter_context(shared.work(threads=1))
         print(_STARTED, flush=True)
         while not Path("over").exists():
-            client.call(b"%d" % count, PATIENCE, operation_id=f"{name}-{count}")
+            client.call(b"%d" % count, WAIT_TIMEOUT, operation_id=f"{name}-{count}")
             count += 1
             if lock is not None:
                 lock.check()
             if function is not None:
-                assert function.start(count).result(PATIENCE) == count + 2
+                assert function.start(count).result(WAIT_TIMEOUT) == count + 2
             print(_ACKNOWLEDGED, flush=True)
 
 
@@ -103,7 +103,7 @@ def _features(released: Path) -> dict[str, str]:
 def _applied(host: Host) -> int:
     """Return how many commands a host has, with all that was acknowledged before."""
     with RaftClient(host.address) as client:
-        return int(client.query(b"", PATIENCE))
+        return int(client.query(b"", WAIT_TIMEOUT))
 
 
 def _acknowledged(worker: Host) -> int:

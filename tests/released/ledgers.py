@@ -22,11 +22,11 @@ import raft
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
 from raftsqlite import SQLiteFSM, execute_sql, reading, sql_machine
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 
 WITH_CODE, WITHOUT_CODE = ("own", "sqlite-with-apply"), ("sqlite", "shared")
 KINDS = (*WITH_CODE, *WITHOUT_CODE)
-TIMEOUT = 2 * PATIENCE  # for a write, which may wait for all servers to start, and for a leader
+TIMEOUT = 2 * WAIT_TIMEOUT  # for a write, which may wait for all servers to start, and for a leader
 _WRITE_INTERVAL = 0.1  # seconds
 _TABLE = "create table if not exists ledger (row)"
 

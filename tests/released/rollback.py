@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from raft import RaftClient
-from tests.e2e.processes.hosts import PATIENCE, Host, leader_of, start_hosts
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, leader_of, start_hosts
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 from tests.released.nodes import ROOT, unpack_sources
 
@@ -47,7 +47,7 @@ def _run(host: Host, *arguments: str) -> subprocess.CompletedProcess[str]:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=2 * PATIENCE,
+        timeout=2 * WAIT_TIMEOUT,
     )
 
 

@@ -30,7 +30,7 @@ from tests.e2e.processes.hosts import Host
 from tests.released.nodes import ROOT, unpack_sources
 from tests.released.shop import wait_until
 
-PATIENCE = 30.0  # seconds for each request
+WAIT_TIMEOUT = 30.0  # seconds for each request
 
 # Seconds that the client may wait for a write. cef9055 stops a leader without a successor: then the
 # others begin an election after one to two seconds, and again as long after one that nobody won.
@@ -52,7 +52,7 @@ class Member(Host):
 
     def ask(self, *request: object) -> object:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(PATIENCE)
+            connection.settimeout(WAIT_TIMEOUT)
             connection.connect(f"{self.folder / self.name}.socket")
             connection.sendall(json.dumps(request).encode() + b"\n")
             with connection.makefile() as answers:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import raft
-from tests.e2e.processes.hosts import PATIENCE, start_hosts
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, start_hosts
 from tests.released.nodes import ROOT, unpack_sources
 
 APP = """
@@ -39,7 +39,7 @@ def run(sources, host, command):
         cwd=host.folder,
         env=host.environment | {"PYTHONPATH": str(sources)},
         capture_output=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
     )
     return done.returncode, json.loads(done.stdout)
 

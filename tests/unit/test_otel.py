@@ -23,7 +23,7 @@ from raft.runtime import THREADS, Throttle
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 class TracedFSM(RecordingFSM):
@@ -75,9 +75,9 @@ def test_a_trace_goes_from_a_view_into_the_state_machine_of_each_replica(
     with Cluster(3, make_fsm=lambda: ExactlyOnce(TracedFSM())) as cluster:
         cluster.leader()
         with provider.get_tracer("web").start_as_current_span("GET /sell") as view:
-            assert call(cluster.followers()[0].node, b"1", ANSWER) == 1
-        assert cluster.leader().node.call(b"2", ANSWER) == 2  # of no trace
-        wait_for(lambda: len(named(spans, "raft.apply")) == 3, ANSWER)
+            assert call(cluster.followers()[0].node, b"1", WAIT_TIMEOUT) == 1
+        assert cluster.leader().node.call(b"2", WAIT_TIMEOUT) == 2  # of no trace
+        wait_for(lambda: len(named(spans, "raft.apply")) == 3, WAIT_TIMEOUT)
         cluster.assert_same_state()
 
     (sent,) = named(spans, "raft.call")
@@ -99,13 +99,13 @@ def test_broken_tracing_changes_no_answer(
         node = cluster.leader().node
         outside = trace.NonRecordingSpan(trace.SpanContext(7, 8, False, trace.TraceFlags(1)))
         with trace.use_span(outside):
-            assert call(node, b"1", ANSWER) == 1
+            assert call(node, b"1", WAIT_TIMEOUT) == 1
             with pytest.raises(ValueError, match="bad"):
-                call(node, b"bad", ANSWER)
-            assert call(node, b"2", ANSWER) == 2
+                call(node, b"bad", WAIT_TIMEOUT)
+            assert call(node, b"2", WAIT_TIMEOUT) == 2
         cluster.assert_same_state()
         assert [member.node.failure for member in cluster.running()] == [None] * 3
-    wait_for(lambda: "tracing failed" in caplog.text, ANSWER)
+    wait_for(lambda: "tracing failed" in caplog.text, WAIT_TIMEOUT)
 
 
 def test_others_may_use_the_extensions_too(spans: InMemorySpanExporter) -> None:

@@ -22,7 +22,7 @@ import yaml
 from examples.ports import free_address
 from raft import RaftClient
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, Section
 from tests.e2e.processes.probes import probe
 
@@ -95,13 +95,15 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
             process = subprocess.Popen(command, cwd=folder, env=environment | node)
             running.enter_context(process)
             running.callback(process.kill)
-        wait_for(lambda: all(probe(n["RAFT_HEALTH"], "/readyz") == 200 for n in nodes), PATIENCE)
+        wait_for(
+            lambda: all(probe(n["RAFT_HEALTH"], "/readyz") == 200 for n in nodes), WAIT_TIMEOUT
+        )
 
         monkeypatch.setenv("SECRET_FILE", str(secret))
         for count, node in enumerate(nodes, 1):
             address = node.get("RAFT_SOCKET") or f"tcp://{node['RAFT_CLIENTS']}"
             with RaftClient(address) as client:
-                assert client.call(b'{"count": 1}', PATIENCE) == count
+                assert client.call(b'{"count": 1}', WAIT_TIMEOUT) == count
 
 
 def test_the_unit_names_the_release_by_its_commit_and_fails_without_one(tmp_path):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, Section
 
 DEPLOY = Section("install.md", "Deploy new code").code("#!/bin/sh")
@@ -47,7 +47,7 @@ class Site:
             capture_output=True,
             text=True,
             check=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
         ).stdout.strip()
 
     def commit(self, edit: str) -> str:

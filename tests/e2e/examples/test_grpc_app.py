@@ -21,7 +21,7 @@ from examples.grpc_app.app_pb2 import DESCRIPTOR
 from examples.grpc_app.rpc import COUNTER, connect, find_method
 from raft.testing.cluster import SCALE, wait_for
 
-PATIENCE = 15.0  # seconds, times SCALE
+WAIT_TIMEOUT = 15.0  # seconds, times SCALE
 PROTO = Path(admin.__file__).with_name("app.proto").read_text()
 
 
@@ -44,7 +44,7 @@ class Hammer:
     def stop(self) -> dict[str, int]:
         """Have it finish what it is at, and return what it has reported last."""
         self.process.send_signal(signal.SIGINT)
-        said, _ = self.process.communicate(timeout=PATIENCE * SCALE)
+        said, _ = self.process.communicate(timeout=WAIT_TIMEOUT * SCALE)
         return {name: int(number) for name, number in re.findall(r"(\w+)=(\d+)", said)}
 
 
@@ -78,7 +78,7 @@ def wait_for_leader(servers: dict[str, Server], *, other_than: str = "") -> str:
         names = [name for name, server in servers.items() if is_serving(server)]
         return names[0] if len(names) == 1 and names[0] != other_than else ""
 
-    return str(wait_for(find, PATIENCE, "a leader"))
+    return str(wait_for(find, WAIT_TIMEOUT, "a leader"))
 
 
 @pytest.mark.timeout(90)  # three processes with three elections at default timeouts
@@ -111,7 +111,7 @@ def test_operators_change_the_members(servers: dict[str, Server]) -> None:
 
     with connect([server.address for server in servers.values()]) as channel:
         operation, count = find_method(channel, "Counter", "Count")
-        totals = [count(operation(id=each), timeout=PATIENCE).count for each in ("a", "a", "b")]
+        totals = [count(operation(id=each), timeout=WAIT_TIMEOUT).count for each in ("a", "a", "b")]
     snapshot = json.loads(admin.main([servers[leader].address, "TakeSnapshot"]))
     admin.main([addresses, "DemoteVoter", other])
     admin.main([addresses, "RemoveServer", removed])

@@ -29,7 +29,7 @@ from raft.testing.fsm import RecordingFSM
 from raft.testing.transport_contract import APPEND, Pair, TransportContract
 from tests.unit.transport.certificates import Authority
 
-ANSWER = 10.0
+WAIT_TIMEOUT = 10.0
 LOOPBACK = x509.IPAddress(ipaddress.ip_address("127.0.0.1"))
 
 
@@ -72,10 +72,10 @@ def test_a_follower_takes_commands_to_the_leader() -> None:
             )
             opened.enter_context(nodes[-1])
         members = [Server(name, each.local_addr()) for name, each in transports.items()]
-        nodes[0].bootstrap_cluster(Configuration(members)).result(ANSWER)
+        nodes[0].bootstrap_cluster(Configuration(members)).result(WAIT_TIMEOUT)
 
         for node in nodes:
-            node.call(b"x", ANSWER)
+            node.call(b"x", WAIT_TIMEOUT)
 
 
 def test_commands_are_not_sent_where_nobody_listens() -> None:

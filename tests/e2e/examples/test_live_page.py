@@ -14,7 +14,7 @@ from raft.testing.cluster import SCALE, wait_for
 from tests.e2e.examples.proxy import NGINX, Proxy, is_listening
 from tests.e2e.processes.hosts import ROOT
 from tests.e2e.processes.visitor import Visitor
-from tests.e2e.processes.web import PATIENCE, WEB
+from tests.e2e.processes.web import WAIT_TIMEOUT, WEB
 from tests.integration.cluster.browser import PROGRAM, Browser
 
 pytestmark = [
@@ -46,20 +46,22 @@ class Site:
         self._client = opened.enter_context(RaftClient(self.other.socket))
         self.proxy = opened.enter_context(Proxy(folder, self.host.http))
         self.browser = opened.enter_context(Browser(folder / "profile"))
-        wait_for(lambda: is_listening(self.host.http), PATIENCE, "the web server")
+        wait_for(lambda: is_listening(self.host.http), WAIT_TIMEOUT, "the web server")
         self.browser.open(f"http://{self.proxy.address}/{'' if is_manual else 'live'}")
 
     def expect(self, element, text):
         script = f"document.getElementById('{element}').textContent"
-        wait_for(lambda: self.browser.run(script) == text, PATIENCE, f"{text!r} in #{element}")
+        wait_for(lambda: self.browser.run(script) == text, WAIT_TIMEOUT, f"{text!r} in #{element}")
 
     def expect_warning(self, *, is_shown=True):
         script = "!document.getElementById('stale').hidden"
-        wait_for(lambda: self.browser.run(script) == is_shown, PATIENCE, "the warning to change")
+        wait_for(
+            lambda: self.browser.run(script) == is_shown, WAIT_TIMEOUT, "the warning to change"
+        )
 
     def write(self):
         """Return the seconds from a write's result until the page shows it."""
-        self._client.call(self._command, PATIENCE)
+        self._client.call(self._command, WAIT_TIMEOUT)
         self.count, began = self.count + 1, time.monotonic()
         self.expect(self._element, str(self.count))
         return time.monotonic() - began
@@ -96,7 +98,7 @@ def test_a_page_stays_live_through_restarts_and_an_outage(site):
     site.expect_live()
 
     site.host.node.terminate()
-    site.host.node.wait(PATIENCE)
+    site.host.node.wait(WAIT_TIMEOUT)
     site.host.start_node()
     site.expect_live()
 

@@ -12,7 +12,7 @@ import pytest
 
 from examples.ports import free_address
 from raft.testing.cluster import SCALE, wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 
 
 @pytest.mark.timeout(120)
@@ -21,7 +21,7 @@ def test_one_of_four_workers_makes_each_report(tmp_path: Path) -> None:
 
     def lines() -> list[str]:
         try:
-            with urllib.request.urlopen(f"http://{address}", timeout=PATIENCE) as answer:
+            with urllib.request.urlopen(f"http://{address}", timeout=WAIT_TIMEOUT) as answer:
                 return str(answer.read().decode()).splitlines()
         except OSError:
             return []
@@ -37,10 +37,10 @@ def test_one_of_four_workers_makes_each_report(tmp_path: Path) -> None:
             stderr=log,
         )
     try:
-        wait_for(lambda: len(lines()) >= 4, PATIENCE / SCALE, "four reports")
+        wait_for(lambda: len(lines()) >= 4, WAIT_TIMEOUT / SCALE, "four reports")
     finally:
         web.terminate()
-        web.wait(PATIENCE)
+        web.wait(WAIT_TIMEOUT)
         node.kill()
 
     assert "Traceback" not in (tmp_path / "web.log").read_text()

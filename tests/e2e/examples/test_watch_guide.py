@@ -12,7 +12,7 @@ import pytest
 
 from examples.ports import free_address
 from raft import RaftClient
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -104,7 +104,7 @@ def project(tmp_path):
 
 
 def fetch(url):
-    with suppress(OSError), urllib.request.urlopen(url, timeout=PATIENCE) as response:
+    with suppress(OSError), urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as response:
         return response.read().decode()
 
 
@@ -122,7 +122,7 @@ def test_a_write_reaches_the_stream_the_flags_and_the_mailer(project):
         shop = runpy.run_path(project / "shop.py")["Shop"].connect(cluster)
         assert web.wait_for(lambda: fetch(f"http://{address}/banner"), "a banner") == "Welcome"
         (path,) = re.findall(r'EventSource\("(.*?)"', fetch(f"http://{address}/"))
-        with urllib.request.urlopen(f"http://{address}{path}", timeout=PATIENCE) as stream:
+        with urllib.request.urlopen(f"http://{address}{path}", timeout=WAIT_TIMEOUT) as stream:
             start = b"retry: 1000\n\nretry: 100\ndata: 0\n\n"
             assert stream.read(len(start)) == start
             shop.buy("tea")
@@ -153,7 +153,7 @@ def test_the_programs_work_on_the_fresh_node_of_a_test(project, machine, selecti
         env=os.environ | variables,
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
     )
 
     assert done.returncode == 0, done.stdout + done.stderr

@@ -34,7 +34,7 @@ ANSWERS: dict[type[Any], type[Any]] = {
 }
 ROUNDS = 4
 WRITES = 300  # more than the log keeps beside a snapshot
-PATIENCE = 30.0  # seconds
+WAIT_TIMEOUT = 30.0  # seconds
 TIMEOUT = 0.3  # of elections and heartbeats
 
 
@@ -47,7 +47,7 @@ def record(kinds: str, folder: Path) -> Counter[str]:
     calls.mkdir(parents=True)
     with World(kinds, folder, TIMEOUT, record=calls) as world:
         world.begin()
-        leader = world.wait_for("a leader", world.leader, PATIENCE)
+        leader = world.wait_for("a leader", world.leader, WAIT_TIMEOUT)
         for _ in range(ROUNDS):
             away = next(server for server in world.servers.values() if server is not leader)
             away.kill()
@@ -55,8 +55,10 @@ def record(kinds: str, folder: Path) -> Counter[str]:
                 leader.ask({"do": "write", "key": "k", "value": str(number)})
             leader.ask({"do": "snapshot"})
             away.start()
-            world.wait_for("equal states", lambda: len(_states(world)) == 1, PATIENCE)
-            leader = world.wait_for("another leader", partial(_replace, world, leader), PATIENCE)
+            world.wait_for("equal states", lambda: len(_states(world)) == 1, WAIT_TIMEOUT)
+            leader = world.wait_for(
+                "another leader", partial(_replace, world, leader), WAIT_TIMEOUT
+            )
     return sum((_read(path) for path in calls.glob("*.request")), Counter[str]())
 
 

@@ -29,7 +29,7 @@ from tests.faults.torture.servers import World
 PYTHON_NATIVE = (sys.executable, "-m", "benchmarks.member")
 PYTHON = (*PYTHON_NATIVE, "--go")  # speaks the protocol of hashicorp/raft
 WRITES = 20  # by each leader
-PATIENCE = 60.0  # seconds
+WAIT_TIMEOUT = 60.0  # seconds
 Finding = tuple[str, bool]
 
 
@@ -74,13 +74,13 @@ def settle(cluster: Cluster) -> list[int]:
         return [node.ask(do="count") for node in cluster.nodes.values()]
 
     with suppress(AssertionError):  # the finding then shows how far each has come
-        wait_for(lambda: len(set(counts())) == 1, PATIENCE)
+        wait_for(lambda: len(set(counts())) == 1, WAIT_TIMEOUT)
     return counts()
 
 
 def transfer(cluster: Cluster, name: str) -> None:
     """Make a server the leader."""
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + WAIT_TIMEOUT
     while (leader := cluster.leader()) != name and time.monotonic() < until:
         cluster.nodes[leader].ask(do="transfer", id=name, address=cluster.addresses[name])
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.shared import Shared
-from tests.e2e.processes.hosts import PATIENCE, Host, start_hosts
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, start_hosts
 
 Note = dict[str, Any]
 
@@ -53,7 +53,7 @@ class Process:
     def kill(self, number: int = signal.SIGKILL) -> None:
         """End the process."""
         self.process.send_signal(number)
-        self.process.wait(PATIENCE)
+        self.process.wait(WAIT_TIMEOUT)
 
 
 class Crew:
@@ -75,7 +75,7 @@ class Crew:
 
     def shared(self, host: Host | None = None) -> Shared:
         """Return the shared parts, by the node of a host."""
-        return Shared((host or self.hosts[0]).address, timeout=PATIENCE)
+        return Shared((host or self.hosts[0]).address, timeout=WAIT_TIMEOUT)
 
     def wait_for_workers(self, count: int) -> None:
         """Wait until each host knows of just so many workers."""
@@ -90,7 +90,7 @@ class Crew:
         return [note for note in map(json.loads, lines) if note["kind"] == kind]
 
 
-def until(find: Callable[[], Any], seconds: float = PATIENCE) -> Any:
+def until(find: Callable[[], Any], seconds: float = WAIT_TIMEOUT) -> Any:
     """Return what is found, as soon as it is."""
     end = time.monotonic() + seconds
     while not (found := find()):

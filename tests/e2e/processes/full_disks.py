@@ -27,7 +27,7 @@ from pathlib import Path
 
 from raft.errors import RaftError
 from raft.shared import Shared
-from tests.e2e.processes.hosts import PATIENCE, Host, start_hosts
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, start_hosts
 
 MIB = 1 << 20
 VALUE_BYTES = MIB // 2
@@ -116,7 +116,7 @@ def run(folder: Path, seconds: float, room: int, rate: float, keys: int) -> list
         for host in hosts:
             stack.callback(host.kill)
         for host in hosts:
-            Shared(host.address, timeout=PATIENCE).counter("started").add(1)
+            Shared(host.address, timeout=WAIT_TIMEOUT).counter("started").add(1)
         writers = [Writer(host, keys, len(hosts) * VALUE_BYTES / rate) for host in hosts]
         until, least_free = time.monotonic() + seconds, room
         threads = [threading.Thread(target=each.run, args=[until], daemon=True) for each in writers]

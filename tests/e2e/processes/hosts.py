@@ -20,7 +20,7 @@ from raft.client import RaftClient
 from raft.errors import RaftError
 
 ROOT = Path(__file__).parents[3]
-PATIENCE = 40.0  # seconds to wait for a process to exit, or to reach a state
+WAIT_TIMEOUT = 40.0  # seconds to wait for a process to exit, or to reach a state
 _POLL_INTERVAL = 0.02
 
 T = TypeVar("T")
@@ -90,7 +90,7 @@ class Host:
 
         Errors of a node that is starting or has no leader count as false.
         """
-        deadline, error = time.monotonic() + PATIENCE, None
+        deadline, error = time.monotonic() + WAIT_TIMEOUT, None
         while True:
             status = self.process.poll()
             try:
@@ -114,7 +114,7 @@ class Host:
     def wait(self) -> int:
         """Return the exit status. If the process does not exit in time, kill it and raise."""
         try:
-            return self.process.wait(PATIENCE)
+            return self.process.wait(WAIT_TIMEOUT)
         finally:
             self.process.kill()
             self.process.wait()
@@ -141,7 +141,7 @@ class Host:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
         )
         return done.stdout
 

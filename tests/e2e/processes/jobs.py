@@ -31,7 +31,7 @@ from typing import Any
 
 from raft.errors import RaftError
 from raft.shared import Shared, Turn
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host, leader_of, start_hosts
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, leader_of, start_hosts
 
 NAME = "each second"
 TTL = 2.0  # seconds: less than some nodes are down, so that locks are lost
@@ -92,7 +92,7 @@ class Worker:
     def kill(self) -> None:
         """End the process at once."""
         self._process.kill()
-        self._process.wait(PATIENCE)
+        self._process.wait(WAIT_TIMEOUT)
 
     def runs(self) -> list[Run]:
         """Return what it has noted."""
@@ -114,7 +114,7 @@ class Claims:
             threading.Thread(target=self._follow, args=[host], daemon=True).start()
 
     def _follow(self, host: Host) -> None:
-        for change in Shared(host.address, timeout=PATIENCE).dict("raft jobs").watch(since=0):
+        for change in Shared(host.address, timeout=WAIT_TIMEOUT).dict("raft jobs").watch(since=0):
             due, state = change.value
             self.states.setdefault(due, set()).add(state)
 
@@ -174,7 +174,7 @@ def run(folder: Path, seconds: float, seed: int) -> list[str]:
     workers: list[Worker] = []
     faults: Counter[str] = Counter()
     try:
-        shared = Shared(hosts[0].address, timeout=PATIENCE)
+        shared = Shared(hosts[0].address, timeout=WAIT_TIMEOUT)
         shared.counter("begin").add()  # there is a leader
         claims = Claims(hosts)
         workers += [

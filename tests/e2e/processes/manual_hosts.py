@@ -17,12 +17,12 @@ import textwrap
 import time
 from pathlib import Path
 
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 
 _CODE = re.compile(r"```\w*\n(.*?) *```|`([^`]+)`", re.DOTALL)
 _SYSTEM_PATH = re.compile(r"(?<![\w/.])/(?=(?:srv|etc|var|run|usr/local)/)")
 _ADDRESS = re.compile(r"10\.0\.0\.(\d):7000")
-_COMMAND_TIMEOUT = 2 * PATIENCE
+_COMMAND_TIMEOUT = 2 * WAIT_TIMEOUT
 _STAND_INS = {
     "/usr/local/bin/sudo": 'exec "$@"',
     "/usr/local/bin/sync": "",  # would wait for the files of all other tests

@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 
-from tests.e2e.processes.hosts import PATIENCE
+from tests.e2e.processes.hosts import WAIT_TIMEOUT
 
 
 def probe(address: str, path: str, method: str = "GET") -> int:
     """Return the status of a probe, 0 if nobody listens."""
-    with suppress(ConnectionError), closing(HTTPConnection(address, timeout=PATIENCE)) as asked:
+    with suppress(ConnectionError), closing(HTTPConnection(address, timeout=WAIT_TIMEOUT)) as asked:
         asked.request(method, path)
         with asked.getresponse() as answer:
             return answer.status

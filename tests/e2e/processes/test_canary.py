@@ -19,7 +19,7 @@ from raft import RaftError
 from raft.folder import open_node
 from raft.testing.cluster import wait_for
 from raft.transport import TCPTransport
-from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 
 # The upgraded host. Its callers keep sending commands that need `ExactlyOnce`.
 _CANARY = """
@@ -121,13 +121,15 @@ class Deployment:
 
     def _stop_old(self):
         for future in [node.shutdown() for node in self.old.values()]:
-            future.result(PATIENCE)
+            future.result(WAIT_TIMEOUT)
 
     def is_led_by_canary(self):
         """Return True if both old servers follow the canary. If one of them leads, hand over."""
         for name, node in self.old.items():
             if node.leader_with_id()[1] == name:
-                node.leadership_transfer_to_server("n1", self._members["n1"]).exception(PATIENCE)
+                node.leadership_transfer_to_server("n1", self._members["n1"]).exception(
+                    WAIT_TIMEOUT
+                )
         return all(node.leader_with_id()[1] == "n1" for node in self.old.values())
 
     def is_serving(self):
@@ -160,9 +162,9 @@ def test_old_servers_keep_applying_after_an_upgraded_leader_has_lost_contact(tmp
     with ExitStack() as stack:
         hosts = Deployment(tmp_path, stack)
         for fault in (hosts.break_connections, hosts.pause_leader, hosts.crash_others):
-            wait_for(hosts.is_led_by_canary, PATIENCE, "the canary to lead")
-            wait_for(hosts.is_serving, PATIENCE, f"service before {fault.__name__}")
+            wait_for(hosts.is_led_by_canary, WAIT_TIMEOUT, "the canary to lead")
+            wait_for(hosts.is_serving, WAIT_TIMEOUT, f"service before {fault.__name__}")
 
             fault()
 
-            wait_for(hosts.is_serving, PATIENCE, f"service after {fault.__name__}")
+            wait_for(hosts.is_serving, WAIT_TIMEOUT, f"service after {fault.__name__}")

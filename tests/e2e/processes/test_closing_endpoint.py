@@ -13,19 +13,19 @@ from raft.endpoint import Endpoint
 from raft.testing import Cluster
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.e2e.processes.hosts import PATIENCE
+from tests.e2e.processes.hosts import WAIT_TIMEOUT
 from tests.integration.cluster.clients import SECRET, blocked
 
 
 @pytest.fixture(autouse=True)
 def long_drain_timeouts(monkeypatch):
-    monkeypatch.setattr("raft.endpoint.APPLY_DRAIN_TIMEOUT", PATIENCE)
-    monkeypatch.setattr("raft.ipc.connection.APPLY_DRAIN_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("raft.endpoint.APPLY_DRAIN_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("raft.ipc.connection.APPLY_DRAIN_TIMEOUT", WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("is_first", [False, True], ids=["later applies", "first applies"])
 def test_an_apply_that_races_with_the_close_has_a_known_outcome(tmp_path, monkeypatch, is_first):
-    monkeypatch.setattr("raft.endpoint._DRAIN_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("raft.endpoint._DRAIN_TIMEOUT", WAIT_TIMEOUT)
     address, numbers, ended = f"unix://{tmp_path}/s", itertools.count(), threading.Event()
     acknowledged = []
 
@@ -35,7 +35,7 @@ def test_an_apply_that_races_with_the_close_has_a_known_outcome(tmp_path, monkey
                 command = b"%d" % next(numbers)
                 chosen = RaftClient(address) if is_first else nullcontext(lasting)
                 with chosen as client, suppress(NotAppliedError):
-                    client.apply(command, 0.01).result(PATIENCE)
+                    client.apply(command, 0.01).result(WAIT_TIMEOUT)
                     acknowledged.append(command)
 
     with Cluster(1) as cluster, ThreadPoolExecutor() as pool:
@@ -45,7 +45,9 @@ def test_an_apply_that_races_with_the_close_has_a_known_outcome(tmp_path, monkey
             for _ in range(20):
                 with Endpoint(leader.node, address):
                     wanted = len(acknowledged) + 3
-                    wait_for(lambda n=wanted: len(acknowledged) > n or writers[0].done(), PATIENCE)
+                    wait_for(
+                        lambda n=wanted: len(acknowledged) > n or writers[0].done(), WAIT_TIMEOUT
+                    )
         finally:
             ended.set()
         for writer in writers:
@@ -59,7 +61,7 @@ def test_a_closing_endpoint_waits_for_a_slow_apply(tmp_path):
     class Slow(RecordingFSM):
         def apply(self, log):
             entered.set()
-            return resume.wait(PATIENCE)
+            return resume.wait(WAIT_TIMEOUT)
 
     with (
         Cluster(1, make_fsm=Slow) as cluster,
@@ -68,12 +70,12 @@ def test_a_closing_endpoint_waits_for_a_slow_apply(tmp_path):
         ThreadPoolExecutor() as pool,
     ):
         future = client.apply(b"slow")
-        assert entered.wait(PATIENCE)
+        assert entered.wait(WAIT_TIMEOUT)
         with suppress(TimeoutError):  # longer than either side waits for other requests
             pool.submit(endpoint.close).result(2)
         resume.set()
 
-        assert future.result(PATIENCE)
+        assert future.result(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("route", ["socket", "direct line", "tcp"])
@@ -87,14 +89,14 @@ def test_a_closing_endpoint_answers_a_slow_call(tmp_path, monkeypatch, route):
         ThreadPoolExecutor() as pool,
     ):
         while route == "direct line" and not client._connection._line._idle:
-            client.call(b"quick", PATIENCE)
+            client.call(b"quick", WAIT_TIMEOUT)
         with blocked(cluster.leader().fsm, "apply", monkeypatch) as has_begun:
-            call = pool.submit(client.call, b"slow", PATIENCE)
-            assert has_begun.wait(PATIENCE)
+            call = pool.submit(client.call, b"slow", WAIT_TIMEOUT)
+            assert has_begun.wait(WAIT_TIMEOUT)
             with suppress(TimeoutError):  # longer than either side waits for other requests
                 pool.submit(endpoint.close).result(2)
 
-        assert call.result(PATIENCE) == len(cluster.leader().fsm.commands())
+        assert call.result(WAIT_TIMEOUT) == len(cluster.leader().fsm.commands())
 
 
 def test_a_node_that_shuts_down_applies_the_committed_commands_of_its_callers(monkeypatch):
@@ -102,14 +104,14 @@ def test_a_node_that_shuts_down_applies_the_committed_commands_of_its_callers(mo
         cluster.leader()
         member = cluster.followers()[0]
         core = member.node._core
-        member.node.read_barrier().result(PATIENCE)  # so that no earlier entry is pending
+        member.node.read_barrier().result(WAIT_TIMEOUT)  # so that no earlier entry is pending
         with blocked(member.fsm, "apply", monkeypatch) as has_begun:
             first = pool.submit(member.node.call, b"first", None)
-            assert has_begun.wait(PATIENCE)
+            assert has_begun.wait(WAIT_TIMEOUT)
             second = pool.submit(member.node.call, b"second", None)
-            wait_for(lambda: core.fsm.pending() == 2, PATIENCE)
+            wait_for(lambda: core.fsm.pending() == 2, WAIT_TIMEOUT)
             wait_for(lambda: all(i.future.index() for i in core.forwarder.calls.pending()))
             member.node.shutdown()
-            wait_for(lambda: core.fsm._stopped, PATIENCE)
+            wait_for(lambda: core.fsm._stopped, WAIT_TIMEOUT)
 
-        assert (first.result(PATIENCE), second.result(PATIENCE)) == (1, 2)
+        assert (first.result(WAIT_TIMEOUT), second.result(WAIT_TIMEOUT)) == (1, 2)

@@ -16,7 +16,7 @@ from examples.ports import free_address
 from raft.errors import InvalidConfigError
 from raft.ipc.discovery import find_address
 from raft.shared import Shared
-from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -35,14 +35,16 @@ def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def raft(*arguments: str, **more: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "raft", *arguments]
     return subprocess.run(
-        command, env=os.environ | more, capture_output=True, text=True, timeout=PATIENCE
+        command, env=os.environ | more, capture_output=True, text=True, timeout=WAIT_TIMEOUT
     )
 
 
 @contextmanager
 def serving(monkeypatch: pytest.MonkeyPatch, **more: str) -> Iterator[Shared]:
-    monkeypatch.setattr("raft.ipc.discovery._STARTUP_TIMEOUT", PATIENCE)  # the machine may be busy
-    shared = Shared(timeout=PATIENCE)
+    monkeypatch.setattr(
+        "raft.ipc.discovery._STARTUP_TIMEOUT", WAIT_TIMEOUT
+    )  # the machine may be busy
+    shared = Shared(timeout=WAIT_TIMEOUT)
     with subprocess.Popen([sys.executable, "-m", "raft", "serve"], env=os.environ | more) as node:
         try:
             yield shared

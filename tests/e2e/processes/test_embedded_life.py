@@ -21,7 +21,7 @@ from examples.ports import free_address
 from raft import RaftClient, RaftError
 from tests.e2e.processes.web_hosts import (
     FLASK,
-    PATIENCE,
+    WAIT_TIMEOUT,
     Host,
     both_frameworks,
     kill_with_children,
@@ -142,7 +142,7 @@ class Site:
         peers = [{"id": each.id, "address": each.raft_address} for each in members]
         (host.folder / "peers.json").write_text(json.dumps(peers))
         arguments = " ".join(REPAIR_ARGUMENTS[action])
-        return host.start(f"python repair.py {arguments}").wait(PATIENCE) == 0
+        return host.start(f"python repair.py {arguments}").wait(WAIT_TIMEOUT) == 0
 
     def write(self, host):
         order = f"order-{next(self._numbers)}"

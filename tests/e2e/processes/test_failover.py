@@ -21,7 +21,7 @@ from examples.ports import free_address
 from raft import RaftClient, RaftError
 from raft.shared import LockLostError, Shared
 from raft.transport import TCPTransport
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 from tests.e2e.processes.proxied import MAX_INBOUND, TIMEOUT, TIMEOUTS
 from tests.faults.torture.links import Links
 
@@ -41,7 +41,7 @@ def stats(host):
 def commit(host):
     """Commit an entry. Raise if the node is not the leader, or is deposed meanwhile."""
     with RaftClient(host.address) as client:
-        client.barrier(PATIENCE).result(PATIENCE)
+        client.barrier(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
 
 class Cluster:
@@ -148,7 +148,7 @@ def test_the_lease_promises_to_a_killed_leader_are_waited_out(cluster):
     began = time.monotonic()
     # A read without the lease needs a round of heartbeats, which renews the promises.
     with RaftClient(cluster.leader.address) as client:
-        client.read_barrier(PATIENCE).result(PATIENCE)
+        client.read_barrier(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
     cluster.kill_leader()
 
@@ -161,7 +161,7 @@ def test_a_lock_is_kept_when_the_leader_is_killed(cluster):
 
     for _ in cluster.attempts():
         holder, is_fast = cluster.followers[0], False
-        with closing(Shared(holder.address, timeout=PATIENCE)) as shared:
+        with closing(Shared(holder.address, timeout=WAIT_TIMEOUT)) as shared:
             try:
                 with shared.lock("job", ttl=ttl) as lock:
                     if is_fast := cluster.kill_leader() < ttl / 3:
@@ -250,7 +250,7 @@ def test_a_leader_that_refuses_connections_at_its_limit_is_not_deposed(cluster):
         with suppress(RaftError):
             for _ in range(MAX_INBOUND + 1):
                 connection = transport._dial(
-                    (leader.name, cluster.addresses[leader.name]), PATIENCE
+                    (leader.name, cluster.addresses[leader.name]), WAIT_TIMEOUT
                 )
                 cluster.stack.callback(connection.close)
         leader.wait_for(lambda: "too many inbound" in leader.output(), "it was full")

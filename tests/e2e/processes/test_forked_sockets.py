@@ -15,7 +15,7 @@ from raft.hosting.probes import serve_probes
 from raft.testing.cluster import wait_for
 from raft.transport import forks
 from raft.transport.listening import listen, split_address
-from tests.integration.cli.hosts import PATIENCE
+from tests.integration.cli.hosts import WAIT_TIMEOUT
 from tests.integration.stopped_hosts import Hosts
 from tests.unit.transport.certificates import Authority
 
@@ -41,7 +41,7 @@ class Sockets(ExitStack):
         self._own = open_sockets()
 
     def connect(self, address):
-        sock = self.enter_context(socket.create_connection(split_address(address), PATIENCE))
+        sock = self.enter_context(socket.create_connection(split_address(address), WAIT_TIMEOUT))
         self._own.add((sock.fileno(), os.fstat(sock.fileno()).st_ino))
         return sock
 
@@ -76,14 +76,14 @@ def test_a_child_holds_no_socket_of_peers_or_clients(tmp_path, sockets, uses_tls
     for address, options in ("n1.sock", {}), (f"tcp://{free_address()}", credentials):
         sockets.enter_context(Endpoint(hosts.nodes["n1"], address, **options))
         clients.append(sockets.enter_context(RaftClient(address, **options)))
-        clients[-1].call(b"before", PATIENCE)
+        clients[-1].call(b"before", WAIT_TIMEOUT)
 
     assert sockets.count() > 15
     # A fork can still catch one of the startup's short connections in the middle of its `close`.
-    wait_for(lambda: sockets.count_in_child() == 0, PATIENCE)
+    wait_for(lambda: sockets.count_in_child() == 0, WAIT_TIMEOUT)
 
     for client in clients:
-        client.call(b"after", PATIENCE)
+        client.call(b"after", WAIT_TIMEOUT)
     assert clients[0].query(b"")[1:] == ["before", "before", "after", "after"]
 
 
@@ -97,7 +97,7 @@ def test_a_child_holds_no_http_socket_and_leaves_those_of_its_parent_open(socket
     address = free_address()
     sockets.enter_context(serve_probes(address, lambda: True))  # metrics have the same server
     waiting = sockets.connect(address)
-    wait_for(lambda: sockets.count() == 4, PATIENCE)
+    wait_for(lambda: sockets.count() == 4, WAIT_TIMEOUT)
 
     assert sockets.count_in_child() == 0
 
@@ -119,9 +119,9 @@ def test_a_fork_waits_for_a_connection_that_is_being_accepted(sockets):
 
     thread = threading.Thread(target=forks.accept, args=(Preempted(),))
     thread.start()
-    assert accepted.wait(PATIENCE)
+    assert accepted.wait(WAIT_TIMEOUT)
     count = sockets.count_in_child()
     forked.set()
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
 
     assert count == 0

@@ -24,7 +24,7 @@ from raft import RaftClient, RaftError
 from raft.cli.main import main
 from raft.contrib.web import make_page
 from tests.e2e.examples.prometheus import FOLDER, needs_promtool, promtool
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 
 SHOP = """
 import errno, math, os, socket, threading, zlib
@@ -79,7 +79,7 @@ class Shop:
 """
 
 
-def send(host, command, timeout=PATIENCE):
+def send(host, command, timeout=WAIT_TIMEOUT):
     """Return True if the command succeeds."""
     with RaftClient(host.address) as client, suppress(RaftError, TimeoutError):
         return bool(client.call(command, timeout))
@@ -309,7 +309,7 @@ TABLE = {
 
 @pytest.fixture
 def hosts(monkeypatch):
-    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", PATIENCE)
+    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", WAIT_TIMEOUT)
     monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.1)
     members = ",".join(f"n{number}={free_address()}" for number in (1, 2, 3))
     with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
@@ -471,7 +471,7 @@ def test_tools_agree(incident, hosts, capsys, tmp_path):
         keep_failing(hosts, row)
         eventually(host, check_host, host, row, capsys, tmp_path)
         takes_writes = row.headline.startswith(UP) and host.name not in row.unready
-        assert send(host, b"probe", PATIENCE if takes_writes else 1) == takes_writes
+        assert send(host, b"probe", WAIT_TIMEOUT if takes_writes else 1) == takes_writes
     eventually(hosts[0], check_alerts, hosts, row, tmp_path)
     for host in living:
         eventually(host, check_wording_is_ignored, hosts, host, row, capsys)

@@ -13,7 +13,7 @@ import pytest
 from raft.testing.cluster import wait_for
 
 ROOT = Path(__file__).parents[3]
-PATIENCE = 50.0  # seconds
+WAIT_TIMEOUT = 50.0  # seconds
 
 
 def processes_of(mark: str) -> list[int]:
@@ -44,11 +44,11 @@ def test_nobody_is_left(tmp_path: Path) -> None:
             start_new_session=True,
         )
     try:
-        wait_for(lambda: len(processes_of(mark)) >= 4, PATIENCE, "three members")
+        wait_for(lambda: len(processes_of(mark)) >= 4, WAIT_TIMEOUT, "three members")
         os.killpg(run.pid, signal.SIGINT)  # as the keyboard does
-        run.wait(PATIENCE)
+        run.wait(WAIT_TIMEOUT)
 
-        wait_for(lambda: not processes_of(mark), PATIENCE, "the end of all processes")
+        wait_for(lambda: not processes_of(mark), WAIT_TIMEOUT, "the end of all processes")
     finally:
         run.kill()
         run.wait()

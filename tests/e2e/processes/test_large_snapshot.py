@@ -14,7 +14,7 @@ from benchmarks.bench_recovery import Cluster, timed
 SIZE = 200_000_000
 MOST_GROWTH = 64 * 1024 * 1024
 LONGEST = 2.0  # seconds: after two heartbeat timeouts every follower campaigns
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 MEMBER = (sys.executable, "-m", "tests.e2e.processes.member", "--snapshot-bytes", str(SIZE))
 
 
@@ -39,10 +39,10 @@ def test_a_large_snapshot_is_sent_while_heartbeats_and_writes_go_on(cluster: Clu
     follower = cluster.nodes[behind]
     follower.ask(do="watch")
     slowest = 0.0
-    give_up = time.monotonic() + PATIENCE
+    give_up = time.monotonic() + WAIT_TIMEOUT
     while (seen := follower.ask(do="stats"))["last_snapshot_index"] == "0":
         assert time.monotonic() < give_up, seen
-        slowest = max(slowest, timed(lambda: leader.ask(do="write", seconds=PATIENCE)))
+        slowest = max(slowest, timed(lambda: leader.ask(do="write", seconds=WAIT_TIMEOUT)))
     cluster.catch_up(behind)
     seen, goal = follower.ask(do="stats"), leader.ask(do="stats")
 

@@ -16,7 +16,7 @@ from raft.endpoint import Endpoint
 from raft.shared import LockTakenError, Shared, SharedMachine
 from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
@@ -57,7 +57,7 @@ class Site:
         return process, int(process.stdout.readline())
 
     def assert_ends_before_the_next_owner(self, pid):
-        with self.shared.lock("report", wait=PATIENCE):
+        with self.shared.lock("report", wait=WAIT_TIMEOUT):
             assert state_of(pid) == "Z"
 
     def assert_held(self):
@@ -86,7 +86,7 @@ def test_a_signal_ends_the_whole_group_before_the_release(site, number, script, 
     process.send_signal(number)
 
     site.assert_ends_before_the_next_owner(pid)
-    assert process.wait(PATIENCE) == status, process.stderr.read()
+    assert process.wait(WAIT_TIMEOUT) == status, process.stderr.read()
 
 
 def test_the_lock_is_held_while_the_command_cleans_up_after_sigterm(site):
@@ -98,7 +98,7 @@ def test_the_lock_is_held_while_the_command_cleans_up_after_sigterm(site):
 
     assert process.stdout.readline() == "cleaning\n"
     site.assert_held()
-    process.communicate("done\n", PATIENCE)
+    process.communicate("done\n", WAIT_TIMEOUT)
     assert process.returncode == 5
 
 
@@ -115,7 +115,7 @@ def test_a_lock_that_was_freed_stops_the_command_and_fails(site):
 
     site.shared._parts.apply(DeleteKeys("lock/report", None, None))
 
-    assert process.wait(PATIENCE) == 1
+    assert process.wait(WAIT_TIMEOUT) == 1
     assert state_of(pid) == "Z"
     assert "the command was stopped" in process.stderr.read()
 
@@ -133,15 +133,15 @@ def test_the_watchdog_kills_the_group_of_a_killed_raft_lock(site):
 
     os.killpg(process.pid, signal.SIGKILL)
 
-    wait_for(lambda: state_of(pid) == "Z", PATIENCE)
+    wait_for(lambda: state_of(pid) == "Z", WAIT_TIMEOUT)
 
 
 def test_a_daemon_that_the_command_has_started_keeps_running_without_the_lock(site):
     process, _ = site.start("exec 3<&0; head -n 1 <&3 & echo $$; exit 3")
 
-    assert process.wait(PATIENCE) == 3
+    assert process.wait(WAIT_TIMEOUT) == 3
 
-    output, errors = process.communicate("still running\n", PATIENCE)
+    output, errors = process.communicate("still running\n", WAIT_TIMEOUT)
     assert output == "still running\n"
     assert "has left background processes" in errors
 
@@ -151,7 +151,7 @@ def test_nohup_keeps_the_command_running(site):
 
     process.send_signal(signal.SIGHUP)
 
-    assert process.communicate("done\n", PATIENCE)[0] == "done\n"
+    assert process.communicate("done\n", WAIT_TIMEOUT)[0] == "done\n"
     assert process.returncode == 0
 
 
@@ -178,7 +178,7 @@ class Shell:
         while text not in self._unread:
             with selectors.DefaultSelector() as selector:
                 selector.register(self._terminal, selectors.EVENT_READ)
-                assert selector.select(PATIENCE), self._unread
+                assert selector.select(WAIT_TIMEOUT), self._unread
             self._unread += os.read(self._terminal, 4096).decode()
         self._unread = self._unread.partition(text)[2]
 
@@ -221,7 +221,9 @@ def test_a_command_reads_the_terminal_and_obeys_ctrl_z_and_ctrl_c(site, tmp_path
 def test_the_command_inherits_the_callers_file_descriptors_and_no_others(site):
     def run(prefix):
         script = f"{prefix} sh -c 'cat <&7; ls /proc/self/fd' 7<<EOF\nhello\nEOF"
-        return subprocess.check_output(["sh", "-c", script], env=site.environment, timeout=PATIENCE)
+        return subprocess.check_output(
+            ["sh", "-c", script], env=site.environment, timeout=WAIT_TIMEOUT
+        )
 
     assert run(shlex.join([*RAFT_LOCK, "--"])) == run("")
 

@@ -21,7 +21,7 @@ from raft.service.http_port import HTTPPort
 from raft.shared import Shared
 from raft.testing.cluster import wait_for
 from raft.transport.listening import listen, split_address
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 from tests.e2e.processes.probes import probe
 from tests.names import needs_ipv6
 
@@ -39,14 +39,14 @@ def start(tmp_path: Path):
 def test_a_node_without_a_majority_is_alive_and_not_ready(start):
     health, members = free_address(), f"n1={free_address()},n2={free_address()}"
     start("n1", members, RAFT_HEALTH=health)
-    wait_for(lambda: probe(health, "/livez") == 200, PATIENCE)
+    wait_for(lambda: probe(health, "/livez") == 200, WAIT_TIMEOUT)
     assert probe(health, "/readyz") == 503
 
     other = start("n2", members)
-    wait_for(lambda: probe(health, "/readyz") == 200, PATIENCE)
+    wait_for(lambda: probe(health, "/readyz") == 200, WAIT_TIMEOUT)
     other.kill()
 
-    wait_for(lambda: probe(health, "/readyz") == 503, PATIENCE)
+    wait_for(lambda: probe(health, "/readyz") == 503, WAIT_TIMEOUT)
     assert probe(health, "/livez") == 200
 
 
@@ -56,7 +56,7 @@ def test_a_node_that_takes_long_to_start_is_alive(start, tmp_path):
 
     host = start("n1", "", "slow", RAFT_HEALTH=health)
 
-    wait_for(lambda: probe(health, "/livez") == 200, PATIENCE)
+    wait_for(lambda: probe(health, "/livez") == 200, WAIT_TIMEOUT)
     assert probe(health, "/readyz") == 503
     assert host.end(signal.SIGTERM) == 0
 
@@ -76,7 +76,7 @@ def test_huge_headers_are_answered_with_431():
     address = free_address()
     with (
         serve_probes(address, lambda: True),
-        closing(HTTPConnection(address, timeout=PATIENCE)) as connection,
+        closing(HTTPConnection(address, timeout=WAIT_TIMEOUT)) as connection,
     ):
         connection.request("GET", "/readyz", headers={"Cookie": "x" * 2**20})
 
@@ -93,7 +93,7 @@ def test_a_large_page_arrives_beside_a_stalled_reader_and_a_failure():
     with (
         closing(HTTPPort(listen(address), page, "page")),
         socket.create_connection(split_address(address)) as stalled,
-        closing(HTTPConnection(address, timeout=PATIENCE)) as connection,
+        closing(HTTPConnection(address, timeout=WAIT_TIMEOUT)) as connection,
     ):
         stalled.sendall(b"GET /?20000000 HTTP/1.1\r\n\r\n")
         assert probe(address, "/?nonsense") == 500
@@ -125,7 +125,7 @@ def test_an_address_that_is_taken_gets_advice(monkeypatch):
 def test_wrong_variables_start_nothing(start, tmp_path, variables, advice):
     host = start(**variables)
 
-    assert host.process.wait(PATIENCE) == 1
+    assert host.process.wait(WAIT_TIMEOUT) == 1
     assert advice in host.log.read_text()
     assert not (tmp_path / "n1").exists()
 
@@ -141,7 +141,7 @@ def test_programs_and_commands_use_the_port_by_their_environment(
         Shared().sizes()
     monkeypatch.setenv("SECRET_FILE", str(secret))
 
-    with closing(Shared(timeout=PATIENCE)) as shared:
+    with closing(Shared(timeout=WAIT_TIMEOUT)) as shared:
         assert shared.counter("visits").add() == 1
     assert main(["shared"]) == main(["doctor"]) == 0
     assert "counter/visits: 1" in capsys.readouterr().out
@@ -160,7 +160,7 @@ def test_a_client_that_dials_the_port_of_the_peers_is_told_so(start, tmp_path, m
     monkeypatch.setenv("SECRET_FILE", str(secret))
     peers, health = free_address(), free_address()
     start(MEMBERS=f"n1={peers}", SECRET_FILE=str(secret), RAFT_HEALTH=health)
-    wait_for(lambda: probe(health, "/readyz") == 200, PATIENCE)
+    wait_for(lambda: probe(health, "/readyz") == 200, WAIT_TIMEOUT)
 
     with RaftClient(f"tcp://{peers}") as client, pytest.raises(RaftError, match="RAFT_CLIENTS"):
         client.is_ready(2.0)
@@ -183,13 +183,13 @@ def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path
     with pytest.raises(InvalidConfigError, match="RAFT_AUTHORIZE is required"):
         monkeypatch.setenv("RAFT_TLS", str(web)) or RaftClient(f"tcp://{port}")
     monkeypatch.setenv("RAFT_AUTHORIZE", "n1")
-    assert is_admitted(web, PATIENCE)
+    assert is_admitted(web, WAIT_TIMEOUT)
     assert not is_admitted(other, 0.5)
 
     shutil.copy(authority.revoke(["web"], 30), node / "revoked.crl")
     host.process.send_signal(signal.SIGHUP)
-    wait_for(lambda: not is_admitted(web, 0.5), PATIENCE)
-    assert is_admitted(authority.issue("worker", 30), PATIENCE)
+    wait_for(lambda: not is_admitted(web, 0.5), WAIT_TIMEOUT)
+    assert is_admitted(authority.issue("worker", 30), WAIT_TIMEOUT)
 
 
 @needs_ipv6
@@ -202,6 +202,6 @@ def test_every_port_on_the_ipv6_wildcard_serves_both_families(start, tmp_path):
 
     for host in ("[::1]", "127.0.0.1"):
         with RaftClient(f"tcp://{host}:{clients}", secret=b"s" * 32) as client:
-            client.wait_for_leader(PATIENCE)
+            client.wait_for_leader(WAIT_TIMEOUT)
         assert probe(f"{host}:{health}", "/livez") == probe(f"{host}:{metrics}", "/metrics") == 200
-        socket.create_connection(split_address(f"{host}:{own}"), PATIENCE).close()
+        socket.create_connection(split_address(f"{host}:{own}"), WAIT_TIMEOUT).close()

@@ -21,7 +21,7 @@ from raft.cli.main import main
 from raft.contrib.web import make_page
 from raft.shared import LockTakenError, Shared, step
 from raftsqlite import reading
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 from tests.released.nodes import unpack
 
 SECRET = b"s" * 32
@@ -114,7 +114,7 @@ class Site:
 
     def _call(self, client, *, has_id=False):
         name = str(next(self._numbers))
-        result = client.call(name.encode(), PATIENCE, operation_id=name if has_id else None)
+        result = client.call(name.encode(), WAIT_TIMEOUT, operation_id=name if has_id else None)
         self.results.append(result)
         return result.split()[-1]
 
@@ -209,22 +209,22 @@ def test_tools_locks_and_durable_functions_work_on_a_standby_node_and_through_th
     site.roll_out("b", n1)
     site.await_states("standby", "active", "active")
     check_tools_of_standby_node(site, n1)
-    shared, rival = (Shared(host.address, timeout=PATIENCE) for host in (n1, n3))
+    shared, rival = (Shared(host.address, timeout=WAIT_TIMEOUT) for host in (n1, n3))
     paid, has_switched = [], threading.Event()
 
     def pay(order):
         paid.append(order)
 
     def ship(order):
-        return order == "early" or has_switched.wait(PATIENCE)
+        return order == "early" or has_switched.wait(WAIT_TIMEOUT)
 
     @shared.durable
     def sell(order):
         step(pay, order)
         return step(ship, order)
 
-    with closing(shared), closing(rival), shared.work(1), shared.lock("till", ttl=PATIENCE):
-        assert sell.start("early").result(PATIENCE)
+    with closing(shared), closing(rival), shared.work(1), shared.lock("till", ttl=WAIT_TIMEOUT):
+        assert sell.start("early").result(WAIT_TIMEOUT)
         run = sell.start("late")
         n1.wait_for(lambda: "late" in paid, "a step")
 
@@ -232,7 +232,7 @@ def test_tools_locks_and_durable_functions_work_on_a_standby_node_and_through_th
         site.await_states("active", "active", "standby")
         has_switched.set()
 
-        assert run.result(PATIENCE)
+        assert run.result(WAIT_TIMEOUT)
         with pytest.raises(LockTakenError), rival.lock("till", wait=0):
             pass
     assert paid == ["early", "late"]
@@ -246,7 +246,7 @@ def test_a_sqlite_machine_keeps_its_rows_and_migrates_after_the_switch(site):
     site.roll_out("b", n1)
     assert site.write(n1) == "a"
     with RaftClient(n1.address) as client, pytest.raises(NotAppliedError, match="stands by"):
-        client.read_barrier(PATIENCE).result(PATIENCE)
+        client.read_barrier(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
     site.roll_out("b", n2)
     site.await_states("active", "active", "standby")
     assert site.write(n3) == "b"
@@ -330,7 +330,7 @@ def test_a_running_cluster_of_0_3_0_adopts_releases_and_exchanges_backups_with_i
     site.write(n1)
     n3.until(lambda client: "too old" in " ".join(client.explain()), "its finding")
     with RaftClient(n3.address) as client, pytest.raises(NotAppliedError):
-        client.call(b"never", PATIENCE)
+        client.call(b"never", WAIT_TIMEOUT)
     n3.kill()
 
     n1.until(lambda client: client.save_backup(tmp_path / "new.raft"), "a backup")

@@ -11,7 +11,7 @@ import pytest
 from examples.ports import free_address
 from raft import RaftClient
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 from tests.integration.cli.conftest import SHOP
 
 pytestmark = pytest.mark.timeout(120)
@@ -40,25 +40,25 @@ def supervisor(folder):
 
 def test_an_edit_restarts_the_node_also_after_a_syntax_error(folder, supervisor):
     with RaftClient(folder / "data/raft.sock") as client:
-        assert client.call(b"3", PATIENCE) == 3
+        assert client.call(b"3", WAIT_TIMEOUT) == 3
 
         (folder / "shop.py").write_text("class Shop(")
-        wait_for(lambda: "the node has stopped" in (folder / "log").read_text(), PATIENCE)
+        wait_for(lambda: "the node has stopped" in (folder / "log").read_text(), WAIT_TIMEOUT)
         (folder / "shop.py").write_text(SHOP.replace("+= int", "+= 10 * int"))
 
-        assert client.query(b"", PATIENCE) == 30
+        assert client.query(b"", WAIT_TIMEOUT) == 30
 
 
 @pytest.mark.parametrize(("stop", "status"), [("terminate", 0), ("kill", -9)])
 def test_the_node_ends_with_its_supervisor(folder, supervisor, stop, status):
     with RaftClient(folder / "data/raft.sock") as client:
-        client.wait_for_leader(PATIENCE)
+        client.wait_for_leader(WAIT_TIMEOUT)
 
     getattr(supervisor, stop)()
 
     # The node inherits the pipe, so its end shows that the node has exited too. The socket file
     # disappears earlier, while the node still writes to its folder.
-    supervisor.communicate(timeout=PATIENCE)
+    supervisor.communicate(timeout=WAIT_TIMEOUT)
     assert supervisor.returncode == status
     assert not (folder / "data/raft.sock").exists()
 
@@ -70,7 +70,7 @@ def test_members_from_the_applications_env_file_are_refused(folder, request):
     request.getfixturevalue("supervisor")
     log, socket = folder / "log", folder / "data/raft.sock"
 
-    wait_for(lambda: socket.exists() or "the node has stopped" in log.read_text(), PATIENCE)
+    wait_for(lambda: socket.exists() or "the node has stopped" in log.read_text(), WAIT_TIMEOUT)
 
     assert "Unset MEMBERS, FOLDER in the environment and in any .env" in log.read_text()
     assert not (folder / "data/n1").exists()

@@ -17,7 +17,7 @@ import pytest
 from examples.ports import free_address
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host, start_hosts
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
 
 _APP = """
 import os
@@ -57,7 +57,7 @@ def test_every_command_counts_once_while_all_servers_restart(
             while not is_over.is_set():
                 operation = f"{name}/{counted[name]}"
                 try:
-                    client.call(b"1", PATIENCE, operation_id=operation)
+                    client.call(b"1", WAIT_TIMEOUT, operation_id=operation)
                 except Exception as error:  # noqa: BLE001 - reported below
                     failures.append(error)
                     return
@@ -67,7 +67,7 @@ def test_every_command_counts_once_while_all_servers_restart(
         before = dict(counted)
         wait_for(
             lambda: failures or all(counted[name] >= before[name] + 5 for name in counted),
-            PATIENCE,
+            WAIT_TIMEOUT,
             "more answers on each host",
         )
         assert not failures
@@ -89,17 +89,17 @@ def test_every_command_counts_once_while_all_servers_restart(
     finally:
         is_over.set()
         for thread in threads:
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT)
 
     assert failures == []
     with RaftClient(services["n1"].address) as client:
-        assert client.call(b"0", PATIENCE) == sum(counted.values())
+        assert client.call(b"0", WAIT_TIMEOUT) == sum(counted.values())
 
 
 @pytest.mark.timeout(120)
 def test_an_operator_sees_and_changes_the_cluster(services: dict[str, Host]) -> None:
     with RaftClient(services["n1"].address) as client:
-        client.call(b"1", PATIENCE)
+        client.call(b"1", WAIT_TIMEOUT)
         leader = client.leader_with_id()[1]
     other, third = (name for name in services if name != leader)
     run = services[leader].command
@@ -122,20 +122,20 @@ def test_an_operator_sees_and_changes_the_cluster(services: dict[str, Host]) -> 
 def test_a_backup_brings_back_the_state(services: dict[str, Host]) -> None:
     service = services["n1"]
     with RaftClient(service.address) as client:
-        client.call(b"3", PATIENCE)
+        client.call(b"3", WAIT_TIMEOUT)
         assert service.command("backup", "monday.raft").startswith("monday.raft has the state")
         assert service.command("snapshot").startswith("took snapshot ")
         assert service.end(signal.SIGTERM) == 0
         service.start()
         client.stats()  # waits for the new process
         assert service.command("backup", "tuesday.raft").startswith("tuesday.raft has the state")
-        assert client.call(b"4", PATIENCE) == 7
+        assert client.call(b"4", WAIT_TIMEOUT) == 7
 
         service.command("transfer", "n1")
         with RaftClient(services[client.leader_with_id()[1]].address) as leader:
             # Relative to the client's working directory, not to that of the node's process.
             leader.restore_backup(os.path.relpath(service.folder / "tuesday.raft"))
-        assert client.call(b"0", PATIENCE) == 3
+        assert client.call(b"0", WAIT_TIMEOUT) == 3
 
 
 def test_a_server_without_a_cluster_says_what_it_waits_for(tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ def test_a_second_service_of_a_server_says_whom_it_waits_for_and_can_be_stopped(
 ) -> None:
     first = services["n1"]
     with RaftClient(first.address) as client:
-        client.call(b"1", PATIENCE)
+        client.call(b"1", WAIT_TIMEOUT)
     second = Host(first.folder, program="app:make_node")
     second_log = f"owner=process {first.process.pid}"
 

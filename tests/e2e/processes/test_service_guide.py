@@ -17,23 +17,23 @@ import pytest
 
 from examples.ports import free_address
 from raft import RaftClient
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 
 
 def get(address: str, path: str) -> str:
     """Return a page."""
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=PATIENCE) as answer:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=WAIT_TIMEOUT) as answer:
         return str(answer.read(), "ascii")
 
 
 def sell(address: str, key: str = "") -> int:
     """Sell one as soon as somebody answers."""
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + WAIT_TIMEOUT
     headers = {"Idempotency-Key": key} if key else {}
     while True:
         request = urllib.request.Request(f"http://{address}/sell", b"", headers)
         try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
+            with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as answer:
                 return int(answer.read())
         except OSError:
             if time.monotonic() > until:
@@ -115,7 +115,7 @@ def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
 
         shop = runpy.run_path(str(tmp_path / "shop.py"))["Shop"]
         with RaftClient(host.address) as client:
-            assert shop.connect(client, timeout=PATIENCE).buy("tea") == 1, said
+            assert shop.connect(client, timeout=WAIT_TIMEOUT).buy("tea") == 1, said
             assert client.stats().get("release", "") == unit_release
 
 
@@ -151,7 +151,7 @@ def test_the_django_view_sells_with_the_printed_settings(guide: str, tmp_path: P
             env={"DJANGO_SETTINGS_MODULE": "settings", "RAFT_SOCKET": host.address},
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
         )
 
     assert done.stdout == "1 2 405\n", done.stderr

@@ -14,7 +14,7 @@ from examples.ports import free_address
 from raft.cli.certificates import main as certificates
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 
 _APP = """
 import os
@@ -62,7 +62,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 def test_a_reload_takes_new_certificates_and_goes_on(start: Start, tmp_path: Path) -> None:
     process = start()
     with RaftClient(f"unix://{tmp_path}/n1.sock") as client:
-        wait_for(client.is_ready, PATIENCE, "a leader")
+        wait_for(client.is_ready, WAIT_TIMEOUT, "a leader")
         before = float(client.stats()["certificate_days_left"])
         assert certificates(["issue", f"{tmp_path}/ca", "n1", "--days", "30"]) == 0
 
@@ -70,25 +70,25 @@ def test_a_reload_takes_new_certificates_and_goes_on(start: Start, tmp_path: Pat
 
         wait_for(
             lambda: float(client.stats()["certificate_days_left"]) < 31.0 < before,
-            PATIENCE,
+            WAIT_TIMEOUT,
             "the new certificate",
         )
         assert client.call(b"1") == 1
     process.send_signal(signal.SIGQUIT)
-    assert process.wait(PATIENCE) == 0
+    assert process.wait(WAIT_TIMEOUT) == 0
 
 
 @pytest.mark.timeout(90)
 def test_a_long_start_asks_systemd_for_time(start: Start, tmp_path: Path) -> None:
     process = start()
     with RaftClient(f"unix://{tmp_path}/n1.sock") as client:
-        client.call(b"1", PATIENCE)
+        client.call(b"1", WAIT_TIMEOUT)
         client.snapshot()
     process.terminate()
-    assert process.wait(PATIENCE) == 0
+    assert process.wait(WAIT_TIMEOUT) == 0
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"{tmp_path}/manager")
-        manager.settimeout(PATIENCE)
+        manager.settimeout(WAIT_TIMEOUT)
 
         process = start(NOTIFY_SOCKET=f"{tmp_path}/manager")
         said = [manager.recv(1000).decode() for _ in range(2)]
@@ -96,7 +96,7 @@ def test_a_long_start_asks_systemd_for_time(start: Start, tmp_path: Path) -> Non
         said.append(manager.recv(1000).decode())
 
     assert said == ["EXTEND_TIMEOUT_USEC=30000000", "READY=1", "STOPPING=1"]
-    assert process.wait(PATIENCE) == 0
+    assert process.wait(WAIT_TIMEOUT) == 0
 
 
 @pytest.mark.timeout(90)
@@ -105,6 +105,6 @@ def test_nobody_needs_to_hear_it(start: Start, tmp_path: Path) -> None:
     process = start(NOTIFY_SOCKET=f"{tmp_path}/gone/manager")
 
     with RaftClient(f"unix://{tmp_path}/n1.sock") as client:
-        assert client.call(b"1", PATIENCE) == 1
+        assert client.call(b"1", WAIT_TIMEOUT) == 1
     process.terminate()
-    assert process.wait(PATIENCE) == 0
+    assert process.wait(WAIT_TIMEOUT) == 0

@@ -20,7 +20,7 @@ import pytest
 
 from raft.shared import Shared
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 from tests.faults.torture.parts import write_token
 
 ROUNDS = int(os.environ.get("RAFT_TEST_ROUNDS", "3"))
@@ -54,7 +54,7 @@ class Owner:
 
     def __exit__(self, *_: object) -> None:
         self.process.kill()
-        self.process.communicate(timeout=PATIENCE)
+        self.process.communicate(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.timeout(60 + 20 * ROUNDS)
@@ -65,7 +65,7 @@ def test_a_killed_owner_s_lock_is_free_at_once(node: Host, tmp_path: Path) -> No
         with Owner(node, tmp_path) as owner:
             killed_at = time.monotonic()
             owner.process.kill()
-            with Shared(node.address, timeout=PATIENCE).lock("job", wait=10.0) as lock:
+            with Shared(node.address, timeout=WAIT_TIMEOUT).lock("job", wait=10.0) as lock:
                 waits.append(time.monotonic() - killed_at)
                 assert lock.token > owner.token
 
@@ -82,11 +82,11 @@ def test_a_stopped_owner_loses_the_lock_after_its_time_and_knows_it(
         owner.process.send_signal(signal.SIGSTOP)
         stopped_at = time.monotonic()
 
-        with Shared(node.address, timeout=PATIENCE).lock("job") as lock:
+        with Shared(node.address, timeout=WAIT_TIMEOUT).lock("job") as lock:
             waited = time.monotonic() - stopped_at
             assert write_token(owner.resource, lock.token)
             owner.process.send_signal(signal.SIGCONT)
-            said, _ = owner.process.communicate("\n", timeout=PATIENCE)
+            said, _ = owner.process.communicate("\n", timeout=WAIT_TIMEOUT)
 
     print(f"ttl={ttl} the next owner after {waited:.2f} s")
     assert said.split() == ["refused", "lost"]
@@ -100,7 +100,7 @@ def test_counting_goes_on_while_the_node_is_killed(node: Host) -> None:
     is_over = threading.Event()
 
     def work(number: int) -> None:
-        counter = Shared(node.address, timeout=PATIENCE).counter("all")
+        counter = Shared(node.address, timeout=WAIT_TIMEOUT).counter("all")
         try:
             while not is_over.is_set():
                 counter.add()
@@ -113,13 +113,15 @@ def test_counting_goes_on_while_the_node_is_killed(node: Host) -> None:
         thread.start()
     for _ in range(ROUNDS):
         before = sum(counted)
-        wait_for(lambda before=before: failures or sum(counted) > before + 50, PATIENCE, "counting")
+        wait_for(
+            lambda before=before: failures or sum(counted) > before + 50, WAIT_TIMEOUT, "counting"
+        )
         node.kill()
         node.start()
     is_over.set()
     for thread in threads:
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
 
     print(f"the node was killed {ROUNDS} times, counted={sum(counted)}")
     assert failures == []
-    assert Shared(node.address, timeout=PATIENCE).counter("all").get() == sum(counted)
+    assert Shared(node.address, timeout=WAIT_TIMEOUT).counter("all").get() == sum(counted)

@@ -22,7 +22,7 @@ from tests.released.nodes import ROOT, unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
-PATIENCE = 30
+WAIT_TIMEOUT = 30
 APP = """
 import json, os
 from raft import Config
@@ -78,7 +78,7 @@ def write(host, script, operation_id):
                 return type(error).__name__
             return "done"
 
-    return wait_for(call, PATIENCE)
+    return wait_for(call, WAIT_TIMEOUT)
 
 
 def wait_for_finding(host, words):
@@ -131,7 +131,7 @@ def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(hosts,
             return sum(name.startswith(host.name) for _, name in outcomes.copy())
 
         wanted = count() + 5 * len(SCRIPTS)
-        wait_for(lambda: count() >= wanted, PATIENCE)
+        wait_for(lambda: count() >= wanted, WAIT_TIMEOUT)
 
     writers = [threading.Thread(target=keep_writing, args=[host]) for host in hosts]
     try:
@@ -143,7 +143,7 @@ def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(hosts,
             assert set(accepted()) == {"plain"}
             replace(host)
             wait_for_writes(host)
-        wait_for(lambda: accepted().keys() == SCRIPTS.keys(), PATIENCE)
+        wait_for(lambda: accepted().keys() == SCRIPTS.keys(), WAIT_TIMEOUT)
     finally:
         stop.set()
         for each in writers:

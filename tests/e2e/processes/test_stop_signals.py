@@ -15,7 +15,7 @@ from examples.ports import free_address
 from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -110,7 +110,7 @@ class Command:
             )
 
     def wait_for(self, text: str) -> None:
-        wait_for(lambda: text in self.log.read_text(), PATIENCE, text)
+        wait_for(lambda: text in self.log.read_text(), WAIT_TIMEOUT, text)
 
     def send_sigterm(self) -> None:
         pid = self.process.pid
@@ -125,7 +125,7 @@ class Command:
 
     def status(self) -> int:
         """Wait for the process to end, and return the exit status as a shell would show it."""
-        status = self.process.wait(PATIENCE)
+        status = self.process.wait(WAIT_TIMEOUT)
         assert "Traceback" not in self.log.read_text()
         return status if status >= 0 else 128 - status
 
@@ -148,14 +148,14 @@ def start(tmp_path):
 
 @pytest.fixture
 def begun(tmp_path):
-    return lambda: wait_for((tmp_path / "begun").exists, PATIENCE)
+    return lambda: wait_for((tmp_path / "begun").exists, WAIT_TIMEOUT)
 
 
 @pytest.fixture
 def shared(tmp_path):
     address = f"unix://{tmp_path}/s"
     with Cluster(1, make_fsm=SharedMachine) as cluster, Endpoint(cluster.leader().node, address):
-        shared = Shared(address, timeout=PATIENCE)
+        shared = Shared(address, timeout=WAIT_TIMEOUT)
         yield shared
         shared.close()
 
@@ -210,7 +210,7 @@ def test_a_watch_stops(start, shared):
 
 def test_sigterm_ends_a_steps_child_and_a_second_one_ends_the_worker(start, begun, shared):
     worker = start("-m", "raft", "work", "app", "--patience", "inf")
-    assert shared.durable(lambda: 0, name="pool").start().result(PATIENCE) == -signal.SIGTERM
+    assert shared.durable(lambda: 0, name="pool").start().result(WAIT_TIMEOUT) == -signal.SIGTERM
     shared.durable(lambda: 0, name="hang").start()
     begun()
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from raft.shared import Shared
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 
 PLACES = ("threads", "tasks", "fork", "spawn")
 ENDS = ("well", "error", "exit", "interrupt")
@@ -47,7 +47,7 @@ def restore(node: Host) -> None:
 @pytest.mark.timeout(240)
 def test_applications_go_on(node: Host) -> None:
     """After each use the others have their turn at once, nothing is lost, and copies follow."""
-    shared, count, kept = Shared(node.address, timeout=PATIENCE), 0, 0
+    shared, count, kept = Shared(node.address, timeout=WAIT_TIMEOUT), 0, 0
     program = [sys.executable, "-W", "ignore", str(Path(__file__).with_name("walk.py"))]
     with subprocess.Popen(
         program, env=node.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

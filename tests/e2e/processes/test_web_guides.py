@@ -12,13 +12,13 @@ import pytest
 
 from examples.ports import free_address
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 
 
 def post(address: str, path: str) -> str:
     with (
         suppress(OSError),
-        urllib.request.urlopen(f"http://{address}{path}", b"", PATIENCE) as answer,
+        urllib.request.urlopen(f"http://{address}{path}", b"", WAIT_TIMEOUT) as answer,
     ):
         return str(answer.read(), "ascii")
     return ""
@@ -40,10 +40,10 @@ def test_the_application_counts_its_visits(tmp_path):
         env=host.environment,
     ) as server:
         try:
-            assert wait_for(lambda: post(address, "/visit"), PATIENCE) == "1"
+            assert wait_for(lambda: post(address, "/visit"), WAIT_TIMEOUT) == "1"
             assert post(address, "/visit") == "2"
             assert post(address, "/users/Ada") == '"Welcome, Ada"'
         finally:
             server.terminate()
-            server.wait(PATIENCE)
+            server.wait(WAIT_TIMEOUT)
             host.kill()

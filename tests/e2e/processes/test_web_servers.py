@@ -15,7 +15,7 @@ import pytest
 from examples.ports import free_address
 from raft import EnqueueTimeoutError, ServerSuffrage
 from raftsqlite import SQLiteStore
-from tests.e2e.processes.web_hosts import DJANGO, FLASK, PATIENCE, Host, both_frameworks, stop
+from tests.e2e.processes.web_hosts import DJANGO, FLASK, WAIT_TIMEOUT, Host, both_frameworks, stop
 from tests.integration.cli.hosts import REPAIR_SCRIPT
 
 pytestmark = pytest.mark.timeout(120)
@@ -115,7 +115,7 @@ def test_a_cluster_grows_reloads_and_restarts_with_every_write(hosts, framework)
     assert first.sell() == 3
 
     with first.client() as client:
-        if client.wait_for_leader(PATIENCE)[1] != "n2":
+        if client.wait_for_leader(WAIT_TIMEOUT)[1] != "n2":
             client.leadership_transfer("n2")
     assert second.sell() == 4
     assert first.sell() == 5
@@ -232,7 +232,7 @@ def test_a_sole_node_accepts_its_next_release_after_sigterm(hosts, command):
         server = host.start(command)
         assert host.sell() == sold
         server.terminate()
-        assert server.wait(PATIENCE) == -signal.SIGTERM
+        assert server.wait(WAIT_TIMEOUT) == -signal.SIGTERM
 
 
 def test_the_guide_starts_a_node_under_a_server_whose_command_uses_click(hosts):

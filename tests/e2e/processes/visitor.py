@@ -8,7 +8,7 @@ import urllib.request
 from http.cookiejar import CookieJar
 
 from examples.hosts import Host
-from tests.e2e.processes.web import PATIENCE
+from tests.e2e.processes.web import WAIT_TIMEOUT
 
 
 class Visitor:
@@ -20,10 +20,10 @@ class Visitor:
 
     def look(self, host: Host) -> str:
         """Return the page, as soon as there is one."""
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + WAIT_TIMEOUT
         while True:
             try:
-                with self._open(f"http://{host.http}/", timeout=PATIENCE) as answer:
+                with self._open(f"http://{host.http}/", timeout=WAIT_TIMEOUT) as answer:
                     return str(answer.read(), "utf-8")
             except urllib.error.URLError:
                 if time.monotonic() > until:
@@ -36,5 +36,5 @@ class Visitor:
             r'type="hidden" name="(csrf\w+|operation)" value="(.*?)"', self.look(host)
         )
         data = urllib.parse.urlencode(dict(hidden) | fields).encode()
-        with self._open(f"http://{host.http}/{path}", data, PATIENCE) as answer:
+        with self._open(f"http://{host.http}/{path}", data, WAIT_TIMEOUT) as answer:
             return str(answer.read(), "utf-8")

@@ -27,7 +27,7 @@ from pathlib import Path
 from examples.ports import free_address
 from raft.client import RaftClient
 from raft.shared import Shared
-from tests.e2e.processes.hosts import PATIENCE, ROOT, Host, start_hosts
+from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
 
 VISITORS = 4  # of each application, at a time
 SERVERS = {
@@ -61,7 +61,7 @@ class Visitors:
             thread.join()
 
     def ask(self) -> dict[str, object]:
-        connection = http.client.HTTPConnection(self.address, timeout=PATIENCE)
+        connection = http.client.HTTPConnection(self.address, timeout=WAIT_TIMEOUT)
         try:
             connection.request("POST", "/")
             answer = connection.getresponse()
@@ -114,7 +114,7 @@ def start(host: Host, name: str) -> tuple[subprocess.Popen[bytes], Visitors]:
             stdout=log,
             stderr=log,
         )
-    visitors, until = Visitors(name, address, Path(log.name)), time.monotonic() + PATIENCE
+    visitors, until = Visitors(name, address, Path(log.name)), time.monotonic() + WAIT_TIMEOUT
     while time.monotonic() < until:
         try:
             visitors.ask()
@@ -126,7 +126,7 @@ def start(host: Host, name: str) -> tuple[subprocess.Popen[bytes], Visitors]:
 
 def trouble(hosts: list[Host], applications: list[Visitors], seconds: float) -> int:
     """Kill nodes, and change a flag all along; return how often a node was killed."""
-    flags = Shared(hosts[2].address, timeout=PATIENCE).dict("flags")
+    flags = Shared(hosts[2].address, timeout=WAIT_TIMEOUT).dict("flags")
     until, kills, number = time.monotonic() + seconds, 0, 0
     while time.monotonic() < until:
         host = hosts[kills % 3]
@@ -150,7 +150,7 @@ def restore(host: Host, applications: list[Visitors]) -> None:
         client.save_backup(f"{host.folder}/backup.raft")
         time.sleep(1)
         client.restore_backup(f"{host.folder}/backup.raft")
-        Shared(client, timeout=PATIENCE).dict("flags").set("number", number)
+        Shared(client, timeout=WAIT_TIMEOUT).dict("flags").set("number", number)
     for each in applications:
         each.changes[number] = time.monotonic()
     time.sleep(8)  # a lock that the backup has is free after its ttl
@@ -165,7 +165,7 @@ def main() -> int:
         hosts = start_hosts(Path(folder))
         servers: list[subprocess.Popen[bytes]] = []
         try:
-            Shared(hosts[0].address, timeout=PATIENCE).dict("flags").set("number", 0)
+            Shared(hosts[0].address, timeout=WAIT_TIMEOUT).dict("flags").set("number", 0)
             applications = []
             for host, name in zip(hosts, SERVERS, strict=False):
                 server, visitors = start(host, name)
@@ -182,7 +182,7 @@ def main() -> int:
         finally:
             for server in servers:
                 server.terminate()
-                server.wait(PATIENCE)
+                server.wait(WAIT_TIMEOUT)
             for host in hosts:
                 host.kill()
     return int(is_wrong)

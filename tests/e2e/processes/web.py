@@ -26,7 +26,7 @@ from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 
 CLIENTS = 8
-PATIENCE = 30.0  # seconds
+WAIT_TIMEOUT = 30.0  # seconds
 NODE_PATIENCE = 9.9  # seconds: by then `RaftClient.call` gives up, and never sooner
 WEB = "gunicorn --bind={http} --workers=2 --threads=4 examples.flask_app.app:app"
 
@@ -64,7 +64,7 @@ class Load:
 
 def post(address: str, key: str) -> tuple[int, str]:
     """Count one up; return the status and the text of the answer."""
-    connection = http.client.HTTPConnection(address, timeout=PATIENCE)
+    connection = http.client.HTTPConnection(address, timeout=WAIT_TIMEOUT)
     try:
         connection.request("POST", "/count", headers={"Idempotency-Key": key})
         answer = connection.getresponse()
@@ -101,15 +101,15 @@ def client(load: Load, hosts: list[Host], first: int, is_over: threading.Event) 
 def roll(host: Host) -> None:
     """Restart the node of a host, as for a new version. Its web server waits for it."""
     host.node.send_signal(signal.SIGTERM)
-    host.node.wait(PATIENCE)
+    host.node.wait(WAIT_TIMEOUT)
     host.start_node()
 
 
 def leader(hosts: list[Host]) -> Host:
     """Return the host whose node leads."""
     with RaftClient(hosts[0].socket) as node:
-        node.query(b"", PATIENCE)  # that node may still be starting after the previous kill
-        name = wait_for(lambda: node.leader_with_id()[1], PATIENCE, "a leader")
+        node.query(b"", WAIT_TIMEOUT)  # that node may still be starting after the previous kill
+        name = wait_for(lambda: node.leader_with_id()[1], WAIT_TIMEOUT, "a leader")
     return next(host for host in hosts if host.name == name)
 
 
@@ -119,7 +119,7 @@ def play(folder: Path, seconds: float, program: str = "examples.board:Board") ->
     with three_hosts(folder, *WEB.split(), node=program) as hosts:
         for host in hosts:
             with RaftClient(host.socket) as node:
-                node.query(b"", PATIENCE)
+                node.query(b"", WAIT_TIMEOUT)
         clients = [
             threading.Thread(target=client, args=(load, hosts, n, is_over), daemon=True)
             for n in range(CLIENTS)
@@ -145,9 +145,9 @@ def play(folder: Path, seconds: float, program: str = "examples.board:Board") ->
         finally:
             is_over.set()
             for each in clients:
-                each.join(PATIENCE)
+                each.join(WAIT_TIMEOUT)
         with RaftClient(hosts[0].socket) as node:
-            return load, node.query(b"", PATIENCE)["count"]
+            return load, node.query(b"", WAIT_TIMEOUT)["count"]
 
 
 def main() -> None:

@@ -23,7 +23,7 @@ from raft.testing.cluster import SCALE, wait_for
 
 ROOT = Path(__file__).parents[3]
 GUIDE = "".join((ROOT / "docs" / page).read_text() for page in ("servers.md", "embedded.md"))
-PATIENCE = 30.0  # seconds
+WAIT_TIMEOUT = 30.0  # seconds
 BIN = Path(sys.executable).parent
 
 # The files of a Django project that `startproject` and `startapp` would have made.
@@ -83,7 +83,7 @@ both_frameworks = pytest.mark.parametrize("framework", [FLASK, DJANGO], ids=["fl
 
 
 def soon(predicate: Callable[[], object], what: str):
-    return wait_for(predicate, PATIENCE / SCALE, what)
+    return wait_for(predicate, WAIT_TIMEOUT / SCALE, what)
 
 
 class Host:
@@ -126,7 +126,7 @@ class Host:
         return process
 
     def run(self, command: str) -> None:
-        assert self.start(command).wait(PATIENCE) == 0, self.log()
+        assert self.start(command).wait(WAIT_TIMEOUT) == 0, self.log()
 
     def log(self) -> str:
         return (self.folder / "log").read_text()
@@ -151,7 +151,9 @@ class Host:
     def request(self, path: str, body: bytes | None = None) -> tuple[int, bytes]:
         """Request a view once. Return the status, which is 0 without an answer, and the body."""
         try:
-            with urllib.request.urlopen(f"http://{self._address}{path}", body, PATIENCE) as answer:
+            with urllib.request.urlopen(
+                f"http://{self._address}{path}", body, WAIT_TIMEOUT
+            ) as answer:
                 return answer.status, answer.read()
         except urllib.error.HTTPError as error:
             with error:
@@ -178,4 +180,4 @@ def kill_with_children(process: subprocess.Popen[bytes]) -> None:
 
 def stop(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
-    assert process.wait(PATIENCE) == 0
+    assert process.wait(WAIT_TIMEOUT) == 0

@@ -17,7 +17,7 @@ from examples.grpc_app.transport import GRPCTransport
 from raft.codec import decode_message, encode_message
 from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest, Request, Response
 from tests.faults.fuzz.inputs import CLUSTER, Inputs
-from tests.faults.fuzz.listener import PATIENCE, ByteStream, Target
+from tests.faults.fuzz.listener import WAIT_TIMEOUT, ByteStream, Target
 
 _SECONDS = 10.0  # of real time, for a call that takes milliseconds
 _METHODS = ("Call", "Pipeline", "Pipeline", "InstallSnapshot")
@@ -92,7 +92,7 @@ class GRPCTarget(Target):
             self._deliver(rpc)
             self._runtime.run()
             if not rpc._answered:  # it waits for the node's disk
-                self._runtime.advance(PATIENCE)
+                self._runtime.advance(WAIT_TIMEOUT)
         caller.join()
         return stream
 

@@ -30,7 +30,7 @@ from tests.faults.fuzz.inputs import CLUSTER, message_frame
 
 GREETING = Greeting(1, 1, CLUSTER, "n2", "n1").encode()
 FAR = 4  # a term that few inputs reach
-PATIENCE = 120.0  # virtual seconds in which a connection whose peer has gone must be over
+WAIT_TIMEOUT = 120.0  # virtual seconds in which a connection whose peer has gone must be over
 
 
 class ViolationError(AssertionError):
@@ -260,5 +260,5 @@ class Target:
         self._layer.streams.put(stream)
         self._runtime.run()
         if not stream.is_closed:  # it waits for an answer, or for the node's disk
-            self._runtime.advance(PATIENCE)
+            self._runtime.advance(WAIT_TIMEOUT)
         return stream

@@ -14,7 +14,7 @@ from raft.transport.stream import SocketStream
 from raft.types import ServerID
 from tests.faults.fuzz.listener import ViolationError
 
-PATIENCE = 10.0  # seconds
+WAIT_TIMEOUT = 10.0  # seconds
 
 
 class StreamTarget:
@@ -45,10 +45,10 @@ class StreamTarget:
         stream = self.open(near, inbound=True)
         with peer, said(peer, data):
             try:
-                stream.secure(PATIENCE)
+                stream.secure(WAIT_TIMEOUT)
                 if self.is_proof_in_handshake:
                     raise ViolationError("a peer that proved nothing was let in")
-                if count := stream.receive_into(memoryview(bytearray(100)), PATIENCE):
+                if count := stream.receive_into(memoryview(bytearray(100)), WAIT_TIMEOUT):
                     raise ViolationError(f"{count} bytes came through without the secret")
             except (ProtocolError, ConnectionLostError):
                 pass
@@ -63,15 +63,15 @@ class StreamTarget:
         ours, theirs = self.open(near, inbound=True), self.open(far, inbound=False)
 
         def speak() -> None:
-            theirs.secure(PATIENCE)
-            theirs.send(b"x", PATIENCE)
+            theirs.secure(WAIT_TIMEOUT)
+            theirs.send(b"x", WAIT_TIMEOUT)
 
         thread = threading.Thread(target=speak, daemon=True)
         thread.start()
         try:
-            if ours.secure(PATIENCE) != self.honest:
+            if ours.secure(WAIT_TIMEOUT) != self.honest:
                 raise ViolationError("an honest peer was not known")
-            if ours.receive_into(memoryview(bytearray(9)), PATIENCE) != 1:
+            if ours.receive_into(memoryview(bytearray(9)), WAIT_TIMEOUT) != 1:
                 raise ViolationError("an honest peer was not heard")
         finally:
             thread.join()

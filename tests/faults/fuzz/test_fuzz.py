@@ -26,7 +26,7 @@ from tests.faults.fuzz.listener import GREETING, CriticalRecords, Target, Violat
 from tests.faults.fuzz.run import NODES, STREAMS, feed_measured, node_batch, stream_batch
 from tests.unit.transport.tools import dial, is_closed_by_peer, open_descriptors, transport_threads
 
-ANSWER = 10.0 * SCALE
+WAIT_TIMEOUT = 10.0 * SCALE
 CONNECTIONS = 700  # to each of three listeners
 OPEN_AT_ONCE = 100
 
@@ -123,17 +123,19 @@ class Cluster:
             for number, transport in enumerate(self.transports)
         ]
         servers = [Server(f"n{n}", t.local_addr()) for n, t in enumerate(self.transports)]
-        self.nodes[0].bootstrap_cluster(Configuration(servers)).result(ANSWER)
+        self.nodes[0].bootstrap_cluster(Configuration(servers)).result(WAIT_TIMEOUT)
         self.leader: Raft = wait_for(
             lambda: next((n for n in self.nodes if n.state() is RaftState.LEADER), None)
         )
-        self.leader.barrier().result(ANSWER)
-        self.leader.verify_leader().result(ANSWER)  # heartbeats connect before a flood delays them
+        self.leader.barrier().result(WAIT_TIMEOUT)
+        self.leader.verify_leader().result(
+            WAIT_TIMEOUT
+        )  # heartbeats connect before a flood delays them
 
     def stop(self) -> None:
         """Shut all nodes down."""
         for future in [node.shutdown() for node in self.nodes]:
-            future.result(ANSWER)
+            future.result(WAIT_TIMEOUT)
 
 
 class Flood(threading.Thread):
@@ -175,7 +177,7 @@ def test_thousands_of_hostile_connections_cost_a_cluster_nothing() -> None:
             flood.start()
         written = 0
         while any(flood.is_alive() for flood in floods):
-            cluster.leader.apply(b"x", ANSWER).result(ANSWER)
+            cluster.leader.apply(b"x", WAIT_TIMEOUT).result(WAIT_TIMEOUT)
             written += 1
         for flood in floods:
             flood.join()

@@ -26,7 +26,7 @@ from raft.types import RaftState
 pytestmark = pytest.mark.timeout(60)
 
 PAYLOAD_BYTES = 33
-ANSWER = 60.0  # virtual seconds that a batch may take
+WAIT_TIMEOUT = 60.0  # virtual seconds that a batch may take
 RECOVERY = 120.0
 LIMIT = 1800.0
 
@@ -86,11 +86,11 @@ class World:
             futures = [(payload, node.apply(payload, timeout=1.0)) for payload in batch]
             answers = []
             for payload, future in futures:
-                error = future.exception(ANSWER)
+                error = future.exception(WAIT_TIMEOUT)
                 answers.append((payload, future.index() if error is None else error))
             return answers
 
-        has_ended, answers = self.leader().call(send, ANSWER)
+        has_ended, answers = self.leader().call(send, WAIT_TIMEOUT)
         assert has_ended
         for payload, answer in answers:
             if isinstance(answer, int):
@@ -111,18 +111,20 @@ class World:
 
     def change(self, action: Callable[[Raft], Any]) -> None:
         """Have the leader change the membership; it must succeed."""
-        has_ended, outcome = self.leader().call(lambda node: action(node).result(ANSWER), ANSWER)
+        has_ended, outcome = self.leader().call(
+            lambda node: action(node).result(WAIT_TIMEOUT), WAIT_TIMEOUT
+        )
         assert has_ended
         assert not isinstance(outcome, Exception), outcome
 
     def add(self, server: SimServer) -> None:
         """Add a blank server as a voter."""
-        self.change(lambda node: node.add_voter(server.id, server.address, 0, ANSWER))
+        self.change(lambda node: node.add_voter(server.id, server.address, 0, WAIT_TIMEOUT))
         self.voters.append(server)
 
     def remove(self, server: SimServer) -> None:
         """Remove a voter."""
-        self.change(lambda node: node.remove_server(server.id, 0, ANSWER))
+        self.change(lambda node: node.remove_server(server.id, 0, WAIT_TIMEOUT))
         self.voters.remove(server)
         self.removed.append(server)
 
@@ -368,7 +370,7 @@ def test_leadership_is_transferred_while_many_commands_wait() -> None:
             leader = world.leader()
             world.wait(0.02)
             has_ended, outcome = leader.call(
-                lambda node: node.leadership_transfer().result(ANSWER), ANSWER
+                lambda node: node.leadership_transfer().result(WAIT_TIMEOUT), WAIT_TIMEOUT
             )
             assert has_ended
             transferred.append(not isinstance(outcome, RaftError))

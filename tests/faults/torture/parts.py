@@ -37,7 +37,7 @@ PROCESSES = 4
 LOCKS = ("a", "b")
 TTL = 1.0  # seconds, of locks and of items that are taken
 SURE = 0.98 * TTL  # of an item, as its taker counts
-PATIENCE = 5.0  # seconds for an answer
+WAIT_TIMEOUT = 5.0  # seconds for an answer
 
 Note = dict[str, Any]
 
@@ -46,7 +46,7 @@ class Worker:
     """The threads of one process."""
 
     def __init__(self, address: str, notes: Path, seed: int) -> None:
-        self._shared = Shared(address, timeout=PATIENCE)
+        self._shared = Shared(address, timeout=WAIT_TIMEOUT)
         self._notes = os.open(notes, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         self._folder = notes.parent
         self._chance = random.Random(seed)
@@ -76,7 +76,7 @@ class Worker:
     def _hold(self, _: int) -> None:
         """Have a lock for a while, and write its token, perhaps too late."""
         name = self._chance.choice(LOCKS)
-        with self._shared.lock(name, ttl=TTL, wait=PATIENCE) as lock:
+        with self._shared.lock(name, ttl=TTL, wait=WAIT_TIMEOUT) as lock:
             begun = until = None
             end = time.monotonic() + 2 * TTL * self._chance.random()
             while (now := time.monotonic()) and lock.is_held():

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from tests.faults.torture.servers import ServerProcess, World
 
 KEY = "k"
-PATIENCE = 30.0  # seconds
+WAIT_TIMEOUT = 30.0  # seconds
 
 
 class Reads(NamedTuple):
@@ -33,7 +33,7 @@ def read_under_each_leader(
         if kind_of(leader) != kind:
             # A transfer could go back and forth between two servers of the same kind.
             leader.kill()
-            world.wait_for("another leader", world.leader, PATIENCE)
+            world.wait_for("another leader", world.leader, WAIT_TIMEOUT)
             leader.start()
             return None
         before, value = _leadership(leader), next(values)
@@ -44,7 +44,7 @@ def read_under_each_leader(
         return Reads(leader, value, answers) if is_same else None
 
     for kind in dict.fromkeys(map(kind_of, world.servers.values())):
-        yield world.wait_for(f"a leader of kind {kind}", partial(attempt, kind), PATIENCE)
+        yield world.wait_for(f"a leader of kind {kind}", partial(attempt, kind), WAIT_TIMEOUT)
 
 
 def _leadership(server: ServerProcess) -> tuple[object, object]:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 STEPS = 4  # of each order; the last one is of its child
 MESSAGES = 3  # of each chat
 KEYS = 3  # that all processes share
-PATIENCE = 120.0  # seconds in which all runs end after the last repair
+WAIT_TIMEOUT = 120.0  # seconds in which all runs end after the last repair
 LONG_PAUSE = 17.0  # seconds: more than the lease of a worker
 
 
@@ -43,7 +43,10 @@ class Shop:
     """The durable functions of one process, and the clients that start them."""
 
     def __init__(self, address: str, path: Path, seed: int, *, has_release: bool) -> None:
-        self._shared, self._chance = Shared(address, timeout=parts.PATIENCE), random.Random(seed)
+        self._shared, self._chance = (
+            Shared(address, timeout=parts.WAIT_TIMEOUT),
+            random.Random(seed),
+        )
         self._notes = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         self._path, self._name, self._has_release = path, f"{path.stem}.{seed}", has_release
         durable = self._shared.durable(tries=100, pause=0.1)
@@ -143,7 +146,7 @@ class Shop:
             run.send("line", number // 2, id=f"line {number // 2}")  # each message twice
             self._pause(0.3)
         if self._chance.random() < 0.5:
-            self._say("ended", number=run.number, result=run.result(parts.PATIENCE))
+            self._say("ended", number=run.number, result=run.result(parts.WAIT_TIMEOUT))
             run.delete()
             self._start(self._chat, order)  # the id outlives its run
 
@@ -188,7 +191,10 @@ class Workers(parts.Workers):
     def _finish(self) -> None:
         """Have no more runs started, and note what becomes of those that were."""
         (self._folder / "enough").touch()
-        shared, until = Shared(self._addresses[0], timeout=PATIENCE), time.monotonic() + PATIENCE
+        shared, until = (
+            Shared(self._addresses[0], timeout=WAIT_TIMEOUT),
+            time.monotonic() + WAIT_TIMEOUT,
+        )
         with (self._folder / "worker-ends.notes").open("w") as ends:
             while unfinished := self._unfinished_runs():
                 for number in unfinished:

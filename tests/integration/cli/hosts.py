@@ -28,7 +28,7 @@ QUICK = Config(
     leader_lease_timeout=TIMEOUT,
     commit_timeout=0.005,
 )
-PATIENCE = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 TUTORIAL = (Path(__file__).parents[3] / "docs" / "tutorial.md").read_text()
 REPAIR_SCRIPT = (Path(__file__).parents[3] / "examples" / "repair.py").read_text()
 REPAIR_ARGUMENTS = {
@@ -89,7 +89,7 @@ class Hosts:
         self.start(*self.members)
         # Each server takes a snapshot when a release opens. That one must neither meet a test's
         # fault nor contain the first write, which tests expect a restart to replay.
-        wait_for(lambda: not any(map(awaits_opening_snapshot, self.nodes.values())), PATIENCE)
+        wait_for(lambda: not any(map(awaits_opening_snapshot, self.nodes.values())), WAIT_TIMEOUT)
         self.write()
         self.settle()
 
@@ -129,7 +129,7 @@ class Hosts:
         def find():
             return next((i for i, n in self.nodes.items() if n.state() is RaftState.LEADER), "")
 
-        return wait_for(find, PATIENCE, "a leader")
+        return wait_for(find, WAIT_TIMEOUT, "a leader")
 
     def followers(self):
         leader = self.leader()
@@ -144,15 +144,15 @@ class Hosts:
                 self.nodes[self.leader()].call(row.encode(), 2.0, operation_id=row)
                 return True
 
-        wait_for(is_acknowledged, PATIENCE, "a write")
+        wait_for(is_acknowledged, WAIT_TIMEOUT, "a write")
         self.acknowledged.append(row)
         return row
 
     def settle(self):
         """Wait until all running servers have stored and applied the same entries."""
         last = max(node.applied_index() for node in self.nodes.values())
-        wait_for(lambda: all(n.applied_index() >= last for n in self.nodes.values()), PATIENCE)
-        wait_for(lambda: all(has_stored(n, last) for n in self.nodes.values()), PATIENCE)
+        wait_for(lambda: all(n.applied_index() >= last for n in self.nodes.values()), WAIT_TIMEOUT)
+        wait_for(lambda: all(has_stored(n, last) for n in self.nodes.values()), WAIT_TIMEOUT)
 
     def log_in(self, name):
         """Give this process the variables of a host's service."""
@@ -204,7 +204,7 @@ class Hosts:
             return is_wanted(*seen)
 
         try:
-            wait_for(is_done, PATIENCE)
+            wait_for(is_done, WAIT_TIMEOUT)
         except AssertionError:
             raise AssertionError(f"`{command}` on {name} ends with {seen}") from None
         return seen[1]

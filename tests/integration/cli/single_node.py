@@ -7,7 +7,7 @@ from raft.endpoint import Endpoint
 from raft.shared import SharedMachine
 from raft.testing.cluster import Cluster
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture

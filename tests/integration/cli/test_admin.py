@@ -31,7 +31,7 @@ from raft.status.findings import Finding, Kind
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.invariants import Invariants
 from raft.types import ReplicaComparison, ServerSuffrage
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ def test_quiet_commands_print_only_problems(
     cluster: Cluster, operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.0)
-    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", ANSWER)
+    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", WAIT_TIMEOUT)
     troubles: list[Finding] = []
     monkeypatch.setattr("raft.node.find_problems", lambda *_: troubles)
     backup = str(tmp_path / "monday.raft")
@@ -258,7 +258,7 @@ def test_a_replacement_goes_on_where_an_interrupted_one_has_ended(
 
     said = operator.run("replace", old.id, new.id, new.address).splitlines()
 
-    begun.result(ANSWER)
+    begun.result(WAIT_TIMEOUT)
     assert refused
     assert said == [
         f"{new.id} is catching up before it becomes a voter",
@@ -395,7 +395,7 @@ def test_a_watch_prints_lines_where_nobody_sees_a_table(
             command = next(rounds, None)
             if command is None:
                 raise KeyboardInterrupt
-            leader.node.apply(command).result(ANSWER)
+            leader.node.apply(command).result(WAIT_TIMEOUT)
 
     monkeypatch.setattr("raft.cli.watch._SLEEP_EVENT", Second())
 
@@ -586,7 +586,7 @@ def test_a_removed_server_says_that_its_backup_may_be_old(
     """Else a nightly job on its host would write the same state for months."""
     removed = cluster.followers()[0]
     wait_for(lambda: removed.node.last_index() == cluster.leader().node.last_index())
-    cluster.leader().node.remove_server(removed.id).result(ANSWER)
+    cluster.leader().node.remove_server(removed.id).result(WAIT_TIMEOUT)
     wait_for(lambda: not removed.node.leader_with_id()[1])
     with Endpoint(removed.node, f"unix://{tmp_path}/removed.sock"):
         operator = Operator(f"unix://{tmp_path}/removed.sock", capsys)

@@ -39,7 +39,7 @@ from raft.testing.cluster import wait_for
 from raft.transport import TCPTransport
 from raft.types import EntryID
 from raftsqlite import SQLiteFSM, SQLiteStore
-from tests.integration.cli.hosts import PATIENCE, QUICK, TIMEOUT, Ledger
+from tests.integration.cli.hosts import QUICK, TIMEOUT, WAIT_TIMEOUT, Ledger
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -176,7 +176,7 @@ def _prepare(request, hosts, monkeypatch):
             assert "Nothing is wrong" in hosts.succeed(name, "raft doctor")
             members = node.get_configuration().result()
             assert {server.id for server in members.servers} == set(hosts.nodes)
-            assert sorted(node.query(b"", PATIENCE)) == sorted(
+            assert sorted(node.query(b"", WAIT_TIMEOUT)) == sorted(
                 {*hosts.acknowledged} - {*hosts.elsewhere}
             )
 
@@ -215,7 +215,7 @@ def wait_until_known(hosts, name, after=-1):
         notes = node._core.incarnations.records_for_rollback_check(name)
         return any(note.run > after for note in notes)
 
-    wait_for(lambda: all(knows(node) for i, node in hosts.nodes.items() if i != name), PATIENCE)
+    wait_for(lambda: all(knows(node) for i, node in hosts.nodes.items() if i != name), WAIT_TIMEOUT)
 
 
 def start_own_node(hosts, name):
@@ -241,7 +241,7 @@ def service(hosts, host, command):
     finally:
         process.send_signal(signal.SIGTERM)
         try:
-            process.wait(PATIENCE)
+            process.wait(WAIT_TIMEOUT)
         finally:
             process.kill()
 
@@ -379,7 +379,7 @@ def test_a_silent_voter_that_blocks_a_feature_is_removed(hosts):
     hosts.members = {name: free_address() for name in ("n1", "n2", "n3")}
     hosts.start("n1", "n2")
     members = Configuration([Server(*each) for each in hosts.members.items()])
-    hosts.nodes["n1"].bootstrap_cluster(members).result(PATIENCE)
+    hosts.nodes["n1"].bootstrap_cluster(members).result(WAIT_TIMEOUT)
     hosts.write()
 
     with closing(Shared(hosts.nodes["n1"], timeout=TIMEOUT)) as shared:
@@ -390,13 +390,13 @@ def test_a_silent_voter_that_blocks_a_feature_is_removed(hosts):
                 sell.start()
             return "need a new feature" in hosts.run("n1", "raft doctor")[1]
 
-        wait_for(is_refused, PATIENCE)
+        wait_for(is_refused, WAIT_TIMEOUT)
     message(hosts, "n1", "need a new feature").run("remove")
 
-    with closing(Shared(hosts.nodes["n1"], timeout=PATIENCE)) as shared:
+    with closing(Shared(hosts.nodes["n1"], timeout=WAIT_TIMEOUT)) as shared:
         run = shared.durable(lambda: 7, name="sell").start()
         with shared.work(1):
-            assert run.result(PATIENCE) == 7
+            assert run.result(WAIT_TIMEOUT) == 7
     hosts.assert_healthy()
 
 
@@ -571,7 +571,7 @@ def test_a_failed_snapshot_is_repeated_on_the_right_host(hosts, monkeypatch):
     name = hosts.followers()[0]
     with monkeypatch.context() as patch:
         patch.setattr(Ledger, "snapshot", lambda _: 1 / 0)
-        assert hosts.nodes[name].snapshot().exception(PATIENCE)
+        assert hosts.nodes[name].snapshot().exception(WAIT_TIMEOUT)
 
     message(hosts, hosts.leader(), "The last snapshot").run("snapshot")
 
@@ -650,7 +650,7 @@ def lose_writes(hosts, on_n1=lambda: None):
     copy_folder(hosts, "n3")
     hosts.start("n1", "n3")
     lost = [hosts.write(), hosts.write()]
-    hosts.nodes["n1"].call(lost[0].encode(), PATIENCE, operation_id=lost[0])  # a retry
+    hosts.nodes["n1"].call(lost[0].encode(), WAIT_TIMEOUT, operation_id=lost[0])  # a retry
     on_n1()
     term = hosts.nodes["n1"].current_term()
     hosts.stop("n1", "n3")
@@ -660,9 +660,9 @@ def lose_writes(hosts, on_n1=lambda: None):
     def is_past_n1():
         if min(node.current_term() for node in hosts.nodes.values()) > term + 1:
             return True
-        hosts.nodes[hosts.leader()].leadership_transfer().exception(PATIENCE)
+        hosts.nodes[hosts.leader()].leadership_transfer().exception(WAIT_TIMEOUT)
 
-    wait_for(is_past_n1, PATIENCE)
+    wait_for(is_past_n1, WAIT_TIMEOUT)
     hosts.write()
     # A campaign of n1 would reveal the rollback, and leave the cluster without a leader.
     hosts.start("n1", heartbeat_timeout=600, election_timeout=600)
@@ -715,7 +715,9 @@ def back_up_and_rebuild(hosts, lost):
 @follows()
 def test_lost_writes_are_repeated_once_by_the_loop_of_the_manual(hosts):
     lost = lose_writes(hosts)
-    hosts.nodes["n2"].call(lost[1].encode(), PATIENCE, operation_id=lost[1])  # its client was first
+    hosts.nodes["n2"].call(
+        lost[1].encode(), WAIT_TIMEOUT, operation_id=lost[1]
+    )  # its client was first
 
     repeat_lost_writes(hosts)
     if hosts.release:  # n1 took a snapshot at its stop
@@ -745,8 +747,8 @@ def test_a_server_that_rejects_the_leader_is_backed_up_and_rebuilt(hosts):
     hosts.config = replace(QUICK, trailing_logs=0)
 
     def compact():
-        hosts.nodes["n1"].snapshot().result(PATIENCE)
-        wait_for(lambda: not hosts.nodes["n1"]._core.log_store.first_index(), PATIENCE)
+        hosts.nodes["n1"].snapshot().result(WAIT_TIMEOUT)
+        wait_for(lambda: not hosts.nodes["n1"]._core.log_store.first_index(), WAIT_TIMEOUT)
 
     lost = lose_writes(hosts, compact)
 
@@ -964,14 +966,14 @@ shared.durable(lambda: None, name="new year", cron="@yearly")
 def shared(hosts):
     hosts.make_fsm = lambda: SharedMachine(Ledger())
     hosts.form(1)
-    with closing(Shared(hosts.nodes["n1"], timeout=PATIENCE)) as shared:
+    with closing(Shared(hosts.nodes["n1"], timeout=WAIT_TIMEOUT)) as shared:
         yield shared
 
 
 def abandon_schedule(shared, name):
     shared.durable(lambda: None, name=name, cron="@yearly")
     with shared.work(1):
-        wait_for(lambda: list_schedules(shared._parts, time.time()), PATIENCE)
+        wait_for(lambda: list_schedules(shared._parts, time.time()), WAIT_TIMEOUT)
 
 
 @follows(_functions_without_workers="work", diagnose_functions="work")
@@ -984,7 +986,7 @@ def test_a_worker_is_started_for_a_run_and_a_schedule(hosts, shared):
     ((host, command),) = {each.find("work") for each in advice}
     # The cluster cannot know the module, because workers report only the names of functions.
     with service(hosts, host, command.replace("MODULE", "tasks")):
-        assert run.result(PATIENCE) == 7
+        assert run.result(WAIT_TIMEOUT) == 7
         hosts.assert_healthy()
 
 
@@ -1009,7 +1011,7 @@ def test_a_run_that_waits_for_other_code_is_shown_and_cancelled(hosts, shared, w
         assert "sell" in advice.run("run")
         advice.run("run", position=1)
 
-        assert second.result(PATIENCE) == 2
+        assert second.result(WAIT_TIMEOUT) == 2
         hosts.assert_healthy()
 
 

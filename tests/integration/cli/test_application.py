@@ -12,7 +12,7 @@ from raft.cli.main import main
 from raft.hosting.node_start import ReloadError, start_node
 from raft.shared import Shared
 from raftsqlite import reading
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("project")
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("project")
 )
 def test_a_state_machine_gets_a_development_node_and_exactly_once(name):
     with start_node(f"shop:{name}") as node:
-        assert [node.call(b"3", ANSWER, operation_id="once") for _ in range(2)] == [3, 3]
+        assert [node.call(b"3", WAIT_TIMEOUT, operation_id="once") for _ in range(2)] == [3, 3]
         assert node.stats()["fsm_application"] == f"shop:{name}"
         assert node.stats()["folder"] == str(Path("data/dev").absolute())
         assert sum(isinstance(each, ExactlyOnce) for each in node._core.fsm_layers) == 1
@@ -31,10 +31,10 @@ def test_a_state_machine_gets_a_development_node_and_exactly_once(name):
 def test_the_variable_names_the_application_and_an_argument_overrides_it(monkeypatch):
     monkeypatch.setenv("RAFT_APP", '"shop:Shop"\r')
     with start_node("") as node:
-        assert node.call(b"3", ANSWER) == 3
+        assert node.call(b"3", WAIT_TIMEOUT) == 3
 
     with start_node("shop:with_locks") as node:
-        assert (node.query(b"", ANSWER), Shared(node).counter("visits").add()) == (3, 1)
+        assert (node.query(b"", WAIT_TIMEOUT), Shared(node).counter("visits").add()) == (3, 1)
 
 
 def test_a_member_follows_the_variables(monkeypatch, tmp_path):
@@ -52,7 +52,7 @@ def test_a_member_follows_the_variables(monkeypatch, tmp_path):
         assert node.reloadable_config().priority == 7
         assert node._core.config.max_backup_age == 7200
         assert "raft-n1-dead" in [thread.name for thread in threading.enumerate()]
-        assert node.call(b"3", ANSWER) == 1
+        assert node.call(b"3", WAIT_TIMEOUT) == 1
         assert node._core.transport._layer._secrets
         assert b"raft_" in urllib.request.urlopen(f"http://{metrics}/metrics").read()
         with reading(node.stats()["folder"]) as db:
@@ -155,8 +155,8 @@ def test_reload_runs_a_sole_member_without_a_release_until_its_cluster_grows(mon
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     with start_node("shop:Shop", is_reloading=True) as node:
-        assert (node.call(b"3", ANSWER), node._core.config.release) == (3, "")
-        node.add_nonvoter("n2", free_address()).result(ANSWER)
+        assert (node.call(b"3", WAIT_TIMEOUT), node._core.config.release) == (3, "")
+        node.add_nonvoter("n2", free_address()).result(WAIT_TIMEOUT)
 
     with pytest.raises(ReloadError, match="has other servers"):
         start_node("shop:Shop", is_reloading=True)

@@ -21,7 +21,7 @@ from raft.contrib.web import make_page
 from raft.engine.diagnostics.gauges import Gauges
 from raft.metrics import InmemSink
 from raft.testing.cluster import wait_for
-from tests.integration.cli.hosts import PATIENCE
+from tests.integration.cli.hosts import WAIT_TIMEOUT
 
 GUIDE = Path(__file__).parents[3] / "docs" / "install.md"
 HOUR = 3600
@@ -69,14 +69,14 @@ def test_a_backup_on_a_lagging_follower_has_every_write_and_counts_everywhere(
     back_up(hosts, late)
 
     assert f'"{row}"' in content("new.raft")
-    wait_for(lambda: None not in map(age, hosts.nodes.values()), PATIENCE)
+    wait_for(lambda: None not in map(age, hosts.nodes.values()), WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
 def test_a_backup_without_a_majority_warns_and_does_not_count(hosts, caplog):
     hosts.form()
     hosts.stop("n2", "n3")
-    wait_for(lambda: not hosts.nodes["n1"].leader_with_id()[1], PATIENCE)
+    wait_for(lambda: not hosts.nodes["n1"].leader_with_id()[1], WAIT_TIMEOUT)
 
     status, output = hosts.run("n1", "raft backup --quiet new.raft")
     assert (status, "may be stale" in output) == (EXIT_NO_LEADER, True)
@@ -108,7 +108,7 @@ def test_the_age_survives_restarts_and_reaches_a_server_that_was_down(hosts):
     hosts.form()
     hosts.stop("n3")
     pretend_backup(hosts.nodes["n1"], hours_ago=5)
-    wait_for(lambda: age(hosts.nodes["n2"]), PATIENCE)
+    wait_for(lambda: age(hosts.nodes["n2"]), WAIT_TIMEOUT)
     hosts.stop("n1", "n2")
 
     hosts.start("n2", "n3")

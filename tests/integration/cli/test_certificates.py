@@ -15,7 +15,7 @@ from raft.cli.main import main as raft
 from raft.errors import InvalidConfigError, TransportError
 from raft.testing.transport_contract import raised_by
 from raft.transport import MutualTLS, TLSTransport
-from tests.unit.transport.tools import PATIENCE, REQUEST, RESPONSE
+from tests.unit.transport.tools import REQUEST, RESPONSE, WAIT_TIMEOUT
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def ask(folder, revoked=None):
         a.identify("a", lambda: "cluster")
         b.identify("b", lambda: "cluster")
         b.deliver_to(lambda rpc: rpc.respond(RESPONSE))
-        return a.append_entries("b", b.local_addr(), REQUEST, PATIENCE)
+        return a.append_entries("b", b.local_addr(), REQUEST, WAIT_TIMEOUT)
 
 
 def test_servers_with_its_certificates_talk(folder):

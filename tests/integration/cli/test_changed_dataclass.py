@@ -9,7 +9,7 @@ import raft
 from examples.ports import free_address
 from raft.service.dev_node import open_dev_node
 from raft.testing.cluster import wait_for
-from tests.integration.cli.hosts import PATIENCE
+from tests.integration.cli.hosts import WAIT_TIMEOUT
 from tests.unit.state.versions import load
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
@@ -58,17 +58,17 @@ def begin(hosts, release="", count=1, source=SHOP):
     hosts.start(*hosts.members)
     for node in hosts.nodes.values():
         wait_for(
-            lambda node=node: not release or node.stats()["release_state"] == "active", PATIENCE
+            lambda node=node: not release or node.stats()["release_state"] == "active", WAIT_TIMEOUT
         )
     buy(hosts)
 
 
 def buy(hosts):
-    hosts.nodes["n1"].call(b"@buy {}", PATIENCE)
+    hosts.nodes["n1"].call(b"@buy {}", WAIT_TIMEOUT)
 
 
 def prices(hosts, name="n1"):
-    return hosts.nodes[name].query(b"@prices {}", PATIENCE)[1:]
+    return hosts.nodes[name].query(b"@prices {}", WAIT_TIMEOUT)[1:]
 
 
 def test_a_migration_runs_once_at_a_switch_and_on_an_old_backup(hosts):
@@ -179,7 +179,7 @@ def test_a_harmless_edit_does_not_change_the_exit_status(hosts, caplog):
 
 def test_an_edit_under_the_old_name_checks_the_results_of_other_servers(hosts):
     begin(hosts, "a", 3)
-    wait_for(lambda: hosts.nodes["n3"].stats()["last_snapshot_index"] != "0", PATIENCE)
+    wait_for(lambda: hosts.nodes["n3"].stats()["last_snapshot_index"] != "0", WAIT_TIMEOUT)
     buy(hosts)
     prices(hosts, "n3")
     hosts.crash("n3")
@@ -192,7 +192,7 @@ def test_an_edit_under_the_old_name_checks_the_results_of_other_servers(hosts):
 def test_the_development_node_prints_one_line_for_an_edit(tmp_path, caplog):
     for source in SHOP, SHOP, IN_CENTS:
         with open_dev_node(tmp_path / "dev", load(source, tmp_path / "shop.py").Shop()) as node:
-            node.call(b"@buy {}", PATIENCE)
+            node.call(b"@buy {}", WAIT_TIMEOUT)
             assert node.explain() == []
 
     (line,) = [each.message for each in caplog.records if "replayed" in each.message]
@@ -235,8 +235,8 @@ def test_the_development_node_migrates_a_snapshot_as_it_advises(tmp_path):
         return open_dev_node(tmp_path / "dev", load(source, tmp_path / "shop.py").Shop())
 
     with start(DEARER) as node:
-        node.call(b"@buy {}", PATIENCE)
-        node.snapshot().result(PATIENCE)
+        node.call(b"@buy {}", WAIT_TIMEOUT)
+        node.snapshot().result(WAIT_TIMEOUT)
 
     with start(IN_CENTS) as node:
-        assert node.query(b"@prices {}", PATIENCE) == ["list", 700]
+        assert node.query(b"@prices {}", WAIT_TIMEOUT) == ["list", 700]

@@ -4,7 +4,7 @@ import pytest
 
 from raft import ExactlyOnce
 from raft.testing.cluster import wait_for
-from tests.integration.cli.hosts import PATIENCE, Ledger
+from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
 
 class Comparable(Ledger):
@@ -18,7 +18,7 @@ def test_a_standby_says_why_it_cannot_be_compared(hosts):
     hosts.stop("n3")
     hosts.check_out("v2")
     hosts.start("n3")
-    wait_for(lambda: hosts.nodes["n3"].stats()["release_state"] == "standby", PATIENCE)
+    wait_for(lambda: hosts.nodes["n3"].stats()["release_state"] == "standby", WAIT_TIMEOUT)
 
     for name in "n1", "n3":  # the command's own timeout is far longer than the test's
         hosts.until(

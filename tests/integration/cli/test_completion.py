@@ -16,7 +16,7 @@ from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
 from raft.shared.fsm.commands import SetKeys
 from raft.testing.cluster import Cluster
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 argcomplete = pytest.importorskip("argcomplete")
 
@@ -63,7 +63,7 @@ def tab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Tab:
 
 @pytest.fixture
 def cluster(tab: Tab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr("raft.cli.completion._COMPLETION_TIMEOUT", ANSWER)
+    monkeypatch.setattr("raft.cli.completion._COMPLETION_TIMEOUT", WAIT_TIMEOUT)
     with (
         Cluster(1, make_fsm=SharedMachine) as cluster,
         Endpoint(cluster.leader().node, os.environ["RAFT_SOCKET"]),
@@ -76,7 +76,7 @@ def test_servers_are_offered_to_the_commands_that_can_take_them(
     cluster: Cluster, tab: Tab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     voter = cluster.leader().id
-    cluster.leader().node.add_nonvoter("reader", "reader:1").result(ANSWER)
+    cluster.leader().node.add_nonvoter("reader", "reader:1").result(WAIT_TIMEOUT)
 
     assert tab("raft remove ") == tab("raft move ") == sorted([voter, "reader"])
     assert tab("raft demote ") == tab("raft transfer ") == tab("raft replace ") == [voter]

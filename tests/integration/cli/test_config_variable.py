@@ -14,7 +14,7 @@ from raft.endpoint import Endpoint
 from raft.hosting.node_start import start_node
 from raft.logs import flush
 from raft.service.config_variable import read_config
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("project")
 
@@ -126,7 +126,7 @@ def test_a_duration_may_have_a_unit(text, seconds, monkeypatch):
 def test_the_applications_own_variable_is_ignored_with_a_warning(value, caplog):
     assert read_config({"RAFT_CONFIG": value}, priority=2) == {"priority": 2}
 
-    assert flush(ANSWER)
+    assert flush(WAIT_TIMEOUT)
     assert "RAFT_CONFIG is ignored" in caplog.text
     assert value not in caplog.text
 
@@ -135,7 +135,7 @@ def test_a_node_warns_of_a_release_that_cannot_change(monkeypatch, caplog):
     monkeypatch.setenv("RAFT_RELEASE", "latest")
 
     with start_node("shop:Shop"):
-        assert flush(ANSWER)
+        assert flush(WAIT_TIMEOUT)
         assert "release is 'latest'" in caplog.text
 
 
@@ -158,7 +158,7 @@ class Seat:
 def halt():
     """Halt a node, and return the setting that its message advises."""
     with start_node(SEAT) as node, pytest.raises(RaftError):
-        node.call(b"ada", ANSWER)
+        node.call(b"ada", WAIT_TIMEOUT)
     return re.search(r"add `(\S+)` to RAFT_CONFIG", str(node.failure))[1]
 
 
@@ -170,7 +170,7 @@ def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch, u
 
     monkeypatch.setenv("RAFT_CONFIG", setting)
     with start_node(SEAT) as node, Endpoint(node, "n1.sock"):
-        assert node.call(b"bob", ANSWER) == b"bob"
+        assert node.call(b"bob", WAIT_TIMEOUT) == b"bob"
         for command in re.findall(r"`raft (\w+)`", steps):
             assert main([command, "--socket", "n1.sock"]) == 0
     monkeypatch.setattr(Seat, "is_fixed", True)
@@ -178,7 +178,7 @@ def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch, u
     monkeypatch.delenv("RAFT_CONFIG")
 
     with start_node(SEAT) as node:
-        assert node.call(b"eve", ANSWER) == b"bob"
+        assert node.call(b"eve", WAIT_TIMEOUT) == b"bob"
 
 
 @pytest.mark.usefixtures("unit_release")

@@ -22,7 +22,7 @@ from raft.testing.simulation.faults import DiskFaults
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import Scheduler
 
-ANSWER = 30.0  # seconds
+WAIT_TIMEOUT = 30.0  # seconds
 QUICK = Config("any", heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
 
 
@@ -56,17 +56,19 @@ class Hosts:
         def is_done() -> bool:
             leaders = [node for node in self.nodes.values() if node.state() is RaftState.LEADER]
             try:
-                return bool(leaders) and action(leaders[0]).exception(ANSWER) is None
+                return bool(leaders) and action(leaders[0]).exception(WAIT_TIMEOUT) is None
             except RaftError:
                 return False
 
-        wait_for(is_done, ANSWER)
+        wait_for(is_done, WAIT_TIMEOUT)
 
     def write(self, command: bytes = b"x") -> None:
         """Have all running members store a command, and hear of each other."""
         self.at_leader(lambda leader: leader.apply(command))
         last = max(node.commit_index() for node in self.nodes.values())
-        wait_for(lambda: all(each.last_index() >= last for each in self.nodes.values()), ANSWER)
+        wait_for(
+            lambda: all(each.last_index() >= last for each in self.nodes.values()), WAIT_TIMEOUT
+        )
 
     def hear_of_a_later_run(self, machine: str) -> None:
         """Start a server, and wait until all others know of that."""
@@ -79,7 +81,7 @@ class Hosts:
                 for note in node._core.incarnations.records_for_rollback_check(machine)
             )
 
-        wait_for(lambda: all(map(knows, others)), ANSWER)
+        wait_for(lambda: all(map(knows, others)), WAIT_TIMEOUT)
 
     def put_back(self, machine: str) -> None:
         shutil.rmtree(self.folder / machine)
@@ -157,7 +159,7 @@ def move_one(hosts: Hosts) -> str:
 def start_one_in_another_cluster(hosts: Hosts) -> str:
     hosts.stop("n3")
     alone = {"n3": free_address()}
-    hosts.start("old", "n3", members=alone).wait_for_leader(ANSWER)
+    hosts.start("old", "n3", members=alone).wait_for_leader(WAIT_TIMEOUT)
     hosts.stop("old")
     hosts.start("old", "n3")
     return "belongs to cluster"
@@ -174,7 +176,7 @@ def run_other_rules_on_one(hosts: Hosts) -> str:
     hosts.stop("n3")
     hosts.start("n3", fsm=Picky())
     hosts.write()
-    hosts.nodes["n1"].call(b"new", ANSWER)
+    hosts.nodes["n1"].call(b"new", WAIT_TIMEOUT)
     return "had one result on n1 and n2, another on n3"
 
 
@@ -190,7 +192,7 @@ def go_back_to_an_old_program(hosts: Hosts) -> str:
     for name, fsm in machines.items():
         hosts.stop(name)
         hosts.start(name, fsm=fsm)
-    wait_for(lambda: all(fsm.in_use for fsm in machines.values()), ANSWER)
+    wait_for(lambda: all(fsm.in_use for fsm in machines.values()), WAIT_TIMEOUT)
     hosts.stop("n3")
     hosts.start("n3")
     return "too old"
@@ -237,7 +239,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         made.write()
         for name in made.members:  # it is known by all, as after a second of any real cluster
             others = [node._core.incarnations for i, node in made.nodes.items() if i != name]
-            wait_for(lambda n=name, o=others: all(each.has_record(n) for each in o), ANSWER)
+            wait_for(lambda n=name, o=others: all(each.has_record(n) for each in o), WAIT_TIMEOUT)
         yield made
     finally:
         for machine in list(made.nodes):
@@ -258,7 +260,7 @@ def test_no_host_says_that_nothing_is_wrong(
         return status != 0 and (named in said or machine == "old")
 
     for machine in hosts.nodes:
-        wait_for(lambda machine=machine: says(machine), ANSWER)
+        wait_for(lambda machine=machine: says(machine), WAIT_TIMEOUT)
 
 
 def test_each_harm_to_disks_that_the_simulation_knows_is_thought_of() -> None:

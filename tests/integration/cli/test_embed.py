@@ -11,7 +11,7 @@ import raft
 from examples.ports import free_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
 from raft.testing.cluster import wait_for
-from tests.integration.cli.hosts import PATIENCE, Ledger
+from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
 
 class SizedLedger(Ledger):
@@ -37,7 +37,7 @@ def test_any_form_of_an_application_is_served_exactly_once_on_the_socket(app, mo
 
     with raft.embed(app) as node, raft.RaftClient() as client:
         for caller in node, client:
-            caller.call(b"paid", PATIENCE, operation_id="order 1")
+            caller.call(b"paid", WAIT_TIMEOUT, operation_id="order 1")
 
         assert node.query(b"") == ["paid"]
 
@@ -52,9 +52,9 @@ def test_the_node_follows_the_variables_and_releases_its_ports(hosts, monkeypatc
     for hosts.release in "ab":
         hosts.log_in("n1")
         with raft.embed(), raft.RaftClient(f"tcp://{clients}") as client:
-            client.call(hosts.release.encode(), PATIENCE)
+            client.call(hosts.release.encode(), WAIT_TIMEOUT)
             rows = client.query(b"")
-            with urllib.request.urlopen(f"http://{health}/livez", timeout=PATIENCE) as response:
+            with urllib.request.urlopen(f"http://{health}/livez", timeout=WAIT_TIMEOUT) as response:
                 assert response.status == 200
             without_secret = raft.TCPTransport("127.0.0.1:0")
             with pytest.raises(raft.TransportError, match="secret"):
@@ -112,7 +112,7 @@ def test_the_node_serves_on_if_a_tracing_agent_has_wrapped_the_handler_of_a_web_
     with raft.embed() as node:
         signal.raise_signal(signal.SIGTERM)
 
-        node.call(b"the last request", PATIENCE)
+        node.call(b"the last request", WAIT_TIMEOUT)
         assert node.query(b"") == ["the last request"]
 
 
@@ -130,13 +130,13 @@ def test_a_bad_variable_is_refused_before_the_folder_is_created(monkeypatch, nam
 
 def test_a_removed_leader_tells_its_web_server_why_it_has_stopped(hosts):
     with raft.embed() as node:
-        node.call(b"paid", PATIENCE)
+        node.call(b"paid", WAIT_TIMEOUT)
         hosts.members["n2"] = free_address()
         hosts.start("n2", heartbeat_timeout=1.0, election_timeout=1.0)
-        node.add_voter("n2", hosts.members["n2"], catch_up=True).result(PATIENCE)
+        node.add_voter("n2", hosts.members["n2"], catch_up=True).result(WAIT_TIMEOUT)
 
-        node.remove_server("n1").result(PATIENCE)
+        node.remove_server("n1").result(WAIT_TIMEOUT)
 
-        wait_for(lambda: node.state() is raft.RaftState.SHUTDOWN, PATIENCE)
+        wait_for(lambda: node.state() is raft.RaftState.SHUTDOWN, WAIT_TIMEOUT)
         with pytest.raises(raft.RaftShutdownError, match="removed as the leader"):
-            node.apply(b"refused").result(PATIENCE)
+            node.apply(b"refused").result(WAIT_TIMEOUT)

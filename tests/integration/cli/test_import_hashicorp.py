@@ -25,7 +25,7 @@ from raft.folder import open_node
 from raft.testing.fsm import RecordingFSM
 
 VECTORS = Path(__file__).parents[2] / "vectors" / "hashicorp"
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.mark.parametrize("name", ["raft.db", "raft-newtime.db"])
@@ -80,7 +80,7 @@ def test_import_makes_a_folder_that_a_node_starts_over(
     with open_node(folder, RecordingFSM(), "node-a", members, config=config) as node:
         assert node.last_index() == 5
         assert node.current_term() == 3
-        assert len(node.get_configuration().result(ANSWER).servers) == 3
+        assert len(node.get_configuration().result(WAIT_TIMEOUT).servers) == 3
 
 
 def test_import_refuses_what_it_cannot_use(

@@ -31,7 +31,7 @@ from raft.transport import InmemTransport
 from raft.types import Log, log_checksum
 from raftsqlite import SQLiteFSM, SQLiteStore, apply_sql, execute_sql, reading, sql_machine
 from raftsqlite.fsm import budget
-from tests.integration.cli.hosts import PATIENCE, QUICK, Ledger
+from tests.integration.cli.hosts import QUICK, WAIT_TIMEOUT, Ledger
 
 pytestmark = pytest.mark.slow
 
@@ -440,7 +440,7 @@ def test_a_delete_without_where_is_found_and_undone_under_writes(hosts):
         writer = pool.submit(keep_writing)
         try:
             hosts.nodes["n1"].snapshot().result()
-            wait_for(lambda: len(written) > 10, PATIENCE)
+            wait_for(lambda: len(written) > 10, WAIT_TIMEOUT)
             deleted, _ = execute_sql(hosts.nodes["n1"], "DELETE FROM t; delete from other where v")
             lines = run(hosts, "log --all").lower().splitlines()
             (line,) = (each for each in lines if "delete" in each and "where" not in each)

@@ -32,7 +32,7 @@ from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 from tests.unit.raftsqlite.spoil import spoil
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 QUICK = Config("any", heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 APP = """
 from raft import Config
@@ -69,10 +69,10 @@ def stopped(tmp_path: Path, members: dict[str, str], request: pytest.FixtureRequ
             nodes.enter_context(start(tmp_path, name, members, segment_log=segment_log))
             for name in members
         ]
-        all_three[0].call(b"a", ANSWER)
-        all_three[0].snapshot().result(ANSWER)
+        all_three[0].call(b"a", WAIT_TIMEOUT)
+        all_three[0].snapshot().result(WAIT_TIMEOUT)
         for node in all_three:
-            node.call(b"b", ANSWER)
+            node.call(b"b", WAIT_TIMEOUT)
     return tmp_path
 
 
@@ -230,10 +230,12 @@ def test_a_survivor_goes_on_alone_and_takes_the_others_in_again(
 
     shutil.rmtree(stopped / "n2")
     with start(stopped, "n1", members) as survivor, start(stopped, "n2", members) as new:
-        count = survivor.call(b"c", ANSWER)
-        survivor.add_voter("n2", members["n2"], timeout=ANSWER, catch_up=True).result(ANSWER)
+        count = survivor.call(b"c", WAIT_TIMEOUT)
+        survivor.add_voter("n2", members["n2"], timeout=WAIT_TIMEOUT, catch_up=True).result(
+            WAIT_TIMEOUT
+        )
         assert count == 5
-        assert new.call(b"d", ANSWER) == 6
+        assert new.call(b"d", WAIT_TIMEOUT) == 6
 
 
 @pytest.mark.slow
@@ -261,23 +263,27 @@ def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
     with start(stopped, "n4", today) as new:
         with start(stopped, "n2", members) as n2, start(stopped, "n3", members) as n3:
             for change in (
-                lambda leader: leader.add_voter("n4", today["n4"], timeout=ANSWER, catch_up=True),
+                lambda leader: leader.add_voter(
+                    "n4", today["n4"], timeout=WAIT_TIMEOUT, catch_up=True
+                ),
                 *(partial(Raft.remove_server, server_id=name) for name in ("n1", "n2", "n3")),
             ):
-                wait_for(partial(have_leader_do, change, n2, n3, new), ANSWER)
-        new.call(b"c", ANSWER)
+                wait_for(partial(have_leader_do, change, n2, n3, new), WAIT_TIMEOUT)
+        new.call(b"c", WAIT_TIMEOUT)
 
         assert main(["recover", app, "--yes"]) == 1
         assert "n4 knows later members, with the voters n4" in capsys.readouterr().err
         assert contents(stopped / "n1") == before
 
         with start(stopped, "n1", today) as old:
-            wait_for(lambda: "`raft recover`" in str(Raft._findings(old)), ANSWER)
-            wait_for(lambda: "So n1 was removed" in old.explain()[0], ANSWER)
+            wait_for(lambda: "`raft recover`" in str(Raft._findings(old)), WAIT_TIMEOUT)
+            wait_for(lambda: "So n1 was removed" in old.explain()[0], WAIT_TIMEOUT)
             assert f"`raft add n1 {today['n1']}` on the host of n4" in old.explain()[0]
             assert not re.search("recover|start its service", " ".join(old.explain()))
 
-            new.add_voter("n1", today["n1"], timeout=ANSWER, catch_up=True).result(ANSWER)
+            new.add_voter("n1", today["n1"], timeout=WAIT_TIMEOUT, catch_up=True).result(
+                WAIT_TIMEOUT
+            )
             assert "gone on" not in " ".join(old.explain())
 
 
@@ -291,15 +297,15 @@ def test_a_voter_that_knows_no_other_member_of_today_is_sent_to_one(
     monkeypatch.setattr("raft.folder.probe_peers", lambda *_: heard)
 
     with start(stopped, "n1", members) as old:
-        wait_for(lambda: "`raft recover`" in str(Raft._findings(old)), ANSWER)
-        wait_for(lambda: "Run `raft doctor` on the host of n5" in old.explain()[0], ANSWER)
+        wait_for(lambda: "`raft recover`" in str(Raft._findings(old)), WAIT_TIMEOUT)
+        wait_for(lambda: "Run `raft doctor` on the host of n5" in old.explain()[0], WAIT_TIMEOUT)
 
         assert "recover" not in " ".join(old.explain())
 
 
 def have_leader_do(change: Callable[[Raft], IndexFuture], *nodes: Raft) -> bool:
     leaders = [node for node in nodes if node.state() is RaftState.LEADER]
-    return bool(leaders) and change(leaders[0]).exception(ANSWER) is None
+    return bool(leaders) and change(leaders[0]).exception(WAIT_TIMEOUT) is None
 
 
 @pytest.mark.slow
@@ -336,10 +342,10 @@ def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
 ) -> None:
     """It leads all the same. But servers that it adds would look for it at the old one."""
     with start(tmp_path, "n1", {"n1": free_address()}) as node:
-        node.call(b"a", ANSWER)
+        node.call(b"a", WAIT_TIMEOUT)
 
     with start(tmp_path, "n1", members) as node, Endpoint(node, f"unix://{tmp_path}/s"):
-        node.call(b"b", ANSWER)
+        node.call(b"b", WAIT_TIMEOUT)
         assert f"Run `raft move n1 {members['n1']}`" in node.explain()[0]
 
         assert main(["move", "n1", members["n1"], "--socket", f"unix://{tmp_path}/s"]) == 0

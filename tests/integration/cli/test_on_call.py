@@ -11,7 +11,7 @@ from raft import EnqueueTimeoutError, NotLeaderError, RaftClient
 from raft.cli.cluster_output import wrap
 from raft.cli.watch import StatusSample, _fit_to_terminal
 from raft.contrib.web import make_page
-from tests.integration.cli.hosts import PATIENCE
+from tests.integration.cli.hosts import WAIT_TIMEOUT
 
 
 def test_a_restore_shows_in_the_status_and_in_the_history(hosts):
@@ -68,7 +68,7 @@ def test_the_failed_disk_of_a_former_leader_is_one_finding_on_every_host(hosts, 
     leader, repaired = hosts.leader(), threading.Event()
 
     def fail(*_):
-        repaired.wait(PATIENCE if hangs else 0)
+        repaired.wait(WAIT_TIMEOUT if hangs else 0)
         raise OSError("I/O error")
 
     def is_told(_, output):

@@ -18,7 +18,7 @@ from raft.cli import pipes
 from raft.cli.main import main
 from raft.endpoint import Endpoint
 from raft.testing.cluster import Cluster
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 ROOT = Path(__file__).parents[3]
 Inherit = Callable[[int], str]
@@ -103,7 +103,7 @@ def test_a_named_pipe_takes_a_backup_and_gives_one(cluster: Cluster) -> None:
     with ThreadPoolExecutor() as threads:
         reading = threads.submit(main, ["inspect", "pipe"])
         assert main(["backup", "pipe"]) == 0
-        assert reading.result(ANSWER) == 0
+        assert reading.result(WAIT_TIMEOUT) == 0
 
     assert Path("pipe").is_fifo()
 

@@ -9,7 +9,7 @@ import pytest
 from examples.ports import free_address
 from raft.hosting.node_start import start_node
 from raft.shared import Shared, SharedMachine
-from tests.integration.cli.hosts import PATIENCE, TIMEOUT, Ledger
+from tests.integration.cli.hosts import TIMEOUT, WAIT_TIMEOUT, Ledger
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("unit_release")]
 
@@ -35,7 +35,7 @@ def assert_healthy(hosts):
     for name, node in hosts.nodes.items():
         hosts.succeed(name, "raft ping")
         assert {each.id for each in node.get_configuration().result().voters()} == set(hosts.nodes)
-        assert node.query(b"", PATIENCE) == hosts.acknowledged
+        assert node.query(b"", WAIT_TIMEOUT) == hosts.acknowledged
 
 
 def deploy(hosts):
@@ -80,7 +80,7 @@ def test_the_shared_parts_are_added_to_a_running_cluster(hosts):
     hosts.make_fsm = lambda: SharedMachine(Ledger())
     deploy(hosts)
 
-    with closing(Shared(hosts.nodes["n1"], timeout=PATIENCE)) as shared:
+    with closing(Shared(hosts.nodes["n1"], timeout=WAIT_TIMEOUT)) as shared:
         assert shared.counter("visits").add() == 1
     assert_healthy(hosts)
 

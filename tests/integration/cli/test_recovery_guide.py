@@ -17,7 +17,7 @@ from raft.engine.roles.leadership.peers import Peers
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteFSM, execute_sql, sql_machine
-from tests.integration.cli.hosts import PATIENCE, Ledger, has_stored
+from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger, has_stored
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -79,10 +79,10 @@ class Site:
             hosts.make_fsm = partial(self._make, hosts.root / name)
             hosts.start(name)
             if was_running:
-                wait_for(hosts.nodes[name].is_ready, PATIENCE)
+                wait_for(hosts.nodes[name].is_ready, WAIT_TIMEOUT)
 
     def await_state(self, name, state):
-        wait_for(lambda: self.hosts.nodes[name].stats()["release_state"] == state, PATIENCE)
+        wait_for(lambda: self.hosts.nodes[name].stats()["release_state"] == state, WAIT_TIMEOUT)
 
     def write(self):
         """Write a row, and wait until it is in the log of n1."""
@@ -92,11 +92,11 @@ class Site:
         elif self.kind == "plain":
             execute_sql(node, f"create table if not exists t (v); insert into t values ('{row}')")
         else:
-            row = node.call(row.encode(), PATIENCE)
+            row = node.call(row.encode(), WAIT_TIMEOUT)
         self.rows.append(row)
         index = max(each.commit_index() for each in self.hosts.nodes.values())
         n1 = self.hosts.nodes["n1"]
-        wait_for(lambda: n1.commit_index() >= index and has_stored(n1, index), PATIENCE)
+        wait_for(lambda: n1.commit_index() >= index and has_stored(n1, index), WAIT_TIMEOUT)
 
     def read(self, name="n1"):
         node = self.hosts.nodes[name]
@@ -104,7 +104,7 @@ class Site:
             return sorted(dict(Shared(node).dict("rows").items()))
         if self.kind == "plain":
             return [value for (value,) in execute_sql(node, "select v from t")[0].rows]
-        return node.call(b"read", PATIENCE)
+        return node.call(b"read", WAIT_TIMEOUT)
 
     def script(self, action="recover"):
         """Run the manual's script on n1. Return its error, or ""."""
@@ -224,7 +224,7 @@ def test_a_standby_gives_an_earlier_state_across_a_switch(site, hosts):
     site.deploy("b", "n2", "n3")
     leader = hosts.leader()
     end = hosts.nodes[leader].last_index()
-    hosts.nodes[leader].call(b"mistake", PATIENCE)
+    hosts.nodes[leader].call(b"mistake", WAIT_TIMEOUT)
 
     hosts.succeed(leader, f"raft backup b.raft --before {end + 1} --from a.raft")
 

@@ -20,7 +20,7 @@ from raft.shared.fsm.queries import RUN_QUERIES
 from raft.shared.inspection import diagnose_functions, list_schedules
 from raft.testing.cluster import wait_for as until
 from tests.integration.cli import single_node
-from tests.integration.cli.single_node import ANSWER
+from tests.integration.cli.single_node import WAIT_TIMEOUT
 from tests.integration.cluster.page_forms import buttons, operator, press, read
 
 node, address, raft = single_node.node, single_node.address, single_node.raft
@@ -32,15 +32,17 @@ NEXT_YEAR = datetime.now(ZoneInfo("Asia/Tokyo")).year + 1
 def patient_and_quick(monkeypatch):
     monkeypatch.setattr(doctor, "_SAMPLE_INTERVAL", 0.0)
     monkeypatch.setattr("raft.ipc.departures._PROCESS_EXIT_GRACE", 0.0)  # delays the teardown
-    monkeypatch.setattr(doctor, "_QUERY_TIMEOUT", ANSWER)
-    monkeypatch.setattr("raft.contrib.web.actions._COMMAND_TIMEOUT", ANSWER)
+    monkeypatch.setattr(doctor, "_QUERY_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("raft.contrib.web.actions._COMMAND_TIMEOUT", WAIT_TIMEOUT)
     for module in ("actions", "cluster", "primitives"):
-        monkeypatch.setattr(f"raft.contrib.web.{module}.QUERY_TIMEOUT", ANSWER)
+        monkeypatch.setattr(f"raft.contrib.web.{module}.QUERY_TIMEOUT", WAIT_TIMEOUT)
 
 
 @pytest.fixture
 def shared(node):
-    shared = Shared(node, timeout=ANSWER)  # a worker's long poll would delay the endpoint's close
+    shared = Shared(
+        node, timeout=WAIT_TIMEOUT
+    )  # a worker's long poll would delay the endpoint's close
     yield shared
     shared.close()
 
@@ -56,13 +58,13 @@ def worker(shared):
     """A worker that has reported a yearly schedule."""
     shared.durable(lambda: None, name="new year", cron="@yearly", zone="Asia/Tokyo")
     with shared.work(1) as worker:
-        until(lambda: list_schedules(shared._parts, time.time()), ANSWER)
+        until(lambda: list_schedules(shared._parts, time.time()), WAIT_TIMEOUT)
         yield worker
 
 
 def stop(worker, shared):
     worker.stop()
-    until(lambda: not shared._parts.query("workers", "new year"), ANSWER)
+    until(lambda: not shared._parts.query("workers", "new year"), WAIT_TIMEOUT)
 
 
 def page_of(visitor, run):
@@ -70,7 +72,7 @@ def page_of(visitor, run):
 
 
 def suspended(run):
-    until(lambda: run.look().state == "waiting", ANSWER)
+    until(lambda: run.look().state == "waiting", WAIT_TIMEOUT)
     return run
 
 
@@ -166,7 +168,7 @@ def test_doctor_names_a_run_that_waits_for_other_code(shared, raft):
     shared.durable(lambda: 2, name="sell")
     with shared.work(1):
         finding = f"1 run of sell waits for other code: `raft run {run.number}` says why"
-        until(lambda: finding in raft("doctor")[1], ANSWER)
+        until(lambda: finding in raft("doctor")[1], WAIT_TIMEOUT)
         run.cancel()
         assert "sell" not in raft("doctor")[1]
 
@@ -187,7 +189,7 @@ def test_a_run_that_waits_for_its_key_names_the_run_that_has_it(shared, node, ra
     shared.durable(lambda: 2, name="sell")
     with shared.work(1):
         finding = f"the key 'ada', which run {first.number} has. That run waits for other code"
-        until(lambda: finding in raft("doctor")[1], ANSWER)
+        until(lambda: finding in raft("doctor")[1], WAIT_TIMEOUT)
     ready_since = node._core.features.shared_fsm.functions()["sell"]["ready_since"]
     assert ready_since == second.number / 1e6
 
@@ -206,7 +208,7 @@ def test_doctor_does_not_name_runs_that_sleep_or_wait_for_a_retry(shared):
 def test_a_failed_run_names_its_failing_step(shared, raft, visitor):
     sell = shared.durable(lambda: [step(str), step(int, "x")], name="sell", tries=1)
     with shared.work(1), pytest.raises(RunFailedError):
-        (run := sell.start()).result(ANSWER)
+        (run := sell.start()).result(WAIT_TIMEOUT)
 
     assert raft("runs", "--failed")[1].endswith("'x' (in step '2 int')\n")
     assert "'x' (in step '2 int')\n" in raft("run", run.number)[1]
@@ -265,7 +267,7 @@ def test_an_operator_sends_messages(shared, raft, visitor):
         assert "must be JSON" in press(visitor, page, "Send message", value="yes")
         assert "Sent the message" in press(visitor, page, "Send message", value='"yes"')
 
-        assert run.result(ANSWER) == [{"a": 1}, "yes"]
+        assert run.result(WAIT_TIMEOUT) == [{"a": 1}, "yes"]
     assert "is done. It did not accept" in raft("run", run.number, "--send", "the user", "1")[2]
 
 
@@ -280,7 +282,7 @@ def test_an_operator_sees_a_message_sent_in_place_of_an_answer_and_answers(share
         assert shown["messages"] == {"approved 1": "yes"}
 
         assert raft("run", run.number, "--answer", "approved", "17")[0] == 0
-        assert run.result(ANSWER) == 17
+        assert run.result(WAIT_TIMEOUT) == 17
     assert "The answer came too late" in raft("run", run.number, "--answer", "approved", "1")[2]
 
 
@@ -313,7 +315,7 @@ def test_an_operator_cancels_a_run_with_cleanup(shared, raft, visitor, way):
         else:
             press(visitor, page_of(visitor, run), "Cancel run", cleanup="on")
         with pytest.raises(RunFailedError, match="cancelled"):
-            run.result(ANSWER)
+            run.result(WAIT_TIMEOUT)
 
     assert released == ["seat"]
 

@@ -13,7 +13,7 @@ from raft.engine.diagnostics.gauges import Gauges
 from raft.shared import RunFailedError, Shared, step, wait_for
 from raft.testing.cluster import wait_for as until
 from tests.integration.cli import single_node
-from tests.integration.cli.single_node import ANSWER
+from tests.integration.cli.single_node import WAIT_TIMEOUT
 
 node, address, raft = single_node.node, single_node.address, single_node.raft
 
@@ -39,7 +39,7 @@ def sell():
 
 @pytest.fixture
 def shared(address):
-    shared = Shared(address, timeout=ANSWER)
+    shared = Shared(address, timeout=WAIT_TIMEOUT)
     yield shared
     shared.close()
 
@@ -53,7 +53,7 @@ def test_an_operator_sees_why_a_run_is_not_further_and_cancels_it(shared, raft):
     assert raft("runs")[1] == "No runs and no workers.\n"
     run = sell.using(id="order 17").start("\x1b[2J")
     with shared.work():
-        until(lambda: run.look().state == "waiting", ANSWER)
+        until(lambda: run.look().state == "waiting", WAIT_TIMEOUT)
         assert raft("runs")[1].splitlines()[1].split() == ["sell", "0", "0", "1", "0", "0", "1"]
 
     assert "order 17  waiting" in raft("runs", "sell")[1]
@@ -73,7 +73,7 @@ def test_an_operator_sees_why_a_run_is_not_further_and_cancels_it(shared, raft):
 def test_an_operator_sees_the_traceback_and_repeats_a_run(shared, raft):
     sell = shared.durable(lambda: [step(int), step(int, "x")], name="sell", tries=1)
     with shared.work(), pytest.raises(RunFailedError):
-        (run := sell.start()).result(ANSWER)
+        (run := sell.start()).result(WAIT_TIMEOUT)
 
     assert "Traceback" in raft("run", run.number)[1]
     assert "ValueError" in json.loads(raft("run", run.number, "--json")[1])["error"]
@@ -89,7 +89,7 @@ def test_doctor_names_a_function_that_no_worker_knows(shared, raft):
     assert status == 4
     assert "1 run of sell cannot go on, because no worker knows that function" in text
     with shared.work():
-        run.result(ANSWER)
+        run.result(WAIT_TIMEOUT)
     assert raft("doctor")[0] == 0
 
 
@@ -145,13 +145,13 @@ def test_a_socket_that_the_application_overrides_is_named(work, tmp_path):
 
 def test_sigterm_waits_for_the_step_and_not_for_the_function(shared, work, tmp_path):
     worker, run = work("app:shared"), shared.durable(lambda: 1, name="sell").start()
-    until((tmp_path / "begun").exists, ANSWER)
+    until((tmp_path / "begun").exists, WAIT_TIMEOUT)
 
     worker.send_signal(signal.SIGTERM)
     assert any("stopping" in line for line in worker.stderr)
     (tmp_path / "go on").touch()
 
-    assert worker.wait(ANSWER) == 0
+    assert worker.wait(WAIT_TIMEOUT) == 0
     assert (run.look().state, [each.name for each in run.look().steps]) == ("ready", ["1 slow"])
 
 
@@ -161,7 +161,7 @@ def test_the_run_of_a_killed_worker_is_free_long_before_its_lease_ends(
 ):
     monkeypatch.setattr("raft.util.system._HAS_PIDFD", is_seen)
     worker, run = work("app"), shared.durable(lambda: 1, name="sell").start()
-    until((tmp_path / "begun").exists, ANSWER)
+    until((tmp_path / "begun").exists, WAIT_TIMEOUT)
 
     worker.kill()
 
@@ -177,4 +177,4 @@ def test_a_wrong_application_is_named(work, name, advice):
     worker = work(name)
 
     assert advice in worker.stderr.read()
-    assert worker.wait(ANSWER) == 1
+    assert worker.wait(WAIT_TIMEOUT) == 1

@@ -8,7 +8,7 @@ from examples.ports import free_address
 from raft import Config, Configuration, FileSnapshotStore, Server, bootstrap_cluster
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteStore
-from tests.integration.cli.hosts import PATIENCE
+from tests.integration.cli.hosts import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +61,7 @@ def test_empty_servers_begin_no_cluster_beside_a_recovered_one(hosts):
         shutil.rmtree(hosts.root / name)
         hosts.start(name)
         hosts.succeed("n1", f"raft add {name} {hosts.members[name]}")
-        assert hosts.nodes[name].query(b"", PATIENCE) == hosts.acknowledged
+        assert hosts.nodes[name].query(b"", WAIT_TIMEOUT) == hosts.acknowledged
     hosts.succeed("n1", "raft doctor")
 
 
@@ -70,7 +70,7 @@ def test_the_first_server_is_warned_while_it_lists_only_itself(hosts, caplog):
 
     for name in hosts.members:
         hosts.read(name, "MEMBERS lists only n1")
-    wait_for(lambda: "MEMBERS lists only n1" in caplog.text, PATIENCE)
+    wait_for(lambda: "MEMBERS lists only n1" in caplog.text, WAIT_TIMEOUT)
 
     hosts.stop("n1")
     hosts.start("n1")
@@ -110,7 +110,7 @@ def test_servers_that_were_each_recovered_alone_say_so(hosts, caplog):
     for name in hosts.members:
         others = " and ".join(each for each in hosts.members if each != name)
         hosts.read(name, f"{name} is a cluster of its own, apart from {others}")
-    wait_for(lambda: "is a cluster of its own" in caplog.text, PATIENCE)
+    wait_for(lambda: "is a cluster of its own" in caplog.text, WAIT_TIMEOUT)
 
 
 def test_servers_that_were_each_bootstrapped_alone_get_advice_on_that(hosts):

@@ -16,7 +16,7 @@ from raft.cli import sql as command
 from raft.errors import InvalidConfigError
 from raft.sessions import ExactlyOnce
 from raftsqlite import SQLiteFSM, execute_sql, sql_machine
-from tests.integration.cli.hosts import PATIENCE, Ledger
+from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
 ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n) select {} from n"
 
@@ -253,7 +253,9 @@ def test_followers_write_and_read_and_a_lone_host_reads_stale_data(hosts, start,
     start(count=3)
     one, other = hosts.followers()
     with RaftClient(hosts.socket(one)) as client:
-        execute_sql(client, "create table t (v unique); insert into t values (1)", timeout=PATIENCE)
+        execute_sql(
+            client, "create table t (v unique); insert into t values (1)", timeout=WAIT_TIMEOUT
+        )
         for cluster in (client, client, hosts.nodes[other]):
             with pytest.raises(sqlite3.IntegrityError, match="in statement 2"):
                 execute_sql(cluster, "select 1; insert into t values (1)", operation_id="again")

@@ -12,7 +12,7 @@ from raft import ExactlyOnce
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteFSM
 from raftsqlite.fsm import budget
-from tests.integration.cli.hosts import PATIENCE
+from tests.integration.cli.hosts import WAIT_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("unit_release")]
 
@@ -42,7 +42,7 @@ def run(hosts, command, status=0):
 
 def await_budget(hosts):
     stats = hosts.nodes["n1"].stats
-    wait_for(lambda: stats()["sqlite_max_steps"] == os.environ["STEPS"], PATIENCE)
+    wait_for(lambda: stats()["sqlite_max_steps"] == os.environ["STEPS"], WAIT_TIMEOUT)
 
 
 def count_rows(hosts, source=""):

@@ -10,7 +10,7 @@ import pytest
 
 from raft import ExactlyOnce, RestoreInProgressError
 from raft.testing.cluster import wait_for
-from tests.integration.cli.hosts import PATIENCE, Ledger
+from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
 pytestmark = pytest.mark.slow
 
@@ -41,9 +41,9 @@ def kept_states(hosts, name):
 def rows_of(hosts):
     def read_all():
         with suppress(RestoreInProgressError):  # a follower learns of the commit after the leader
-            return [node.query(b"", PATIENCE) for node in hosts.nodes.values()]
+            return [node.query(b"", WAIT_TIMEOUT) for node in hosts.nodes.values()]
 
-    return wait_for(read_all, PATIENCE)
+    return wait_for(read_all, WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -83,13 +83,13 @@ def test_a_state_that_cannot_be_kept_is_reported_and_stops_nothing(hosts):
 def test_a_crash_before_the_copy_only_delays_it(hosts):
     form(hosts, 1)
     deploy(hosts, "b")
-    (path,) = wait_for(lambda: kept_states(hosts, "n1"), PATIENCE)
+    (path,) = wait_for(lambda: kept_states(hosts, "n1"), WAIT_TIMEOUT)
     hosts.crash("n1")
     Path(path).unlink()
 
     hosts.start("n1")
 
-    wait_for(Path(path).exists, PATIENCE)
+    wait_for(Path(path).exists, WAIT_TIMEOUT)
 
 
 # ---- changed code under the old name ----
@@ -234,7 +234,7 @@ def test_a_recovery_refuses_code_that_fails_a_completed_command(hosts, unit_rele
     hosts.form()
     survivor = hosts.followers()[0]  # it has not acknowledged the write itself
     record = hosts.nodes[survivor]._core.fsm.checks.record
-    wait_for(lambda: not record.has_unwritten(), PATIENCE)
+    wait_for(lambda: not record.has_unwritten(), WAIT_TIMEOUT)
     hosts.crash(*hosts.nodes)
     shutil.rmtree(hosts.root / survivor / "snapshots")  # one may have the write
     hosts.variables["RAFT_APP"] = f"{__name__}:Unconfigured"

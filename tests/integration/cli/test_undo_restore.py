@@ -12,7 +12,7 @@ from raft import RaftClient, SnapshotError
 from raft.backup import open_backup, restore_backup
 from raft.ipc.backup_transfer import BackupTransfers
 from raft.ipc.restore_upload import RestoreUpload
-from tests.integration.cli.hosts import PATIENCE, Ledger
+from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -41,7 +41,7 @@ def begin(hosts):
 
 
 def rows(hosts):
-    return hosts.nodes[hosts.leader()].query(b"", PATIENCE)
+    return hosts.nodes[hosts.leader()].query(b"", WAIT_TIMEOUT)
 
 
 def fail(_):
@@ -54,7 +54,7 @@ def test_the_undo_has_the_writes_that_arrive_during_the_upload(hosts, role):
     begin(hosts)
     host = hosts.leader() if role == "leader" else hosts.followers()[0]
     hosts.acknowledged.append("x" * 200_000)  # several messages between servers
-    hosts.nodes[host].call(hosts.acknowledged[-1].encode(), PATIENCE)
+    hosts.nodes[host].call(hosts.acknowledged[-1].encode(), WAIT_TIMEOUT)
 
     report = json.loads(hosts.run(host, "raft restore wrong.raft --json")[1])
     assert (rows(hosts), report["kept_may_lack_writes"]) == (["row 0"], False)

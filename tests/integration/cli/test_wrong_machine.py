@@ -17,7 +17,7 @@ from raft.shared import Shared
 from raft.shared.fsm.commands import ReleaseLeases, encode
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteStore
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 FOLDER = Path("data/n1")
 
@@ -30,14 +30,14 @@ def member(project, monkeypatch):
 
 def sell(*, snapshot=False):
     with start_node("shop:Shop") as node:
-        node.call(b"50", ANSWER)
+        node.call(b"50", WAIT_TIMEOUT)
         if snapshot:
-            node.snapshot().result(ANSWER)
+            node.snapshot().result(WAIT_TIMEOUT)
 
 
 def sold(name="shop:Shop"):
     with start_node(name) as node:
-        return node.query(b"", ANSWER)
+        return node.query(b"", WAIT_TIMEOUT)
 
 
 def remove_record():
@@ -51,7 +51,7 @@ def send_stray_command(node):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node._core.features, "is_for_missing_application", lambda _: False)
         with pytest.raises(ValueError, match=r"not of raft\.shared"):
-            node.call(b"50", ANSWER)
+            node.call(b"50", WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
@@ -88,7 +88,7 @@ def test_recover_says_at_once_that_the_node_still_runs(monkeypatch, capsys):
 
 def test_the_default_refuses_a_command_of_an_application_before_it_is_logged():
     with start_node("") as node:
-        for send in (node.call, lambda command: node.apply(command).result(ANSWER)):
+        for send in (node.call, lambda command: node.apply(command).result(WAIT_TIMEOUT)):
             with pytest.raises(ValueError, match=r"was not sent.* RAFT_APP"):
                 send(b"50")
 
@@ -117,9 +117,9 @@ def test_an_older_folder_starts_with_a_warning_and_takes_no_snapshot(caplog):
 
     with start_node("") as node:
         assert "no application is named" in caplog.text
-        node.call(encode(ReleaseLeases(b"a client that has exited")), ANSWER)
+        node.call(encode(ReleaseLeases(b"a client that has exited")), WAIT_TIMEOUT)
         with pytest.raises(SnapshotError, match="takes no snapshot"):
-            node.snapshot().result(ANSWER)
+            node.snapshot().result(WAIT_TIMEOUT)
         (problem,) = node.explain()
         assert "RAFT_APP" in problem
 
@@ -134,7 +134,7 @@ def test_a_client_that_exits_does_not_put_the_shared_parts_into_use(name):
         report, reported = endpoint.departures.report, threading.Event()
         endpoint.departures.report = lambda *arguments: (report(*arguments), reported.set())
         subprocess.run([sys.executable, "-c", program], capture_output=True)
-        assert reported.wait(ANSWER)
+        assert reported.wait(WAIT_TIMEOUT)
 
     assert sold() == (50 if name else 0)
 
@@ -146,7 +146,7 @@ def test_a_stray_command_stops_neither_a_restart_nor_snapshots_of_shared_data(ca
 
     with start_node("") as node:
         assert Shared(node).counter("visits").add() == 2
-        node.snapshot().result(ANSWER)
+        node.snapshot().result(WAIT_TIMEOUT)
         assert node.explain() == []
     assert "no application is named" not in caplog.text
 
@@ -201,7 +201,7 @@ def test_a_missing_wrapper_is_not_called_too_old():
         Shared(node).counter("visits").add()
 
     with start_node("shop:Shop") as node:
-        failure = str(wait_for(lambda: node.failure, ANSWER))
+        failure = str(wait_for(lambda: node.failure, WAIT_TIMEOUT))
 
     assert "SharedMachine(YourMachine())" in failure
     assert "too old" not in failure
@@ -211,7 +211,7 @@ def test_a_missing_wrapper_is_not_called_too_old():
 def test_a_recovery_with_a_wrong_name_can_be_undone(capsys):
     Path("other.py").write_text(Path("shop.py").read_text().replace("+=", "-="))
     with start_node("shop:Shop") as node:
-        node.call(b"50", ANSWER)
+        node.call(b"50", WAIT_TIMEOUT)
         node._lifecycle.begin_shutdown()  # a clean stop of a release would leave nothing to replay
     assert main(["recover", "other:Shop", "--yes"]) == 0
     assert f"kept in {FOLDER.resolve()}/before-recovery-1" in capsys.readouterr().out

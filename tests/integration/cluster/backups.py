@@ -9,12 +9,12 @@ from raft import (
     SnapshotMeta,
 )
 from raft.testing.cluster import Cluster, Member
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 
 def take_snapshot(leader: Member) -> tuple[SnapshotMeta, bytes]:
     future = leader.node.snapshot()
-    future.result(ANSWER)
+    future.result(WAIT_TIMEOUT)
     meta, reader = future.open()
     with reader:
         return meta, reader.read()

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from raft import RaftClient
 from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 SECRET = b"s" * 32
 
@@ -25,7 +25,7 @@ def blocked(machine, method, monkeypatch):
 
     def wait_and_run(*arguments):
         has_begun.set()
-        may_end.wait(ANSWER)
+        may_end.wait(WAIT_TIMEOUT)
         return original(*arguments)
 
     monkeypatch.setattr(machine, method, wait_and_run)

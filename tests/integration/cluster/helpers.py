@@ -14,14 +14,14 @@ from raft.transport import InmemTransport
 
 HEARTBEAT = 0.1 * SCALE  # heartbeat timeout of `fast_config`, in seconds
 PROPAGATION = 2 * HEARTBEAT + 0.005 * SCALE  # seconds; called "prop" in tests/scenarios.md
-ANSWER = 10.0 * SCALE  # timeout for any future or RPC, in seconds
+WAIT_TIMEOUT = 10.0 * SCALE  # timeout for any future or RPC, in seconds
 
 
 def apply_all(member: Member, commands: Iterable[bytes]) -> list[ApplyFuture]:
     """Submit all commands at once, wait until they complete, and return their futures."""
     futures = [member.node.apply(command) for command in commands]
     for future in futures:
-        future.exception(ANSWER)
+        future.exception(WAIT_TIMEOUT)
     return futures
 
 
@@ -29,7 +29,7 @@ def apply_count(member: Member, count: int, prefix: bytes = b"command") -> list[
     """Apply `count` numbered commands and return their futures. Raise if any of them fails."""
     futures = apply_all(member, (prefix + b"-%d" % n for n in range(count)))
     for future in futures:
-        future.result(ANSWER)
+        future.result(WAIT_TIMEOUT)
     return futures
 
 
@@ -44,9 +44,9 @@ def hand_over(cluster: Cluster, target: Member | None = None) -> None:
         lambda: all(m.node.last_index() >= leader.node.last_index() for m in others), what="the log"
     )
     if target is None:
-        leader.node.leadership_transfer().result(ANSWER)
+        leader.node.leadership_transfer().result(WAIT_TIMEOUT)
     else:
-        leader.node.leadership_transfer_to_server(target.id, target.address).result(ANSWER)
+        leader.node.leadership_transfer_to_server(target.id, target.address).result(WAIT_TIMEOUT)
 
 
 def add_voter(cluster: Cluster, joiner: Member) -> None:
@@ -54,7 +54,7 @@ def add_voter(cluster: Cluster, joiner: Member) -> None:
 
     def is_added() -> bool:
         added = cluster.leader().node.add_voter(joiner.id, joiner.address)
-        if isinstance(added.error(ANSWER), LeadershipLostError | NotLeaderError):
+        if isinstance(added.error(WAIT_TIMEOUT), LeadershipLostError | NotLeaderError):
             return False
         return added.result(0) is None
 
@@ -73,7 +73,7 @@ def setting(**values: Any) -> Callable[[Config], None]:
 
 def stranger(target: Member) -> InmemTransport:
     """Return a transport that belongs to no node and can send RPCs to `target`."""
-    transport = InmemTransport("stranger:1", ANSWER)
+    transport = InmemTransport("stranger:1", WAIT_TIMEOUT)
     transport.connect(target.address, target.transport)
     return transport
 
@@ -112,7 +112,7 @@ def compact(node: Raft, logs: LogStore, without: Collection[str] = ()) -> None:
         wait_for(lambda: all(p.lag == 0 or p.id in without for p in node.peers()), what="the peers")
     last = node.last_index()
     wait_for(lambda: min(node.applied_index(), logs.last_index()) >= last, what="the last entry")
-    node.snapshot().result(ANSWER)
+    node.snapshot().result(WAIT_TIMEOUT)
     deleted = last - node.reloadable_config().trailing_logs
     wait_for(lambda: not 0 < logs.first_index() <= deleted, what="the compaction")
 

@@ -9,7 +9,7 @@ from raft.futures import Future
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import (
-    ANSWER,
+    WAIT_TIMEOUT,
     setting,
 )
 
@@ -70,7 +70,7 @@ class Site:
 
     def write(self, member=None):
         node = (member or self.cluster.running()[0]).node
-        self.acknowledged.append(node.call(b"%d" % len(self.acknowledged), 3 * ANSWER))
+        self.acknowledged.append(node.call(b"%d" % len(self.acknowledged), 3 * WAIT_TIMEOUT))
         return self.acknowledged[-1][1]
 
     def await_states(self, *states):
@@ -78,7 +78,7 @@ class Site:
 
     def check(self):
         for member in self.cluster.running():
-            assert member.node.query(b"", ANSWER) == self.acknowledged
+            assert member.node.query(b"", WAIT_TIMEOUT) == self.acknowledged
 
 
 def state_of(member):

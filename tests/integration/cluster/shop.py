@@ -8,7 +8,7 @@ from typing import Any
 
 from raft.shared import Run, Shared, sleep, step, wait_for
 from raft.testing.cluster import wait_for as until
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 def charge(order: Any, cents: int) -> str:
@@ -46,5 +46,7 @@ def shop(shared: Shared, order: str = "order") -> Iterator[dict[str, Run[Any]]]:
     for number in range(3):
         shared.queue("exports").put(number)
     with shared.work(2), shared.lock(f"{order} report"), shared.queue("exports").take():
-        until(lambda: not {r.look().state for r in runs.values()} & {"ready", "running"}, ANSWER)
+        until(
+            lambda: not {r.look().state for r in runs.values()} & {"ready", "running"}, WAIT_TIMEOUT
+        )
         yield runs

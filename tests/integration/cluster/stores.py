@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raft import Log
 from raft.stores import InmemStore
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 class WilfulStore(InmemStore):
@@ -21,7 +21,7 @@ class WilfulStore(InmemStore):
         self.probes_fail = False
 
     def _obey(self) -> None:
-        self.free.wait(ANSWER)
+        self.free.wait(WAIT_TIMEOUT)
         if self.fails:
             raise OSError("disk on fire")
 

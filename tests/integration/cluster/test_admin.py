@@ -17,7 +17,7 @@ from raft.ipc.admin import _ForwardedRequest, encode_result
 from raft.messages import ErrandRequest, ErrandResponse
 from raft.testing.cluster import Cluster, Member, wait_for
 from raft.transport import InmemTransport
-from tests.integration.cluster.helpers import ANSWER, apply_count, header_of
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, header_of
 
 
 @pytest.fixture
@@ -113,10 +113,10 @@ def test_a_server_without_a_vote_changes_nothing(cluster: Cluster, client: RaftC
 
 
 def errand(leader: Member, sender: Member, number: bytes, question: bytes = b"") -> ErrandResponse:
-    transport = InmemTransport("somebody", ANSWER)
+    transport = InmemTransport("somebody", WAIT_TIMEOUT)
     transport.connect(leader.address, leader.transport)
     request = ErrandRequest(header_of(sender), number, question)
-    return transport.run_errand(leader.id, leader.address, request, ANSWER)
+    return transport.run_errand(leader.id, leader.address, request, WAIT_TIMEOUT)
 
 
 def test_a_question_that_comes_twice_is_one_errand(

@@ -25,7 +25,7 @@ from raft.ipc.admin import encode_result
 from raft.ipc.batching import ClientBatcher
 from raft.sessions import Operation, encode_open_session
 from raft.testing.cluster import Cluster
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 class Tickets:
@@ -60,9 +60,14 @@ def served(request, tmp_path):
         key = "id" if request.param is ExactlyOnce else None
 
         def call():
-            return client.call(b"x", ANSWER, operation_id=key)
+            return client.call(b"x", WAIT_TIMEOUT, operation_id=key)
 
-        ways = call, call, lambda: client.apply(b"x").result(ANSWER), lambda: client.query(b"")
+        ways = (
+            call,
+            call,
+            lambda: client.apply(b"x").result(WAIT_TIMEOUT),
+            lambda: client.query(b""),
+        )
         yield SimpleNamespace(fsm=fsm, node=node, client=client, ways=ways)
 
 
@@ -70,15 +75,15 @@ def test_each_caller_gets_the_record_as_its_own_command_left_it(served):
     applied = [served.client.apply(b"buy") for _ in range(100)]
     with ThreadPoolExecutor(8) as pool:
         results = list(pool.map(served.client.call, [b"buy"] * 100))
-    results += [future.result(ANSWER) for future in applied]
+    results += [future.result(WAIT_TIMEOUT) for future in applied]
 
     assert sorted(each["sold"] for each in results) == list(range(1, 201))
     assert served.node.call(b"buy") is served.fsm.event
 
 
 def test_an_answer_that_is_sent_late_shows_no_later_command(served):
-    future, _ = ClientBatcher(served.node).query(b"", ANSWER, False)
-    future.result(ANSWER)
+    future, _ = ClientBatcher(served.node).query(b"", WAIT_TIMEOUT, False)
+    future.result(WAIT_TIMEOUT)
     served.node.call(b"buy")
 
     assert decode_result(encode_result(future)) == {"sold": 0}
@@ -136,7 +141,7 @@ ERRORS = {
 @pytest.mark.parametrize(("fail", "content"), ERRORS.values(), ids=ERRORS)
 def test_an_exception_that_is_not_plain_data_keeps_its_class(served, fail, content):
     served.fsm.outcome = fail
-    original = served.node.apply(b"x").exception(ANSWER)
+    original = served.node.apply(b"x").exception(WAIT_TIMEOUT)
 
     for way in served.ways:
         with pytest.raises(type(original)) as caught:
@@ -221,7 +226,7 @@ SECRET = "hunter2"
 def test_input_that_pydantic_hides_is_neither_sent_nor_logged(served, caplog):
     data = dict.fromkeys(["pin", "password", "profile", "token"], SECRET)
     served.fsm.outcome = lambda: Login(count=0, **data)
-    original = served.node.apply(b"x").exception(ANSWER)
+    original = served.node.apply(b"x").exception(WAIT_TIMEOUT)
 
     for way in served.ways:
         with pytest.raises(pydantic.ValidationError) as caught:

@@ -9,7 +9,7 @@ import pytest
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, setting
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
@@ -64,7 +64,7 @@ def test_a_batch_may_be_submitted_under_a_lock_that_the_state_machine_needs():
         with lock:
             batch = [node.apply(b"row") for _ in range(3000)]
 
-        assert batch[-1].result(ANSWER) == 3000
+        assert batch[-1].result(WAIT_TIMEOUT) == 3000
 
 
 def test_a_callback_may_submit_more_than_the_largest_window():
@@ -75,4 +75,4 @@ def test_a_callback_may_submit_more_than_the_largest_window():
             lambda _: batch.set_result([node.apply(b"row") for _ in range(10_000)])
         )
 
-        assert [each.result(ANSWER) for each in batch.result(30)] == list(range(1, 10_001))
+        assert [each.result(WAIT_TIMEOUT) for each in batch.result(30)] == list(range(1, 10_001))

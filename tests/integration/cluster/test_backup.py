@@ -16,7 +16,7 @@ from raft import NotLeaderError, SnapshotCorruptError, SnapshotError
 from raft.backup import open_backup, restore_backup, save_backup, write_backup
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.backups import take_snapshot
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 
 def test_a_backup_can_be_restored_in_another_cluster(tmp_path: Path) -> None:
@@ -27,7 +27,7 @@ def test_a_backup_can_be_restored_in_another_cluster(tmp_path: Path) -> None:
     with Cluster(3) as cluster:
         leader = cluster.leader()
 
-        restored = restore_backup(leader.node, path, ANSWER)
+        restored = restore_backup(leader.node, path, WAIT_TIMEOUT)
 
         assert (restored, restored.checksum) == (saved, saved.checksum)
         assert cluster.assert_same_state() == [b"command-%d" % n for n in range(5)]
@@ -43,7 +43,7 @@ def test_a_backup_goes_into_an_open_file_and_comes_from_one(tmp_path: Path) -> N
         apply_count(leader, 2, b"tuesday")
 
         with gzip.open(tmp_path / "monday.gz") as file:
-            assert restore_backup(leader.node, file, ANSWER) == saved
+            assert restore_backup(leader.node, file, WAIT_TIMEOUT) == saved
             assert not file.closed
 
         assert cluster.assert_same_state() == [b"command-0", b"command-1"]

@@ -15,7 +15,7 @@ from raft.endpoint import Endpoint
 from raft.errors import NotAppliedError, SnapshotError
 from raft.ipc import backup_client, backup_transfer
 from raft.testing.cluster import Cluster, wait_for
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[
     monkeypatch.setattr(backup_transfer, "_MAX_TRANSFERS", 2, raising=False)
     with Cluster(1) as cluster, ExitStack() as served:
         leader, follower = cluster.leader(), cluster.add()
-        leader.node.add_voter(follower.id, follower.address).result(ANSWER)
+        leader.node.add_voter(follower.id, follower.address).result(WAIT_TIMEOUT)
         apply_count(leader, 3)
         cluster.assert_same_state()
         members = {"leader": leader, "follower": follower}
@@ -74,11 +74,11 @@ def test_copies_end_with_their_connection(
         assert [succeeds(leaving, *request) for _ in range(3)] == [True, True, False]
 
     for _ in range(2):
-        wait_for(lambda: succeeds(client, *request), ANSWER, "a free place")
+        wait_for(lambda: succeeds(client, *request), WAIT_TIMEOUT, "a free place")
     # A follower may still await the leader's last response, and would retry if that stopped now.
     for thread in threading.enumerate():
         if thread.name == "raft-endpoint-drop":
-            thread.join(ANSWER)
+            thread.join(WAIT_TIMEOUT)
 
 
 def test_a_copy_that_nobody_uses_gives_way(

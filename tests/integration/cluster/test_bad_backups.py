@@ -22,7 +22,7 @@ from tests.integration.cluster.backups import (
     take_snapshot,
     wait_for_settled,
 )
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 UNREADABLE = b"\xff"
 
@@ -31,7 +31,9 @@ def restore_unreadable(leader: Member) -> RaftError:
     """Have a leader restore a backup with bytes that nothing vouches for; return its answer."""
     meta, data = take_snapshot(leader)
     with pytest.raises(RaftError) as caught:
-        leader.node.restore(replace(meta, checksum=""), io.BytesIO(UNREADABLE * len(data)), ANSWER)
+        leader.node.restore(
+            replace(meta, checksum=""), io.BytesIO(UNREADABLE * len(data)), WAIT_TIMEOUT
+        )
     return caught.value
 
 
@@ -81,7 +83,7 @@ def test_a_flipped_bit_is_found_before_the_machine_sees_anything() -> None:
         flipped = bytes([data[0] ^ 1]) + data[1:]
 
         with pytest.raises(SnapshotCorruptError, match="checksum"):
-            leader.node.restore(meta, io.BytesIO(flipped), ANSWER)
+            leader.node.restore(meta, io.BytesIO(flipped), WAIT_TIMEOUT)
 
         assert leader.fsm.restores == 0
         assert leader.fsm.commands() == [b"command-%d" % n for n in range(5)]
@@ -100,7 +102,7 @@ class RefusingFSM(RecordingFSM):
 
     def restore(self, reader: object) -> None:
         self.has_begun.set()
-        self.may_go_on.wait(ANSWER)
+        self.may_go_on.wait(WAIT_TIMEOUT)
         if self.refuses:
             self._logs = []
             raise ValueError("an older version of the application")
@@ -115,7 +117,7 @@ def test_a_follower_that_alone_cannot_read_a_backup_costs_no_majority() -> None:
         apply_count(leader, 3, b"lost")
         other.fsm.refuses = True
 
-        leader.node.restore(meta, io.BytesIO(data), ANSWER)
+        leader.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
 
         apply_count(leader, 2, b"after")
         assert leader.is_leader()
@@ -136,7 +138,7 @@ def test_a_leader_deposed_while_its_machine_tries_a_backup_goes_back() -> None:
 
         def restore() -> None:
             try:
-                leader.node.restore(meta, io.BytesIO(data), ANSWER)
+                leader.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
                 outcome.append(None)
             except RaftError as error:
                 outcome.append(error)
@@ -144,12 +146,12 @@ def test_a_leader_deposed_while_its_machine_tries_a_backup_goes_back() -> None:
         caller = threading.Thread(target=restore, daemon=True)
         caller.start()
         try:
-            assert leader.fsm.has_begun.wait(ANSWER)
+            assert leader.fsm.has_begun.wait(WAIT_TIMEOUT)
             cluster.disconnect(leader)
             cluster.wait_for(lambda: not leader.is_leader(), what="the leader to step down")
         finally:
             leader.fsm.may_go_on.set()
-            caller.join(ANSWER)
+            caller.join(WAIT_TIMEOUT)
 
         assert isinstance(outcome[0], OutcomeUnknownError)
         cluster.heal()

@@ -12,7 +12,7 @@ from raft.shared import Shared, SharedMachine
 from raft.state import StateMachine, command, query
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.clients import blocked
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 BRIEFLY = 0.2  # seconds that a request gets to show that it waits
@@ -48,7 +48,7 @@ def patient(config):
 @pytest.fixture
 def cluster():
     with Cluster(3, make_fsm=lambda: SharedMachine(Counter()), configure=patient) as cluster:
-        Shared(cluster.leader(ANSWER).node).dict("flags").set("ready", True)
+        Shared(cluster.leader(WAIT_TIMEOUT).node).dict("flags").set("ready", True)
         yield cluster
 
 
@@ -59,10 +59,10 @@ def busy(cluster, tmp_path, monkeypatch):
     @contextmanager
     def in_snapshot(member):
         opened.enter_context(Endpoint(member.node, tmp_path / member.id))
-        member.node.read_barrier().result(ANSWER)
+        member.node.read_barrier().result(WAIT_TIMEOUT)
         with blocked(member.fsm, "snapshot", monkeypatch) as has_begun:
             member.node.snapshot()
-            assert has_begun.wait(ANSWER)
+            assert has_begun.wait(WAIT_TIMEOUT)
             yield opened.enter_context(RaftClient(tmp_path / member.id))
             assert member.node._core.fsm.is_capturing
 
@@ -92,9 +92,9 @@ def test_shared_dicts_and_waits_for_a_lock_work_during_a_snapshot(cluster, busy)
     with ThreadPoolExecutor() as pool, busy(member) as client:
         with Shared(cluster.leader().node).lock("a"):
             waiter = pool.submit(read_under_lock, Shared(client))
-            wait_for(lambda: member.node._core.peer_answers._queries, ANSWER)
+            wait_for(lambda: member.node._core.peer_answers._queries, WAIT_TIMEOUT)
 
-        assert waiter.result(ANSWER) is True
+        assert waiter.result(WAIT_TIMEOUT) is True
 
 
 def test_a_stale_query_sees_a_write_that_only_a_peer_has_applied(cluster, busy):
@@ -104,9 +104,9 @@ def test_a_stale_query_sees_a_write_that_only_a_peer_has_applied(cluster, busy):
             Counter.connect(client).add()
             cluster.disconnect(member)
             read = pool.submit(Counter.connect(client, is_consistent=False).read)
-            wait_for(lambda: member.node._core.fsm.queries._waiting, ANSWER)
+            wait_for(lambda: member.node._core.fsm.queries._waiting, WAIT_TIMEOUT)
 
-        assert read.result(ANSWER) == 1
+        assert read.result(WAIT_TIMEOUT) == 1
 
 
 def test_a_busy_peer_is_skipped(cluster, busy):
@@ -133,10 +133,10 @@ def test_an_error_that_would_deny_the_command_is_left_to_the_own_node(cluster, b
     with ThreadPoolExecutor() as pool:
         with busy(cluster.followers()[0]) as client:
             call = pool.submit(Counter.connect(client).fail, True)
-            wait_for(cluster.leader().node._core.fsm.failed_commands, ANSWER)
+            wait_for(cluster.leader().node._core.fsm.failed_commands, WAIT_TIMEOUT)
             Counter.connect(client).add()
 
-        assert type(call.exception(ANSWER)) is FSMError
+        assert type(call.exception(WAIT_TIMEOUT)) is FSMError
 
 
 def test_a_watch_follows_writes_during_a_snapshot(cluster, busy):
@@ -146,12 +146,12 @@ def test_a_watch_follows_writes_during_a_snapshot(cluster, busy):
 
         Counter.connect(cluster.leader().node).add()
 
-        wait_for(lambda: watch.get() == 1, ANSWER)
+        wait_for(lambda: watch.get() == 1, WAIT_TIMEOUT)
 
 
 def test_a_node_shows_no_state_that_its_own_log_cannot_reach(cluster, busy, monkeypatch):
     member = cluster.followers()[0]
-    member.node.read_barrier().result(ANSWER)
+    member.node.read_barrier().result(WAIT_TIMEOUT)
     with blocked(member.logs, "store_logs", monkeypatch):
         with busy(member) as client:
             Counter.connect(cluster.leader().node).add()
@@ -195,7 +195,7 @@ def test_no_peer_runs_a_query_that_is_known_to_be_slow(cluster, busy, monkeypatc
 
 def test_a_nonvoter_passes_on_only_the_queries_that_it_knows_to_be_quick(cluster, busy):
     member = cluster.followers()[0]
-    cluster.leader().node.demote_voter(member.id).result(ANSWER)
+    cluster.leader().node.demote_voter(member.id).result(WAIT_TIMEOUT)
     Counter.connect(member.node).read()
 
     with busy(member) as client:
@@ -208,11 +208,11 @@ def test_a_node_that_does_not_catch_up_stops_asking_its_peers(cluster, busy, mon
     member = cluster.followers()[0]
     runner, answers = member.node._core.fsm, member.node._core.peer_answers
     with busy(member):
-        wait_for(lambda: answers.is_answered, ANSWER)
+        wait_for(lambda: answers.is_answered, WAIT_TIMEOUT)
         monkeypatch.setattr(runner, "backlog", lambda: 100)
         runner.seconds_per_entry = 1.0
 
-    wait_for(lambda: not answers.is_answered, ANSWER)
+    wait_for(lambda: not answers.is_answered, WAIT_TIMEOUT)
 
 
 def test_calls_that_a_peer_answers_are_not_held_for_the_local_backlog(cluster, busy):
@@ -220,6 +220,6 @@ def test_calls_that_a_peer_answers_are_not_held_for_the_local_backlog(cluster, b
     with busy(member) as client:
         counter = Counter.connect(client)
         counter.add()
-        member.node._core.fsm.workload.record_entries(1000, 1000 * ANSWER)
+        member.node._core.fsm.workload.record_entries(1000, 1000 * WAIT_TIMEOUT)
 
         assert counter.add() == 2

@@ -21,7 +21,7 @@ from raft import (
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, setting
 
 
 def test_every_server_takes_commands_and_shows_them_at_once() -> None:
@@ -30,7 +30,7 @@ def test_every_server_takes_commands_and_shows_them_at_once() -> None:
         for number, member in enumerate(cluster.running() * 3, 1):
             command = b"%d" % number
 
-            assert member.node.call(command, ANSWER) == number
+            assert member.node.call(command, WAIT_TIMEOUT) == number
 
             assert member.fsm.commands()[-1] == command, "a read after the write shows it"
         cluster.assert_same_state()
@@ -47,7 +47,7 @@ def test_many_callers_of_one_follower_get_each_their_own_answer() -> None:
         def work(name: int) -> None:
             for n in range(20):
                 command = b"%d-%d" % (name, n)
-                answers[command] = follower.node.call(command, ANSWER)
+                answers[command] = follower.node.call(command, WAIT_TIMEOUT)
 
         at_once(work, 8)
 
@@ -69,12 +69,12 @@ def test_call_extensions_reach_every_state_machine(wrap: Callable[[FSM], FSM]) -
     with Cluster(3, make_fsm=lambda: wrap(Looking())) as cluster:
         leader, follower = cluster.leader(), cluster.followers()[0]
 
-        assert leader.node.call(b"1", ANSWER, extensions=b"call/n2/\0x") == 1
-        assert follower.node.call(b"2", ANSWER, extensions=b"once/n1/\0y") == 2
+        assert leader.node.call(b"1", WAIT_TIMEOUT, extensions=b"call/n2/\0x") == 1
+        assert follower.node.call(b"2", WAIT_TIMEOUT, extensions=b"once/n1/\0y") == 2
         with pytest.raises(TypeError, match="extensions"):
             leader.node.call(b"3", extensions="text")
 
-        wait_for(lambda: [len(found) for found in seen.values()] == [3, 3], ANSWER)
+        wait_for(lambda: [len(found) for found in seen.values()] == [3, 3], WAIT_TIMEOUT)
     assert all(found.endswith(b"\0call/n2/\0x") for found in seen[b"1"])
     assert all(found.endswith(b"\0once/n1/\0y") for found in seen[b"2"])
 
@@ -85,9 +85,9 @@ def test_every_server_can_be_read_as_of_now(lease: bool) -> None:
         cluster.leader()
         for number in range(1, 10):
             writer, reader = (cluster.running()[(number + k) % 3] for k in (0, 1))
-            writer.node.call(b"%d" % number, ANSWER)
+            writer.node.call(b"%d" % number, WAIT_TIMEOUT)
 
-            index = reader.node.read_barrier(lease=lease).result(ANSWER)
+            index = reader.node.read_barrier(lease=lease).result(WAIT_TIMEOUT)
 
             assert len(reader.fsm.commands()) == number
             assert reader.node.applied_index() >= index
@@ -106,10 +106,10 @@ def test_every_server_answers_questions() -> None:
         cluster.leader()
         for number in range(1, 10):
             writer, reader = (cluster.running()[(number + k) % 3] for k in (0, 1))
-            writer.node.call(b"%d" % number, ANSWER)
+            writer.node.call(b"%d" % number, WAIT_TIMEOUT)
 
-            assert reader.node.query(b"", ANSWER) == number
-            assert writer.node.query(b"", ANSWER, is_consistent=False) == number
+            assert reader.node.query(b"", WAIT_TIMEOUT) == number
+            assert writer.node.query(b"", WAIT_TIMEOUT, is_consistent=False) == number
 
         alone = cluster.followers()[0]
         cluster.disconnect(alone)
@@ -128,7 +128,7 @@ def test_a_server_without_a_leader_says_that_it_cannot_be_read() -> None:
         cluster.disconnect(alone)
         wait_for(lambda: not alone.node.leader_with_id()[1], what="the loss of the leader")
 
-        error = alone.node.read_barrier(timeout=0.1 * SCALE).exception(ANSWER)
+        error = alone.node.read_barrier(timeout=0.1 * SCALE).exception(WAIT_TIMEOUT)
 
         assert isinstance(error, NotLeaderError)
         assert "failed to get a read index" in str(error)
@@ -147,11 +147,11 @@ def test_a_command_waits_for_a_leader_and_outlives_the_last_one() -> None:
     with Cluster(3) as cluster:
         leader = cluster.leader()
         follower = cluster.followers()[0]
-        follower.node.call(b"before", ANSWER)
+        follower.node.call(b"before", WAIT_TIMEOUT)
 
         cluster.stop(leader)
 
-        assert follower.node.call(b"after", ANSWER) == 2
+        assert follower.node.call(b"after", WAIT_TIMEOUT) == 2
         assert follower.fsm.commands() == [b"before", b"after"]
 
 
@@ -166,7 +166,7 @@ def test_without_a_leader_the_command_certainly_has_no_effect() -> None:
             alone.node.call(b"x", 0.1 * SCALE)
 
         cluster.heal(alone)
-        others[0].node.call(b"y", ANSWER)
+        others[0].node.call(b"y", WAIT_TIMEOUT)
         assert cluster.assert_same_state() == [b"y"]
 
 
@@ -174,20 +174,20 @@ def test_a_member_without_a_vote_forwards_too() -> None:
     with Cluster(2) as cluster:
         leader = cluster.leader()
         reader = cluster.add()
-        leader.node.add_nonvoter(reader.id, reader.address).result(ANSWER)
+        leader.node.add_nonvoter(reader.id, reader.address).result(WAIT_TIMEOUT)
 
-        assert reader.node.call(b"x", ANSWER) == 1
+        assert reader.node.call(b"x", WAIT_TIMEOUT) == 1
 
 
 def test_a_command_that_is_too_large_is_refused_where_it_is_given() -> None:
     with Cluster(2, configure=setting(max_command_bytes=10)) as cluster:
         cluster.leader()
         for member in cluster.running():
-            assert member.node.call(b"x" * 10, ANSWER)
+            assert member.node.call(b"x" * 10, WAIT_TIMEOUT)
             with pytest.raises(CommandTooLargeError):
-                member.node.call(b"x" * 11, ANSWER)
+                member.node.call(b"x" * 11, WAIT_TIMEOUT)
             with pytest.raises(TypeError, match="encode it first"):
-                member.node.call("x", ANSWER)  # type: ignore[arg-type]
+                member.node.call("x", WAIT_TIMEOUT)  # type: ignore[arg-type]
 
 
 class Caller(RecordingFSM):
@@ -207,7 +207,7 @@ def test_the_state_machine_must_not_call_its_own_node() -> None:
             member.fsm.node = member.node
 
         with pytest.raises(Exception, match="must not wait for its own node") as raised:
-            cluster.followers()[0].node.call(b"x", ANSWER)
+            cluster.followers()[0].node.call(b"x", WAIT_TIMEOUT)
 
         assert isinstance(raised.value.__cause__ or raised.value, DeadlockError)
 
@@ -231,7 +231,7 @@ def test_shutting_down_answers_who_waits() -> None:
         caller.start()
         time.sleep(0.05)
         cluster.stop(alone)
-        caller.join(ANSWER)
+        caller.join(WAIT_TIMEOUT)
 
         assert not caller.is_alive()
         assert len(errors) == 1

@@ -14,7 +14,7 @@ from raft.endpoint import Endpoint
 from raft.testing import Cluster
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 class Pausable(RecordingFSM):
@@ -24,13 +24,13 @@ class Pausable(RecordingFSM):
 
     def apply(self, log):
         if log.data == b"wait":
-            self.resume.wait(ANSWER)
+            self.resume.wait(WAIT_TIMEOUT)
         return super().apply(log)
 
 
 @pytest.fixture
 def close_timeout():
-    return 2 * ANSWER
+    return 2 * WAIT_TIMEOUT
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_callbacks_run_in_order_on_one_thread_although_one_exits(either):
     either.apply(b"x").add_done_callback(sys.exit)
     for _ in range(200):
         (last := either.apply(b"x")).add_done_callback(record)
-    last.result(ANSWER)
+    last.result(WAIT_TIMEOUT)
     either.close()
 
     assert seen == list(range(2, 202))
@@ -83,7 +83,7 @@ def test_callbacks_run_in_order_on_one_thread_although_one_exits(either):
 
 
 def test_the_first_callback_runs_at_once_if_it_is_added_after_closing(either):
-    (future := either.apply(b"x")).result(ANSWER)
+    (future := either.apply(b"x")).result(WAIT_TIMEOUT)
     either.close()
     threads = []
 
@@ -95,8 +95,8 @@ def test_the_first_callback_runs_at_once_if_it_is_added_after_closing(either):
 def test_closing_waits_for_slow_callbacks_and_keeps_later_ones_behind_them(either):
     resume, seen = threading.Event(), []
     first, second = either.apply(b"x"), either.apply(b"x")
-    first.add_done_callback(lambda _: seen.append(resume.wait(ANSWER)))
-    second.result(ANSWER)
+    first.add_done_callback(lambda _: seen.append(resume.wait(WAIT_TIMEOUT)))
+    second.result(WAIT_TIMEOUT)
 
     with futures.ThreadPoolExecutor() as pool:
         closing = pool.submit(either.close)
@@ -111,8 +111,8 @@ def test_closing_waits_for_slow_callbacks_and_keeps_later_ones_behind_them(eithe
 @pytest.mark.parametrize("close_timeout", [0.2])
 def test_closing_gives_up_on_a_stuck_callback_and_says_so(either, caplog):
     resume, seen, future = threading.Event(), [], either.apply(b"x")
-    future.add_done_callback(lambda _: seen.append(resume.wait(ANSWER)))
-    future.result(ANSWER)
+    future.add_done_callback(lambda _: seen.append(resume.wait(WAIT_TIMEOUT)))
+    future.result(WAIT_TIMEOUT)
 
     either.close()
     future.add_done_callback(seen.append)
@@ -141,7 +141,7 @@ def test_a_callback_may_close(either):
 
     either.apply(b"x").add_done_callback(lambda _: closed.put(either.close()))
 
-    assert closed.get(timeout=ANSWER) is None
+    assert closed.get(timeout=WAIT_TIMEOUT) is None
 
 
 def test_a_discarded_client_runs_its_callback_and_ends_its_thread(leader, address):
@@ -151,7 +151,7 @@ def test_a_discarded_client_runs_its_callback_and_ends_its_thread(leader, addres
         gc.collect(1)
         leader.fsm.resume.set()
 
-        assert seen.get(timeout=ANSWER).result() == 1
+        assert seen.get(timeout=WAIT_TIMEOUT).result() == 1
         wait_for(lambda: not threads_named("raft-client-events"))
 
 
@@ -164,17 +164,17 @@ def test_one_thread_resends_all_barriers_and_keeps_their_timeouts(
     with RaftClient(address) as client:
         with Endpoint(leader.node, address):
             leader.node.apply(b"wait")
-            patient = [client.barrier(3 * ANSWER) for _ in range(100)]
+            patient = [client.barrier(3 * WAIT_TIMEOUT) for _ in range(100)]
             hurried = client.barrier(1.0)
             for barrier in patient:
                 barrier.add_done_callback(seen.append)
 
-        assert isinstance(hurried.exception(ANSWER), EnqueueTimeoutError)
+        assert isinstance(hurried.exception(WAIT_TIMEOUT), EnqueueTimeoutError)
         assert len(threads_named("raft-client-resend")) == 1
         if does_node_return:
             leader.fsm.resume.set()
             with Endpoint(leader.node, address):
-                futures.wait(patient, ANSWER)
+                futures.wait(patient, WAIT_TIMEOUT)
 
     assert len(seen) == 100
     assert {isinstance(each.exception(0), RaftError) for each in seen} == {not does_node_return}

@@ -23,7 +23,7 @@ from raft.client import RaftClient
 from raft.endpoint import Endpoint, _Connection
 from raft.testing import Cluster
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 class Shop(RecordingFSM):
@@ -37,7 +37,7 @@ class Shop(RecordingFSM):
             raise ValueError("sold out")
         if log.data == b"wait":
             self.entered.set()
-            self.resume.wait(ANSWER)
+            self.resume.wait(WAIT_TIMEOUT)
         return count
 
 
@@ -78,7 +78,7 @@ def either(request, leader, client):
 def test_apply_gives_the_result_and_the_index(either, leader):
     future = either.apply(b"a")
 
-    assert (future.result(ANSWER), future.response(), future.error()) == (1, 1, None)
+    assert (future.result(WAIT_TIMEOUT), future.response(), future.error()) == (1, 1, None)
     assert future.index() == leader.fsm.logs()[-1].index
     assert leader.fsm.logs()[-1].extensions == b""
 
@@ -86,11 +86,11 @@ def test_apply_gives_the_result_and_the_index(either, leader):
 def test_the_admin_code_of_go_runs_on_both(either, leader):
     members = either.get_configuration()
     assert (members.error(), members.done()) == (None, True)
-    assert members.configuration() == members.result(ANSWER)
+    assert members.configuration() == members.result(WAIT_TIMEOUT)
     assert members.configuration().has_vote(leader.id)
 
     transfer = either.leadership_transfer()
-    assert (transfer.result(ANSWER), transfer.error(), transfer.done()) == (None, None, True)
+    assert (transfer.result(WAIT_TIMEOUT), transfer.error(), transfer.done()) == (None, None, True)
 
 
 def test_a_clients_admin_results_still_pass_for_plain_values(client, leader):
@@ -105,9 +105,9 @@ def test_a_clients_admin_results_still_pass_for_plain_values(client, leader):
 def test_errors_arrive_in_the_future(either):
     refused = either.apply(b"bad")
 
-    assert repr(refused.exception(ANSWER)) == "ValueError('sold out')"
+    assert repr(refused.exception(WAIT_TIMEOUT)) == "ValueError('sold out')"
     assert refused.index() > 0
-    assert isinstance(either.apply(b"x" * 9).exception(ANSWER), CommandTooLargeError)
+    assert isinstance(either.apply(b"x" * 9).exception(WAIT_TIMEOUT), CommandTooLargeError)
     with pytest.raises(TypeError, match="encode it first"):
         either.apply("text")
 
@@ -117,38 +117,40 @@ def test_commands_keep_their_order_when_the_queue_is_full(either, leader):
     commands = [b"%04d" % number for number in range(100)]
 
     pending = [either.apply(command) for command in commands]
-    either.barrier().result(ANSWER)
+    either.barrier().result(WAIT_TIMEOUT)
 
     assert leader.fsm.commands() == commands
-    assert [each.result(ANSWER) for each in pending] == list(range(1, 101))
+    assert [each.result(WAIT_TIMEOUT) for each in pending] == list(range(1, 101))
 
 
 def test_a_command_that_finds_no_room_in_time_has_no_effect(either, leader):
     first = either.apply(b"wait")
-    assert leader.fsm.entered.wait(ANSWER)
+    assert leader.fsm.entered.wait(WAIT_TIMEOUT)
 
-    late = either.apply(b"too late", 0.01).exception(ANSWER)
+    late = either.apply(b"too late", 0.01).exception(WAIT_TIMEOUT)
     leader.fsm.resume.set()
-    either.barrier().result(ANSWER)
+    either.barrier().result(WAIT_TIMEOUT)
 
     assert isinstance(late, EnqueueTimeoutError)
-    assert (first.result(ANSWER), leader.fsm.commands()) == (1, [b"wait"])
+    assert (first.result(WAIT_TIMEOUT), leader.fsm.commands()) == (1, [b"wait"])
 
 
 @pytest.mark.parametrize("lease", [False, True])
 def test_read_barrier_gives_an_index_that_covers_earlier_writes(either, lease):
     written = either.apply(b"a")
-    written.result(ANSWER)
+    written.result(WAIT_TIMEOUT)
 
-    assert either.read_barrier(lease=lease).result(ANSWER) >= written.index()
+    assert either.read_barrier(lease=lease).result(WAIT_TIMEOUT) >= written.index()
 
 
 def test_a_callback_may_wait_for_another_command(either):
     results = queue.Queue()
 
-    either.apply(b"a").add_done_callback(lambda _: results.put(either.apply(b"b").result(ANSWER)))
+    either.apply(b"a").add_done_callback(
+        lambda _: results.put(either.apply(b"b").result(WAIT_TIMEOUT))
+    )
 
-    assert results.get(timeout=ANSWER) == 2
+    assert results.get(timeout=WAIT_TIMEOUT) == 2
 
 
 def test_the_futures_work_with_the_standard_library(either):
@@ -156,20 +158,20 @@ def test_the_futures_work_with_the_standard_library(either):
         return await asyncio.wrap_future(either.apply(b"a"))
 
     assert asyncio.run(write()) == 1
-    assert not futures.wait([either.apply(b"b"), either.barrier()], ANSWER).not_done
+    assert not futures.wait([either.apply(b"b"), either.barrier()], WAIT_TIMEOUT).not_done
 
 
 def test_a_follower_rejects_writes_and_serves_read_barriers(cluster, leader, address):
     follower = cluster.followers()[0]
-    leader.node.apply(b"a").result(ANSWER)
+    leader.node.apply(b"a").result(WAIT_TIMEOUT)
 
     with Endpoint(follower.node, address), RaftClient(address) as client:
-        client.read_barrier().result(ANSWER)
+        client.read_barrier().result(WAIT_TIMEOUT)
         assert follower.fsm.commands() == [b"a"]
         with pytest.raises(NotLeaderError, match="use `call`") as raised:
-            client.apply(b"b").result(ANSWER)
+            client.apply(b"b").result(WAIT_TIMEOUT)
         assert raised.value.leader_id == leader.id
-        assert isinstance(client.barrier().exception(ANSWER), NotLeaderError)
+        assert isinstance(client.barrier().exception(WAIT_TIMEOUT), NotLeaderError)
 
 
 @pytest.mark.slow
@@ -178,7 +180,7 @@ def test_a_future_keeps_its_client_connected(client, leader, address):
     gc.collect()
     leader.fsm.resume.set()
 
-    assert future.result(ANSWER) == 1
+    assert future.result(WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.slow
@@ -187,13 +189,13 @@ def test_the_outcome_is_unknown_if_the_connection_ends(leader, address, monkeypa
     with RaftClient(address) as client:
         with Endpoint(leader.node, address):
             sent, queued = client.apply(b"wait"), client.apply(b"no room")
-            assert leader.fsm.entered.wait(ANSWER)
-        assert isinstance(sent.exception(ANSWER), OutcomeUnknownError)
-        assert queued.exception(ANSWER) is not None
+            assert leader.fsm.entered.wait(WAIT_TIMEOUT)
+        assert isinstance(sent.exception(WAIT_TIMEOUT), OutcomeUnknownError)
+        assert queued.exception(WAIT_TIMEOUT) is not None
 
         leader.fsm.resume.set()
         with Endpoint(leader.node, address):
-            client.barrier().result(ANSWER)
+            client.barrier().result(WAIT_TIMEOUT)
     assert leader.fsm.commands() == [b"wait"]
 
 
@@ -207,7 +209,7 @@ def test_a_node_of_an_earlier_release_gets_advice(client, monkeypatch):
     monkeypatch.setattr(_Connection, "_dispatch", _Connection._start_admin_request)
 
     with pytest.raises(NotAppliedError, match="upgrade the node, or use `call`"):
-        client.apply(b"a").result(ANSWER)
+        client.apply(b"a").result(WAIT_TIMEOUT)
 
 
 def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch):
@@ -221,9 +223,9 @@ def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch)
 
 @pytest.mark.slow
 def test_apply_does_not_block_a_thread_on_a_node_that_reads_nothing(client, monkeypatch):
-    client.barrier().result(ANSWER)
+    client.barrier().result(WAIT_TIMEOUT)
     resume = threading.Event()
-    monkeypatch.setattr(_Connection, "data_received", lambda *_: resume.wait(ANSWER))
+    monkeypatch.setattr(_Connection, "data_received", lambda *_: resume.wait(WAIT_TIMEOUT))
 
     with futures.ThreadPoolExecutor(1) as pool:
         try:

@@ -13,7 +13,7 @@ from raft.endpoint import Endpoint
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 @pytest.fixture
@@ -28,14 +28,14 @@ def entries(host: Member, clients: list[RaftClient]) -> int:
     """Return how many entries a command of each client takes."""
     before = host.node.last_index()
     for client in clients:
-        client.call(b"x", ANSWER)
+        client.call(b"x", WAIT_TIMEOUT)
     return host.node.last_index() - before
 
 
 def test_a_client_whose_session_is_forgotten_opens_another(host: Member, tmp_path: Path) -> None:
     """Else each of its later commands is refused once, and its locks are not free when it ends."""
     with RaftClient(f"unix://{tmp_path}/s") as client:
-        assert client.call(b"x", ANSWER) == 1
+        assert client.call(b"x", WAIT_TIMEOUT) == 1
         host.fsm._sessions.clear()  # as after an hour without a command
 
         assert entries(host, [client]) == 3  # refused, another session, and the command
@@ -49,10 +49,10 @@ def test_an_early_client_goes_on_in_the_session_of_the_node(
     """Clients of 8be7f14 say False in place of 0, and open no other session."""
     monkeypatch.setattr("raft.client.int", bool, raising=False)
     with RaftClient(f"unix://{tmp_path}/s") as client:
-        client.call(b"x", ANSWER)
+        client.call(b"x", WAIT_TIMEOUT)
         host.fsm._sessions.clear()
 
-        assert client.call(b"x", ANSWER) == 2
+        assert client.call(b"x", WAIT_TIMEOUT) == 2
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from raft import Config
 from raft.folder import _FolderNode
 from raft.service.dead_servers import remove_dead_server
 from raft.testing.cluster import SCALE, Cluster
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -40,18 +40,18 @@ def test_the_lost_one_of_three_stays_until_another_takes_its_place() -> None:
         assert remove_dead_server(leader.node, AFTER) == ""
 
         new = cluster.add()
-        leader.node.add_voter(new.id, new.address, catch_up=True).result(ANSWER)
+        leader.node.add_voter(new.id, new.address, catch_up=True).result(WAIT_TIMEOUT)
 
         assert remove_dead_server(leader.node, AFTER) == lost.id
         assert remove_dead_server(leader.node, AFTER) == ""
-        servers = leader.node.get_configuration().result(ANSWER).servers
+        servers = leader.node.get_configuration().result(WAIT_TIMEOUT).servers
         assert lost.id not in {server.id for server in servers}
 
 
 def test_a_server_without_a_vote_may_always_go_and_only_the_leader_decides() -> None:
     with Cluster(3) as cluster:
         leader, lost = cluster.leader(), cluster.add()
-        leader.node.add_nonvoter(lost.id, lost.address).result(ANSWER)
+        leader.node.add_nonvoter(lost.id, lost.address).result(WAIT_TIMEOUT)
         cluster.stop(lost)
         silence(cluster, lost.id)
         follower = next(m for m in cluster.running() if not m.is_leader())
@@ -80,7 +80,7 @@ def test_one_check_removes_every_server_that_is_overdue(monkeypatch: pytest.Monk
     with Cluster(1) as cluster:
         node = cluster.leader().node
         for name in ("gone-1", "gone-2", "gone-3"):
-            node.add_nonvoter(name, f"{name}:1").result(ANSWER)
+            node.add_nonvoter(name, f"{name}:1").result(WAIT_TIMEOUT)
             silence(cluster, name)
         has_stopped = iter([False, True])
         event = SimpleNamespace(wait=lambda _: next(has_stopped))

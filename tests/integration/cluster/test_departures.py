@@ -25,7 +25,7 @@ from raft.testing.cluster import SCALE, Cluster, fast_config
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport, TCPTransport
 from tests.integration.cluster.helpers import (
-    ANSWER,
+    WAIT_TIMEOUT,
     apply_count,
     leave_behind_snapshot,
     setting,
@@ -49,14 +49,14 @@ def test_a_node_of_another_cluster_gets_nothing_from_this_one() -> None:
     try:
         for node, transport in ((first, transport_of_first), (other, transport_of_other)):
             own = Server(node._config.local_id, transport.local_addr())
-            node.bootstrap_cluster(Configuration([own])).result(ANSWER)
-            node.wait_for_leader(ANSWER)
-            node.apply(b"of its own").result(ANSWER)
+            node.bootstrap_cluster(Configuration([own])).result(WAIT_TIMEOUT)
+            node.wait_for_leader(WAIT_TIMEOUT)
+            node.apply(b"of its own").result(WAIT_TIMEOUT)
         last, term = other.last_index(), other.current_term()
 
         future = first.add_voter("n2", transport_of_other.local_addr())
 
-        assert "n2 was not added" in str(future.error(ANSWER))
+        assert "n2 was not added" in str(future.error(WAIT_TIMEOUT))
         assert (other.last_index(), other.current_term()) == (last, term)
         header = first._core.header
         with pytest.raises(ClusterMismatchError):
@@ -65,7 +65,7 @@ def test_a_node_of_another_cluster_gets_nothing_from_this_one() -> None:
             )
     finally:
         for node in (first, other):
-            node.shutdown().result(ANSWER)
+            node.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_a_member_with_a_spoiled_entry_gets_it_again_and_is_whole() -> None:
@@ -151,5 +151,5 @@ def test_offline_bootstrap_needs_blank_stores(tmp_path: Path) -> None:
 
     fsm = RecordingFSM()
     with Raft(fast_config("n1"), fsm, store, store, snapshots, InmemTransport("n1:1")) as node:
-        assert node.wait_for_leader(ANSWER) == ("n1:1", "n1")
-        assert node.apply(b"x").result(ANSWER) == 1
+        assert node.wait_for_leader(WAIT_TIMEOUT) == ("n1:1", "n1")
+        assert node.apply(b"x").result(WAIT_TIMEOUT) == 1

@@ -7,7 +7,7 @@ from raft import RaftState
 from raft.futures import wait_override
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 class Echo(RecordingFSM):
@@ -19,7 +19,7 @@ def test_a_query_on_a_deposed_leader_waits_for_the_next_one():
     with Cluster(3, make_fsm=Echo) as cluster, ThreadPoolExecutor() as pool:
         leader = cluster.leader()
         cluster.disconnect(leader)
-        answer = pool.submit(leader.node.query, b"tea", ANSWER)
+        answer = pool.submit(leader.node.query, b"tea", WAIT_TIMEOUT)
         wait_for(lambda: leader.node.state() is not RaftState.LEADER)
         cluster.heal()
 
@@ -32,7 +32,7 @@ class Gated(RecordingFSM):
         self.may_apply, self.was_queried = threading.Event(), threading.Event()
 
     def apply(self, log):
-        self.may_apply.wait(ANSWER)
+        self.may_apply.wait(WAIT_TIMEOUT)
 
     def query(self, question):
         self.was_queried.set()
@@ -46,11 +46,11 @@ def test_a_query_follows_its_barrier_without_its_caller_so_no_restore_comes_betw
 
         def held_up_wait(gate, seconds):
             leader.fsm.may_apply.set()  # the barrier now completes
-            assert leader.fsm.was_queried.wait(ANSWER)
+            assert leader.fsm.was_queried.wait(WAIT_TIMEOUT)
             gate.wait(seconds)
 
         token = wait_override.set(held_up_wait)
         try:
-            leader.node.query(b"", 2 * ANSWER)
+            leader.node.query(b"", 2 * WAIT_TIMEOUT)
         finally:
             wait_override.reset(token)

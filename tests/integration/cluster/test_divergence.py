@@ -19,7 +19,7 @@ from raft.endpoint import Endpoint
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import SCALE, Cluster
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, apply_count, hand_over, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, hand_over, setting
 
 
 class DigestFSM(RecordingFSM):
@@ -52,10 +52,10 @@ def test_equal_state_machines_are_found_equal_while_commands_come(make_fsm: Any)
         leader = cluster.leader()
         futures = [leader.node.apply(b"%d" % n) for n in range(300)]
 
-        found = leader.node.compare_replicas(ANSWER)
+        found = leader.node.compare_replicas(WAIT_TIMEOUT)
 
         assert found == ReplicaComparison(found.index, (), ())
-        assert {future.error(ANSWER) for future in futures} == {None}
+        assert {future.error(WAIT_TIMEOUT) for future in futures} == {None}
 
 
 def test_the_one_that_differs_is_named(caplog: pytest.LogCaptureFixture) -> None:
@@ -64,10 +64,10 @@ def test_the_one_that_differs_is_named(caplog: pytest.LogCaptureFixture) -> None
         odd = cluster.followers()[0]
         odd.fsm.drift = b"!"
 
-        assert leader.node.compare_replicas(ANSWER).different == (odd.id,)
+        assert leader.node.compare_replicas(WAIT_TIMEOUT).different == (odd.id,)
 
         odd.fsm.drift, leader.fsm.drift = b"", b"!"
-        assert leader.node.compare_replicas(ANSWER).different == (leader.id,)
+        assert leader.node.compare_replicas(WAIT_TIMEOUT).different == (leader.id,)
     assert f"the state machine of {odd.id} differs from the others" in caplog.text
 
 
@@ -77,7 +77,7 @@ def test_a_restart_mends_no_state() -> None:
         leader = cluster.leader()
         odd, well = cluster.followers()
         odd.fsm.drift = b"!"
-        assert leader.node.compare_replicas(ANSWER).different == (odd.id,)
+        assert leader.node.compare_replicas(WAIT_TIMEOUT).different == (odd.id,)
 
         for each in (well, odd):
             cluster.restart(each)
@@ -144,11 +144,11 @@ def test_a_comparison_waits_for_a_slow_digest_but_not_for_a_server_that_is_down(
         slow.fsm.digest = start_digest
         cluster.disconnect(down)
         status = pool.submit(main, ["--socket", address, "compare", "--json"])
-        future, limit = asked.get(timeout=ANSWER), silence() + 2 * patience
+        future, limit = asked.get(timeout=WAIT_TIMEOUT), silence() + 2 * patience
         cluster.wait_for(lambda: silence() > limit)
         future.set_result(digest)
 
-        assert status.result(ANSWER) == EXIT_FAILED
+        assert status.result(WAIT_TIMEOUT) == EXIT_FAILED
 
     found = json.loads(capsys.readouterr().out)
     assert (found["different"], found["silent"]) == ([], [down.id])
@@ -167,7 +167,7 @@ def test_a_state_machine_that_rolls_dice_is_found_within_an_interval() -> None:
             member.node.register_observer(Observer(seen, filter=is_wanted))
         apply_count(cluster.leader(), 10)
 
-        found = seen.get(timeout=ANSWER).data
+        found = seen.get(timeout=WAIT_TIMEOUT).data
 
     assert isinstance(found, ReplicaDivergedObservation)
     assert found.server_id in cluster.members
@@ -190,9 +190,9 @@ def test_a_state_machine_without_digest_and_query_of_ours_is_not_asked(make_fsm:
         node = cluster.leader().node
 
         with pytest.raises(FSMError, match=r"no method that can be called as digest\(\)"):
-            node.compare_replicas(ANSWER)
+            node.compare_replicas(WAIT_TIMEOUT)
         with pytest.raises(FSMError, match=r"no method that can be called as query\(question\)"):
-            node.query(b"", ANSWER)
+            node.query(b"", WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -224,7 +224,7 @@ def test_a_digest_error_marks_only_that_server_as_silent(caplog: pytest.LogCaptu
         found = leader.node.compare_replicas(0.5 * SCALE)
 
         assert (found.different, found.silent) == ((), (broken.id,))
-        assert leader.node.apply(b"x").error(ANSWER) is None
+        assert leader.node.apply(b"x").error(WAIT_TIMEOUT) is None
 
 
 def test_a_server_that_starts_again_computes_no_digests_of_the_past() -> None:
@@ -232,7 +232,7 @@ def test_a_server_that_starts_again_computes_no_digests_of_the_past() -> None:
         leader = cluster.leader()
         again = cluster.followers()[0]
         for _ in range(3):
-            assert leader.node.compare_replicas(ANSWER).silent == ()
+            assert leader.node.compare_replicas(WAIT_TIMEOUT).silent == ()
         assert again.fsm.asked == 3
 
         cluster.restart(again)
@@ -266,7 +266,7 @@ def test_versions_that_answer_a_command_differently_are_named_without_a_digest(
         leader.node.call(b"1")
         assert not leader.node.explain()
 
-        leader.node.apply(b"new").error(ANSWER)
+        leader.node.apply(b"new").error(WAIT_TIMEOUT)
 
         cluster.wait_for(lambda: any("had one result" in s for s in leader.node.explain()))
         said = next(s for s in leader.node.explain() if "had one result" in s)

@@ -28,7 +28,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.types import Peer, ServerSuffrage
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, setting
 
 Doctor = Callable[..., tuple[int, str]]
 
@@ -112,8 +112,8 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
     strangers = {name: {name: free_address()} for name in ("m1", "m2")}  # clusters of their own
     nodes = {name: start(name, members) for name in members}
     for name, stranger in strangers.items():
-        start(name, stranger).call(b"x", ANSWER)
-    nodes["n1"].call(b"x", ANSWER)
+        start(name, stranger).call(b"x", WAIT_TIMEOUT)
+    nodes["n1"].call(b"x", WAIT_TIMEOUT)
     leader = nodes[nodes["n1"].leader_with_id()[1]]
     for name, address in {
         "stopped": free_address(),
@@ -121,9 +121,9 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
         "m1": strangers["m1"]["m1"],
         "mistaken": strangers["m2"]["m2"],
     }.items():
-        leader.add_nonvoter(name, address).result(ANSWER)
+        leader.add_nonvoter(name, address).result(WAIT_TIMEOUT)
     empty = next(name for name in members if nodes[name] is not leader)
-    nodes[empty].shutdown().result(ANSWER)
+    nodes[empty].shutdown().result(WAIT_TIMEOUT)
     start(empty, members, "new volume")
 
     assert says(leader, "stopped").endswith("Nothing listens there: start its service.")
@@ -141,7 +141,7 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
 def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
     with Cluster(2) as cluster:
         leader = cluster.leader()
-        leader.node.barrier().result(ANSWER)
+        leader.node.barrier().result(WAIT_TIMEOUT)
 
         for member in (leader, *cluster.followers()):
             status, said = doctor(member.node)
@@ -154,9 +154,9 @@ def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
 def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
     members = {name: free_address() for name in ("n1", "n2", "n3")}
     nodes = {name: start(name, members) for name in members}
-    nodes["n1"].call(b"x", ANSWER)
+    nodes["n1"].call(b"x", WAIT_TIMEOUT)
     for name in ("n2", "n3"):
-        nodes[name].shutdown().result(ANSWER)
+        nodes[name].shutdown().result(WAIT_TIMEOUT)
 
     says(nodes["n1"], "n3 has not voted")
     status, said = doctor(nodes["n1"])
@@ -201,13 +201,13 @@ def test_a_transfer_to_a_server_that_is_cut_off(doctor: Doctor) -> None:
     with Cluster(3, configure=setting(election_timeout=3.0 * SCALE)) as cluster:
         leader, target = cluster.leader(), cluster.followers()[0]
         cluster.disconnect(target)
-        leader.node.apply(b"x").result(ANSWER)
+        leader.node.apply(b"x").result(WAIT_TIMEOUT)
         transfer = leader.node.leadership_transfer_to_server(target.id, target.address)
 
         says(leader.node, f"Leadership is being handed to {target.id}")
         doctor(leader.node)
 
-        assert transfer.error(ANSWER) is not None
+        assert transfer.error(WAIT_TIMEOUT) is not None
         assert not [s for s in leader.node.explain() if "handed" in s]
 
 
@@ -248,7 +248,7 @@ def test_a_slow_disk_and_a_full_one(
         leader = cluster.leader().node
         store.seconds, store.is_nearly_full = seconds, is_full
         for _ in range(4):
-            leader.apply(b"x").error(ANSWER)
+            leader.apply(b"x").error(WAIT_TIMEOUT)
 
         says(member.node, pattern)
         status, said = doctor(member.node)
@@ -266,7 +266,7 @@ class PoorFSM(RecordingFSM):
 
     def apply(self, log: Log) -> int:
         if log.data == b"wait":
-            self.is_free.wait(ANSWER)
+            self.is_free.wait(WAIT_TIMEOUT)
         if log.data == b"large":
             raise OSError(errno.ENOSPC, "No space left on device")
         return super().apply(log)
@@ -278,7 +278,7 @@ def test_a_state_machine_that_waits(doctor: Doctor, monkeypatch: pytest.MonkeyPa
     with Cluster(1, make_fsm=PoorFSM) as cluster:
         node = cluster.leader().node
         before = node.barrier()
-        before.result(ANSWER)  # so that the command is not applied together with others
+        before.result(WAIT_TIMEOUT)  # so that the command is not applied together with others
         PoorFSM.is_free.clear()
         try:
             node.apply(b"wait")
@@ -304,23 +304,23 @@ class TextFSM(RecordingFSM):
 def test_a_state_machine_whose_snapshots_fail(doctor: Doctor) -> None:
     with Cluster(1, make_fsm=TextFSM) as cluster:
         leader = cluster.leader()
-        leader.node.call(b"x", ANSWER)
+        leader.node.call(b"x", WAIT_TIMEOUT)
         with pytest.raises(SnapshotError, match="returned str: it must return bytes, or an"):
-            leader.node.snapshot().result(ANSWER)
+            leader.node.snapshot().result(WAIT_TIMEOUT)
 
         status, said = doctor(leader.node)
 
         assert status == EXIT_UNHEALTHY
         assert "The last snapshot of this server failed: FSM.snapshot raised " in said
         leader.fsm.is_corrected = True
-        leader.node.snapshot().result(ANSWER)
+        leader.node.snapshot().result(WAIT_TIMEOUT)
         assert leader.node.explain() == []
 
 
 def test_a_state_machine_that_halts_its_node() -> None:
     with Cluster(1, make_fsm=PoorFSM) as cluster:
         node = cluster.leader().node
-        node.apply(b"large").error(ANSWER)
+        node.apply(b"large").error(WAIT_TIMEOUT)
         wait_for(lambda: node.state() is RaftState.SHUTDOWN)
 
         (said,) = node.explain()
@@ -378,8 +378,8 @@ def test_a_forecast_is_shown_on_every_host_and_changes_no_status(
 ) -> None:
     with Cluster(3) as cluster:
         leader, (slow, other) = cluster.leader(), cluster.followers()
-        slow.node.call(b"x", ANSWER)
-        slow.node.snapshot().result(ANSWER)
+        slow.node.call(b"x", WAIT_TIMEOUT)
+        slow.node.snapshot().result(WAIT_TIMEOUT)
         seconds = slow.node._core.fsm.timings.seconds
         assert seconds["snapshot"] > 0 < seconds["persist"]
         seconds["snapshot"] = 99.0
@@ -396,12 +396,12 @@ def test_a_sole_server_is_not_ready_during_its_replay() -> None:
     PoorFSM.is_free.set()
     with Cluster(1, make_fsm=PoorFSM) as cluster:
         member = cluster.leader()
-        member.node.call(b"wait", ANSWER)
+        member.node.call(b"wait", WAIT_TIMEOUT)
         cluster.stop(member)
         PoorFSM.is_free.clear()
         try:
             node = cluster.restart(member).node
-            node.wait_for_leader(ANSWER)
+            node.wait_for_leader(WAIT_TIMEOUT)
             assert not node.is_ready()
         finally:
             PoorFSM.is_free.set()
@@ -412,10 +412,12 @@ def test_a_sole_server_is_not_ready_during_its_replay() -> None:
 def test_any_method_that_hangs_is_named(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft.engine.diagnostics.explain._STUCK_APPLY_SECONDS", 0.01)
     is_free = threading.Event()
-    hanging = type("Hanging", (RecordingFSM,), {method: lambda *_: bytes(is_free.wait(ANSWER))})
+    hanging = type(
+        "Hanging", (RecordingFSM,), {method: lambda *_: bytes(is_free.wait(WAIT_TIMEOUT))}
+    )
     with Cluster(1, make_fsm=lambda: hanging()) as cluster, ThreadPoolExecutor() as pool:
         node = cluster.leader().node
-        node.call(b"x", ANSWER)
+        node.call(b"x", WAIT_TIMEOUT)
         calls = {"query": lambda: node.query(b""), "digest": node.compare_replicas}
         pool.submit(calls.get(method, node.snapshot))
         try:

@@ -18,7 +18,7 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 from tests.amounts import amount
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ class Trio:
             store = self.stores[i]
             self.nodes[i] = Raft(config, self.fsms[i], store, store, snapshots, transports[i])
         everybody = [Server(i, transports[i].local_addr()) for i in ids]
-        self.nodes["n1"].bootstrap_cluster(Configuration(everybody)).result(ANSWER)
+        self.nodes["n1"].bootstrap_cluster(Configuration(everybody)).result(WAIT_TIMEOUT)
 
     def leader(self) -> str:
         """Wait until one leads and all know it; return its id."""
@@ -59,7 +59,7 @@ class Trio:
     def stop(self) -> None:
         """Shut all nodes down and close their stores."""
         for future in [node.shutdown() for node in self.nodes.values()]:
-            future.result(ANSWER + 10)
+            future.result(WAIT_TIMEOUT + 10)
         for store in self.stores.values():
             store.close()
 
@@ -168,7 +168,7 @@ def test_a_commit_held_up_for_seconds_stops_neither_process_nor_heartbeats(
     """Whoever's disk it is: the other two make a majority, and nobody starts an election."""
     leader = trio.leader()
     node = trio.nodes[leader]
-    node.barrier().result(ANSWER)
+    node.barrier().result(WAIT_TIMEOUT)
     term, index = node.current_term(), node.last_index() + 1
     victim = leader if of_leader else next(i for i in trio.nodes if i != leader)
     followers = [n for i, n in trio.nodes.items() if i != leader]
@@ -178,8 +178,8 @@ def test_a_commit_held_up_for_seconds_stops_neither_process_nor_heartbeats(
 
     with Sampler(followers) as sampler:
         began = time.monotonic()
-        assert node.apply(b"slow").result(ANSWER) == 1
-        assert node.apply(b"next").result(ANSWER) == 2
+        assert node.apply(b"slow").result(WAIT_TIMEOUT) == 1
+        assert node.apply(b"next").result(WAIT_TIMEOUT) == 2
         answered = time.monotonic() - began
         wait_for(lambda: trio.stores[victim].last_index() >= index + 1, 30, "the slow commit")
         held_up = time.monotonic() - began

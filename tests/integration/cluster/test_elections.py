@@ -8,8 +8,8 @@ from raft import Config, LeadershipLostError, NotLeaderError, RaftState
 from raft.messages import RequestVoteRequest
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import (
-    ANSWER,
     HEARTBEAT,
+    WAIT_TIMEOUT,
     add_voter,
     apply_count,
     header_of,
@@ -21,12 +21,12 @@ def test_a_single_node_elects_itself_and_applies() -> None:
     """ELE-01, ETC-13: with a pre-vote"""
     with Cluster(1) as cluster:
         node = cluster["n1"].node
-        assert node.leader_ch().get(timeout=ANSWER) is True
+        assert node.leader_ch().get(timeout=WAIT_TIMEOUT) is True
         assert node.state() is RaftState.LEADER
 
         future = node.apply(b"test", timeout=HEARTBEAT)
 
-        assert future.result(ANSWER) == future.response() == 1
+        assert future.result(WAIT_TIMEOUT) == future.response() == 1
         assert future.index() > 0
         assert cluster["n1"].fsm.commands() == [b"test"]
 
@@ -36,7 +36,7 @@ def test_a_cut_off_leader_is_replaced_and_its_command_is_gone() -> None:
     """ELE-03, ETC-12, ETC-17, ETC-22, ETC-40: it takes term and log from the new one."""
     with Cluster(3) as cluster:
         old = cluster.leader()
-        old.node.apply(b"test").result(ANSWER)
+        old.node.apply(b"test").result(WAIT_TIMEOUT)
         old_term = old.node.current_term()
 
         cluster.disconnect(old)
@@ -46,9 +46,9 @@ def test_a_cut_off_leader_is_replaced_and_its_command_is_gone() -> None:
                 (m for m in cluster.members.values() if m is not old and m.is_leader()), None
             )
         )
-        new.node.apply(b"apply").result(ANSWER)
+        new.node.apply(b"apply").result(WAIT_TIMEOUT)
 
-        assert isinstance(fail.error(ANSWER), LeadershipLostError | NotLeaderError)
+        assert isinstance(fail.error(WAIT_TIMEOUT), LeadershipLostError | NotLeaderError)
         cluster.wait_for(lambda: old.node.state() is RaftState.CANDIDATE)
         assert old.node.current_term() == old_term < new.node.current_term()
         cluster.heal()
@@ -102,13 +102,13 @@ def test_a_non_voter_with_a_higher_term_does_not_break_the_cluster() -> None:
         apply_count(leader, 10)
         cluster.assert_same_state()
         cluster.disconnect(away)
-        leader.node.remove_server(away.id).result(ANSWER)
+        leader.node.remove_server(away.id).result(WAIT_TIMEOUT)
         raised = leader.node.current_term() + 20
         last = away.node._core.raft_log.last()
         request = RequestVoteRequest(header_of(leader), raised, last.index, last.term, True)
         assert stranger(away).request_vote(away.id, away.address, request).granted
 
-        leader.node.add_nonvoter(away.id, away.address).result(ANSWER)
+        leader.node.add_nonvoter(away.id, away.address).result(WAIT_TIMEOUT)
         cluster.heal()
 
         cluster.wait_for(lambda: cluster.leader().node.current_term() >= raised)
@@ -116,8 +116,8 @@ def test_a_non_voter_with_a_higher_term_does_not_break_the_cluster() -> None:
         cluster.assert_same_state()
         leader = cluster.leader()
         assert leader is not away
-        leader.node.remove_server(away.id).result(ANSWER)
-        leader.node.add_voter(away.id, away.address).result(ANSWER)
+        leader.node.remove_server(away.id).result(WAIT_TIMEOUT)
+        leader.node.add_voter(away.id, away.address).result(WAIT_TIMEOUT)
         apply_count(leader, 100, b"most")
         cluster.assert_same_state()
         assert cluster.leader() is leader

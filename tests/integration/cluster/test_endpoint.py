@@ -55,7 +55,7 @@ from raft.ipc.protocol import GREETING, OPERATIONS, FrameParser, frame
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.transport.certificates import Authority
 
 
@@ -76,7 +76,7 @@ class Shop(RecordingFSM):
         if log.data == b"bad":
             raise ShopError("sold out", 3)
         if log.data == b"wait":
-            self.gate.wait(ANSWER)
+            self.gate.wait(WAIT_TIMEOUT)
         return object() if log.data == b"odd" else count
 
     def query(self, question: bytes) -> int | bytes:
@@ -114,9 +114,9 @@ def client(follower: Member, address: str) -> Iterator[RaftClient]:
 
 @pytest.mark.slow
 def test_commands_and_questions_are_answered(client: RaftClient) -> None:
-    assert [client.call(b"a", ANSWER), client.call(b"a", ANSWER)] == [1, 2]
-    assert client.query(b"a", ANSWER) == 2
-    assert client.query(b"b", ANSWER, is_consistent=False) == 0
+    assert [client.call(b"a", WAIT_TIMEOUT), client.call(b"a", WAIT_TIMEOUT)] == [1, 2]
+    assert client.query(b"a", WAIT_TIMEOUT) == 2
+    assert client.query(b"b", WAIT_TIMEOUT, is_consistent=False) == 0
     with pytest.raises(TypeError, match="encode it first"):
         client.call("a")  # type: ignore[arg-type]
 
@@ -129,14 +129,14 @@ def test_a_misspelt_id_is_reported(cluster: Cluster, address: str) -> None:
 
 
 def test_call_extensions_reach_the_state_machine(client: RaftClient, follower: Member) -> None:
-    client.call(b"a", ANSWER, extensions=b"trace")
+    client.call(b"a", WAIT_TIMEOUT, extensions=b"trace")
 
     assert follower.fsm.fsm.logs()[-1].extensions.endswith(b"\0trace")
 
 
 def test_errors_are_those_of_the_node(client: RaftClient) -> None:
     with pytest.raises(ShopError) as raised:
-        client.call(b"bad", ANSWER)
+        client.call(b"bad", WAIT_TIMEOUT)
     assert raised.value.args == ("sold out", 3)
     (note,) = raised.value.__notes__
     assert re.fullmatch(rf"raised by the state machine, at {__file__}:\d+", note)
@@ -146,12 +146,12 @@ def test_errors_are_those_of_the_node(client: RaftClient) -> None:
     assert refused.value.leader_id == client.leader_with_id()[1]
 
     with pytest.raises(AnswerLostError, match="is not plain data"):
-        client.call(b"odd", ANSWER)
+        client.call(b"odd", WAIT_TIMEOUT)
 
 
 def test_no_operation_id_is_not_an_id_of_its_own(client: RaftClient) -> None:
     """A web view may pass on a header that is not there."""
-    assert [client.call(b"a", ANSWER, operation_id=None) for _ in range(2)] == [1, 2]
+    assert [client.call(b"a", WAIT_TIMEOUT, operation_id=None) for _ in range(2)] == [1, 2]
 
 
 def is_interrupted(client: RaftClient, at: int) -> bool:
@@ -170,7 +170,7 @@ def is_interrupted(client: RaftClient, at: int) -> bool:
 
     sys.setprofile(look)
     try:
-        client.call(b"a", ANSWER)
+        client.call(b"a", WAIT_TIMEOUT)
     except ShopError:
         return True
     finally:
@@ -187,9 +187,9 @@ def test_a_signal_handler_that_raises_spoils_no_later_call(
         for at in itertools.count(1):
             with RaftClient(address) as client:
                 if is_connected:
-                    client.call(b"a", ANSWER)
+                    client.call(b"a", WAIT_TIMEOUT)
                 is_over = not is_interrupted(client, at)
-                client.call(b"a", ANSWER)
+                client.call(b"a", WAIT_TIMEOUT)
             if is_over:
                 assert at > 10
                 return
@@ -202,7 +202,7 @@ def test_a_call_that_an_exception_has_ended_is_withdrawn(
     def end_the_call(*_: object) -> None:
         raise ShopError("the time of this task is over")
 
-    client.call(b"first", ANSWER)
+    client.call(b"first", WAIT_TIMEOUT)
     cluster.disconnect(follower)
     wait_for(lambda: not client.leader_with_id()[1], what="the loss of the leader")
     before = signal.signal(signal.SIGUSR1, end_the_call)
@@ -215,7 +215,7 @@ def test_a_call_that_an_exception_has_ended_is_withdrawn(
         signal.signal(signal.SIGUSR1, before)
     client.leader_with_id()  # the node reads in order, so it has heard of the withdrawal by now
     cluster.heal()
-    client.call(b"last", ANSWER)
+    client.call(b"last", WAIT_TIMEOUT)
 
     assert follower.fsm.fsm.commands() == [b"first", b"last"]
 
@@ -225,7 +225,7 @@ def test_a_client_works_without_poll(client: RaftClient, monkeypatch: pytest.Mon
     """eventlet takes it away."""
     monkeypatch.delattr(select, "poll")
 
-    assert [client.call(b"a", ANSWER) for _ in range(3)] == [1, 2, 3]
+    assert [client.call(b"a", WAIT_TIMEOUT) for _ in range(3)] == [1, 2, 3]
 
 
 @pytest.mark.slow
@@ -251,7 +251,7 @@ def test_threads_that_pass_the_in_flight_limit_together_are_all_served(client, m
 
     barriers = [client.read_barrier() for _ in range(100)]
 
-    assert [each.exception(ANSWER) for each in barriers] == [None] * 100
+    assert [each.exception(WAIT_TIMEOUT) for each in barriers] == [None] * 100
 
 
 def test_a_call_times_out_at_the_in_flight_limit(
@@ -282,7 +282,7 @@ def test_commands_count_once_while_leadership_moves(cluster: Cluster, address: s
     def work() -> list[int]:
         answers = []
         while not is_over.is_set():
-            answers.append(client.call(b"a", ANSWER))
+            answers.append(client.call(b"a", WAIT_TIMEOUT))
         return answers
 
     with (
@@ -300,7 +300,7 @@ def test_commands_count_once_while_leadership_moves(cluster: Cluster, address: s
             wait_for(lambda: not leader.is_leader(), what="the end of its office")  # noqa: B023
             cluster.heal()
         is_over.set()
-        answers = [answer for worker in workers for answer in worker.result(ANSWER)]
+        answers = [answer for worker in workers for answer in worker.result(WAIT_TIMEOUT)]
 
     assert sorted(answers) == list(range(1, len(answers) + 1))
 
@@ -326,12 +326,12 @@ def test_readers_wait_for_those_who_were_answered_with_them(cluster: Cluster) ->
     batch = ClientBatcher(cluster.leader().node)
 
     def ask(count: int) -> list[Future[Any]]:
-        return [batch.query(b"a", ANSWER, True)[0] for _ in range(count)]
+        return [batch.query(b"a", WAIT_TIMEOUT, True)[0] for _ in range(count)]
 
     first = ask(3)
     assert batch.send() is None, "nobody else is expected"
     for answer in first:
-        answer.result(ANSWER)
+        answer.result(WAIT_TIMEOUT)
 
     ask(1)
     assert batch.send()
@@ -343,15 +343,15 @@ def test_readers_wait_for_those_who_were_answered_with_them(cluster: Cluster) ->
 def test_members_are_changed_on_the_leader(cluster: Cluster, address: str) -> None:
     leader, new = cluster.leader(), cluster.add()
     with Endpoint(leader.node, address), RaftClient(address) as client:
-        client.add_nonvoter(new.id, new.address, timeout=ANSWER)
+        client.add_nonvoter(new.id, new.address, timeout=WAIT_TIMEOUT)
         assert not client.get_configuration().has_vote(new.id)
-        assert client.add_voter(new.id, new.address, timeout=ANSWER, catch_up=True) > 0
+        assert client.add_voter(new.id, new.address, timeout=WAIT_TIMEOUT, catch_up=True) > 0
         (peer,) = (peer for peer in client.peers() if peer.id == new.id)
         assert (peer.address, peer.suffrage) == (new.address, ServerSuffrage.VOTER)
-        client.demote_voter(new.id, timeout=ANSWER)
-        client.remove_server(new.id, timeout=ANSWER)
+        client.demote_voter(new.id, timeout=WAIT_TIMEOUT)
+        client.remove_server(new.id, timeout=WAIT_TIMEOUT)
 
-        client.call(b"a", ANSWER)
+        client.call(b"a", WAIT_TIMEOUT)
         assert client.snapshot()
         assert client.stats()["state"] == "Leader"
         client.leadership_transfer()
@@ -364,7 +364,7 @@ def test_a_client_outlives_the_process_of_the_node(follower: Member, address: st
         client.call(b"a", 0.01)
     for count in (1, 2):
         with Endpoint(follower.node, address):
-            assert client.call(b"a", ANSWER) == count
+            assert client.call(b"a", WAIT_TIMEOUT) == count
         wait_for(lambda: "not connected" in repr(client), what="the end of the connection")
     client.close()
     with pytest.raises(TransportShutdownError):
@@ -387,7 +387,7 @@ def test_pending_calls_survive_an_endpoint_restart_and_apply_once(
     client = RaftClient(address)
 
     def call(operation_id: str | None) -> None:
-        answers.append(client.call(b"wait", ANSWER, operation_id=operation_id))
+        answers.append(client.call(b"wait", WAIT_TIMEOUT, operation_id=operation_id))
 
     threads = [threading.Thread(target=call, args=(each,)) for each in (None, "order")]
     with Endpoint(follower.node, address):
@@ -399,7 +399,7 @@ def test_pending_calls_survive_an_endpoint_restart_and_apply_once(
     Shop.gate.set()
     with Endpoint(follower.node, address):
         for thread in threads:
-            thread.join(ANSWER)
+            thread.join(WAIT_TIMEOUT)
         assert len(answers) == 2
     assert follower.fsm.fsm.commands().count(b"wait") == 2
     client.close()
@@ -413,7 +413,7 @@ def call_a_process_that_ends(
         with Endpoint(follower.node, address):
             call = pool.submit(client.call, b"wait", timeout, operation_id="order")
             wait_for(lambda: follower.fsm.fsm.commands(), what="a command that waits")
-        return call.exception(ANSWER)
+        return call.exception(WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -482,7 +482,7 @@ def test_a_file_that_a_process_left_behind_is_replaced(follower: Member, address
         left.bind(path)
 
     with Endpoint(follower.node, address), RaftClient(address) as client:
-        assert client.call(b"a", ANSWER) == 1
+        assert client.call(b"a", WAIT_TIMEOUT) == 1
         with pytest.raises(InvalidConfigError, match="another process is already listening"):
             Endpoint(follower.node, address)
     assert not os.path.exists(path)
@@ -499,12 +499,12 @@ def test_a_file_that_was_removed_is_made_anew(
     monkeypatch.setattr("raft.endpoint._SOCKET_CHECK_INTERVAL", 0.05)
     path = address.removeprefix("unix://")
     with Endpoint(follower.node, address), RaftClient(address) as early:
-        early.call(b"a", ANSWER)
+        early.call(b"a", WAIT_TIMEOUT)
         os.unlink(path)
 
         with RaftClient(address) as late:
-            assert late.call(b"a", ANSWER) == 2
-        assert early.call(b"a", ANSWER) == 3
+            assert late.call(b"a", WAIT_TIMEOUT) == 2
+        assert early.call(b"a", WAIT_TIMEOUT) == 3
     assert "recreated the socket file after it was removed" in caplog.text
     assert not os.path.exists(path)
 
@@ -562,7 +562,7 @@ def test_another_program_at_the_socket_harms_nobody(client: RaftClient, address:
             while stranger.recv(100):
                 pass
 
-    assert client.call(b"a", ANSWER) == 1
+    assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
 # ---- odd clients ----
@@ -571,7 +571,7 @@ def test_another_program_at_the_socket_harms_nobody(client: RaftClient, address:
 def dial(address: str) -> socket.socket:
     """Come in as a client does."""
     sock = socket.socket(socket.AF_UNIX)
-    sock.settimeout(ANSWER)
+    sock.settimeout(WAIT_TIMEOUT)
     sock.connect(address.removeprefix("unix://"))
     sock.sendall(GREETING)
     assert sock.recv(len(GREETING), socket.MSG_WAITALL) == GREETING
@@ -609,8 +609,8 @@ def test_an_odd_request_is_its_client_s_trouble(
 ) -> None:
     with dial(address) as odd:
         assert isinstance(answer_to(odd, data), Exception)
-        assert answer_to(odd, dump_value(["query", b"a", ANSWER, True]), 2) == 0
-    assert client.call(b"a", ANSWER) == 1
+        assert answer_to(odd, dump_value(["query", b"a", WAIT_TIMEOUT, True]), 2) == 0
+    assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.parametrize("size", [1, 7, 1000])
@@ -630,9 +630,9 @@ def test_a_request_that_is_too_large_is_refused_and_not_kept(
 
     for size in (most + 1, most + 2**20):
         with pytest.raises(CommandTooLargeError):
-            client.call(bytes(size), ANSWER)
+            client.call(bytes(size), WAIT_TIMEOUT)
 
-    assert client.call(b"a", ANSWER) == 1
+    assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.slow
@@ -641,7 +641,7 @@ def test_requests_that_would_fill_the_memory_are_refused_at_once(
 ) -> None:
     """Others have room, and the connection stays of use: calls that take too long end in time."""
     monkeypatch.setattr("raft.endpoint._MAX_BUFFERED_BYTES", 300_000)
-    client.call(b"a", ANSWER)
+    client.call(b"a", WAIT_TIMEOUT)
     leader = cluster.leader().node
     before = leader.last_index()
     large = dump_value(["call", bytes(70_000), "", b""])
@@ -663,7 +663,7 @@ def test_a_client_that_reads_no_answers_is_let_go(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.endpoint._MAX_UNREAD_RESPONSES", 10)
-    client.call(b"a", ANSWER)
+    client.call(b"a", WAIT_TIMEOUT)
     with dial(address) as deaf:
         request = dump_value(["call", b"wait", "", b""])
         deaf.sendall(b"".join(frame(number, request) for number in range(12)))
@@ -679,8 +679,8 @@ def test_unread_responses_are_dropped_at_the_buffer_limit(
     monkeypatch.setattr("raft.endpoint._MAX_BUFFERED_BYTES", 5 * len(LARGE))
     with dial(address) as deaf:
         for number in range(1, 8):
-            deaf.sendall(frame(number, dump_value(["query", b"large", ANSWER, False])))
-            client.query(b"a", ANSWER)
+            deaf.sendall(frame(number, dump_value(["query", b"large", WAIT_TIMEOUT, False])))
+            client.query(b"a", WAIT_TIMEOUT)
 
         answers = [answer_to(deaf, b"", number) for number in range(1, 8)]
 
@@ -690,10 +690,10 @@ def test_unread_responses_are_dropped_at_the_buffer_limit(
 
 def test_a_client_that_reads_late_holds_nobody_up(client: RaftClient, address: str) -> None:
     with dial(address) as slow:
-        slow.sendall(frame(1, dump_value(["query", b"large", ANSWER, False])))
+        slow.sendall(frame(1, dump_value(["query", b"large", WAIT_TIMEOUT, False])))
 
-        assert client.call(b"a", ANSWER) == 1
-        assert answer_to(slow, dump_value(["query", b"a", ANSWER, False]), 2) == LARGE
+        assert client.call(b"a", WAIT_TIMEOUT) == 1
+        assert answer_to(slow, dump_value(["query", b"a", WAIT_TIMEOUT, False]), 2) == LARGE
 
 
 @pytest.mark.slow
@@ -702,12 +702,12 @@ def test_a_client_that_does_not_read_on_is_let_go(
 ) -> None:
     monkeypatch.setattr("raft.ipc.io_loop._SLOW_CLIENT_TIMEOUT", 0.1)
     with dial(address) as deaf:
-        deaf.sendall(frame(1, dump_value(["query", b"large", ANSWER, False])))
+        deaf.sendall(frame(1, dump_value(["query", b"large", WAIT_TIMEOUT, False])))
         events = select.poll()
         events.register(deaf, 0)  # of the end alone
-        assert events.poll(1000 * ANSWER)
+        assert events.poll(1000 * WAIT_TIMEOUT)
 
-    assert client.call(b"a", ANSWER) == 1
+    assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
 def test_clients_do_not_wait_for_room_among_the_node_s_own_callers(
@@ -715,10 +715,10 @@ def test_clients_do_not_wait_for_room_among_the_node_s_own_callers(
 ) -> None:
     """One thread serves them all: it must not wait for anything."""
     with Endpoint(cluster.leader().node, address), RaftClient(address) as client:
-        client.call(b"a", ANSWER)
+        client.call(b"a", WAIT_TIMEOUT)
         monkeypatch.setattr("raft.engine.inbox.Inbox._is_full", lambda _: True)
 
-        assert client.query(b"a", ANSWER) == 1
+        assert client.query(b"a", WAIT_TIMEOUT) == 1
 
 
 def test_clients_need_no_threads_of_their_own(follower: Member, address: str) -> None:
@@ -728,7 +728,7 @@ def test_clients_need_no_threads_of_their_own(follower: Member, address: str) ->
 
     with Endpoint(follower.node, address), ExitStack() as stack:
         for count in range(1, 11):
-            assert stack.enter_context(RaftClient(address)).call(b"a", ANSWER) == count
+            assert stack.enter_context(RaftClient(address)).call(b"a", WAIT_TIMEOUT) == count
         both = ["raft-endpoint", "raft-endpoint-clients"]
         wait_for(lambda: threads() == both, what="the end of the handshakes")
     assert threads() == []
@@ -769,7 +769,7 @@ def test_an_endpoint_outlives_a_lack_of_threads(
             late.connect(address.removeprefix("unix://"))
             assert late.recv(1) == b""
 
-    assert client.call(b"a", ANSWER) == 1
+    assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.slow
@@ -777,7 +777,7 @@ def test_a_client_over_the_connection_limit_times_out(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
-    client.call(b"a", ANSWER)
+    client.call(b"a", WAIT_TIMEOUT)
 
     with RaftClient(address) as late:
         with pytest.raises(EnqueueTimeoutError, match="close any unused clients"):
@@ -793,7 +793,7 @@ def test_clients_that_nobody_has_closed_give_their_places_back(
     monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 2)
 
     with Endpoint(follower.node, address):
-        answers = [RaftClient(address).call(b"a", ANSWER) for _ in range(6)]
+        answers = [RaftClient(address).call(b"a", WAIT_TIMEOUT) for _ in range(6)]
 
     assert answers == [1, 2, 3, 4, 5, 6]
 
@@ -913,7 +913,7 @@ def port() -> str:
 def test_a_port_is_for_those_who_know_the_secret(follower: Member, port: str) -> None:
     with Endpoint(follower.node, port, secret=SECRET):
         with RaftClient(port, secret=SECRET) as client:
-            assert client.call(b"a", ANSWER) == 1
+            assert client.call(b"a", WAIT_TIMEOUT) == 1
         with (
             RaftClient(port, secret=b"x" * 32) as stranger,
             pytest.raises(EnqueueTimeoutError, match="another secret"),
@@ -930,7 +930,7 @@ def test_a_port_is_for_the_ids_that_are_named(
     no_server = authority.contexts(names=[x509.DNSName("www.corp.example")])
     with Endpoint(follower.node, port, tls=node, authorize=["web1"]):
         with RaftClient(port, tls=web, authorize=["n1"]) as client:
-            assert client.call(b"a", ANSWER) == 1
+            assert client.call(b"a", WAIT_TIMEOUT) == 1
         for contexts, ids in ((other, ["n1"]), (no_server, ["n1"]), (web, ["n2"])):
             with (
                 RaftClient(port, tls=contexts, authorize=ids) as stranger,
@@ -954,9 +954,9 @@ def test_large_requests_and_answers_pass_a_port(
         for name, other in (("n1", "web1"), ("web1", "n1"))
     )
     with Endpoint(follower.node, port, **node), RaftClient(port, **web) as client:
-        assert client.call(LARGE, ANSWER) == 1
+        assert client.call(LARGE, WAIT_TIMEOUT) == 1
         with ThreadPoolExecutor(16) as callers:
-            answers = callers.map(lambda _: client.query(b"large", ANSWER), range(32))
+            answers = callers.map(lambda _: client.query(b"large", WAIT_TIMEOUT), range(32))
             assert all(answer == LARGE for answer in answers)
 
 
@@ -969,9 +969,9 @@ def test_a_crowd_of_handshakes_evicts_none_if_descriptors_are_plenty(
     host, number = port.removeprefix("tcp://").rsplit(":", 1)
     with Endpoint(follower.node, port, secret=SECRET) as endpoint, ExitStack() as crowd:
         for _ in range(2 * _MAX_UNAUTHENTICATED):
-            crowd.enter_context(socket.create_connection((host, int(number)), ANSWER))
+            crowd.enter_context(socket.create_connection((host, int(number)), WAIT_TIMEOUT))
 
-        wait_for(lambda: len(endpoint._unauthenticated) == 2 * _MAX_UNAUTHENTICATED, ANSWER)
+        wait_for(lambda: len(endpoint._unauthenticated) == 2 * _MAX_UNAUTHENTICATED, WAIT_TIMEOUT)
 
 
 def test_strangers_at_a_port_give_way(
@@ -986,12 +986,12 @@ def test_strangers_at_a_port_give_way(
         ExitStack() as strangers,
     ):
         first, *_ = [
-            strangers.enter_context(socket.create_connection((host, int(number)), ANSWER))
+            strangers.enter_context(socket.create_connection((host, int(number)), WAIT_TIMEOUT))
             for _ in range(_MAX_UNAUTHENTICATED + 1)
         ]
         while first.recv(100):
             pass
-        assert client.call(b"a", ANSWER) == 1
+        assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.slow
@@ -1004,7 +1004,7 @@ def test_connections_that_are_reset_hold_nobody_up(
         for _ in range(300):
             with socket.create_connection((address[0], int(address[1]))) as sock:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        assert client.call(b"a", ANSWER) == 1
+        assert client.call(b"a", WAIT_TIMEOUT) == 1
     assert "endpoint cannot take a connection" not in caplog.text
 
 
@@ -1017,14 +1017,14 @@ def test_new_certificates_count_at_once(follower: Member, port: str, tmp_path: P
         Endpoint(follower.node, port, tls=node, authorize=["web1"]) as endpoint,
         RaftClient(port, tls=web, authorize=["n1"]) as client,
     ):
-        assert client.call(b"a", ANSWER) == 1
+        assert client.call(b"a", WAIT_TIMEOUT) == 1
 
         endpoint.reload(second.contexts("n1"))
         with pytest.raises((EnqueueTimeoutError, OutcomeUnknownError)):
             client.call(b"b", 0.2)
 
         client.reload(second.contexts("web1"))
-        assert client.call(b"c", ANSWER) == 2
+        assert client.call(b"c", WAIT_TIMEOUT) == 2
 
 
 @pytest.mark.slow
@@ -1039,20 +1039,20 @@ def test_a_connection_that_is_begun_with_old_certificates_is_not_used(
         RaftClient(port, tls=contexts, authorize=["n1"]) as client,
         ThreadPoolExecutor(1) as pool,
     ):
-        listening.settimeout(ANSWER)
+        listening.settimeout(WAIT_TIMEOUT)
         call = pool.submit(client.is_ready, 1.0)
         with listening.accept()[0]:
             client.reload(contexts)
             listening.accept()[0].close()  # the call has begun anew
 
-        assert isinstance(call.exception(ANSWER), EnqueueTimeoutError)
+        assert isinstance(call.exception(WAIT_TIMEOUT), EnqueueTimeoutError)
 
 
 def test_backups_are_not_for_other_machines(
     follower: Member, port: str, client: RaftClient, tmp_path: Path
 ) -> None:
     """The path and the content would be the client's: it could replace any file of the node's."""
-    client.call(b"a", ANSWER)
+    client.call(b"a", WAIT_TIMEOUT)
     assert client.save_backup(f"{tmp_path}/backup") > 0
     with Endpoint(follower.node, port, secret=SECRET), RaftClient(port, secret=SECRET) as other:
         with pytest.raises(NotAppliedError, match="does not offer 'save_backup'"):
@@ -1089,7 +1089,7 @@ def test_a_new_connection_uses_renewed_files_unless_they_are_invalid(
 
     def call_node_that_admits(name: str) -> int:
         with Endpoint(follower.node, port, tls=authority.contexts("n1"), authorize=[name]):
-            return client.call(b"a", ANSWER)
+            return client.call(b"a", WAIT_TIMEOUT)
 
     authority = Authority(tmp_path, "authority")
     monkeypatch.setenv("RAFT_TLS", str(tmp_path))
@@ -1116,8 +1116,8 @@ def test_doctor_and_backups_reach_a_full_node(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
-    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", ANSWER)
-    client.call(b"a", ANSWER)
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", WAIT_TIMEOUT)
+    client.call(b"a", WAIT_TIMEOUT)
 
     main(["doctor", "--socket", address])
 
@@ -1131,12 +1131,12 @@ def test_the_reserved_connections_are_limited_and_given_back(
 ) -> None:
     monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
     monkeypatch.setattr("raft.endpoint._RESERVED_CLIENTS", 1)
-    client.call(b"a", ANSWER)
+    client.call(b"a", WAIT_TIMEOUT)
 
     with RaftClient(address) as first, RaftClient(address) as second:
         assert first.save_backup(tmp_path / "first")
         with pytest.raises(raft.RaftError, match="too many clients"):
-            first._route.own_address().dial(ANSWER)
+            first._route.own_address().dial(WAIT_TIMEOUT)
         first.close()
         assert second.save_backup(tmp_path / "second")
 

@@ -11,7 +11,7 @@ from raft import InvalidConfigError
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import BatchingRecordingFSM, RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 def once() -> ExactlyOnce:
@@ -40,7 +40,7 @@ def test_no_caller_is_left_in_doubt_when_leaders_are_lost(make: type[ExactlyOnce
                 n += 1
                 command = b"%d-%d" % (name, n)
                 try:
-                    answers[command] = caller.node.call(command, ANSWER)
+                    answers[command] = caller.node.call(command, WAIT_TIMEOUT)
                 except Exception as error:  # noqa: BLE001 - reported below
                     failures.append(error)
 
@@ -57,7 +57,7 @@ def test_no_caller_is_left_in_doubt_when_leaders_are_lost(make: type[ExactlyOnce
                 cluster.heal(leader)
         is_over.set()
         for thread in threads:
-            thread.join(ANSWER)
+            thread.join(WAIT_TIMEOUT)
 
         assert failures == []
         commands = caller.fsm.fsm.commands()
@@ -70,22 +70,22 @@ def test_an_operation_id_counts_once_whichever_server_is_asked() -> None:
     with Cluster(3, make_fsm=once) as cluster:
         cluster.leader()
         for member in cluster.running():
-            assert member.node.call(b"buy", ANSWER, operation_id="order-17") == 1
+            assert member.node.call(b"buy", WAIT_TIMEOUT, operation_id="order-17") == 1
             assert member.fsm.fsm.commands() == [b"buy"]
 
-        assert cluster.running()[0].node.call(b"buy", ANSWER, operation_id="order-18") == 2
+        assert cluster.running()[0].node.call(b"buy", WAIT_TIMEOUT, operation_id="order-18") == 2
 
 
 def test_answers_outlive_a_restart() -> None:
     with Cluster(1, make_fsm=once) as cluster:
         member = cluster.leader()
-        member.node.call(b"buy", ANSWER, operation_id="order-17")
-        member.node.snapshot().result(ANSWER)
+        member.node.call(b"buy", WAIT_TIMEOUT, operation_id="order-17")
+        member.node.snapshot().result(WAIT_TIMEOUT)
 
         again = cluster.restart(member)
         cluster.leader()
 
-        assert again.node.call(b"buy", ANSWER, operation_id="order-17") == 1
+        assert again.node.call(b"buy", WAIT_TIMEOUT, operation_id="order-17") == 1
         assert again.fsm.fsm.commands() == [b"buy"]
 
 
@@ -94,7 +94,7 @@ def test_a_server_is_not_started_without_it_any_more() -> None:
     with Cluster(1, make_fsm=once) as cluster:
         member = cluster.leader()
         for _ in range(2):
-            member.node.call(b"buy", ANSWER, operation_id="order-17")
+            member.node.call(b"buy", WAIT_TIMEOUT, operation_id="order-17")
 
         again = cluster.restart(dataclasses.replace(member, make_fsm=RecordingFSM))
 

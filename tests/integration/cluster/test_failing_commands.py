@@ -25,7 +25,7 @@ from raft import (
 from raft.logs import flush
 from raft.testing.cluster import Cluster
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, setting
 
 NESTED = b"[" * 200_000  # too many for every version of Python
 MISSING = b'"/no/such/file"'
@@ -52,12 +52,12 @@ def test_a_command_that_the_machine_cannot_take_is_answered_and_ends_no_replica(
     with Cluster(3, make_fsm=JsonFSM) as cluster:
         leader = cluster.leader()
 
-        assert isinstance(leader.node.apply(command).error(ANSWER), expected)
+        assert isinstance(leader.node.apply(command).error(WAIT_TIMEOUT), expected)
 
-        assert leader.node.apply(b"1").result(ANSWER) == 1
+        assert leader.node.apply(b"1").result(WAIT_TIMEOUT) == 1
         assert cluster.assert_same_state() == [b"1"]
         cluster.restart(leader)
-        cluster.leader().node.apply(b"2").result(ANSWER)
+        cluster.leader().node.apply(b"2").result(WAIT_TIMEOUT)
         assert cluster.assert_same_state() == [b"1", b"2"]
 
 
@@ -79,7 +79,7 @@ def test_a_node_that_halts_says_why_and_at_its_second_stop_that_the_command_look
         leader = cluster.leader()
         future = leader.node.apply(b"large")
 
-        error = future.error(ANSWER)
+        error = future.error(WAIT_TIMEOUT)
 
         failure = leader.node.failure
         assert isinstance(error, ShutdownOutcomeUnknownError)
@@ -87,7 +87,7 @@ def test_a_node_that_halts_says_why_and_at_its_second_stop_that_the_command_look
         assert failure.index == future.index()
         assert str(failure) in str(error)
         assert "probably the entry itself" not in str(failure)
-        flush(ANSWER)
+        flush(WAIT_TIMEOUT)
         assert str(failure) in caplog.text
         cluster.wait_for(lambda: ("raft.halted", ()) in sink.intervals()[-1].counters)
         again = cluster.restart(leader)
@@ -99,10 +99,13 @@ def test_a_node_that_halts_says_why_and_at_its_second_stop_that_the_command_look
 def test_later_requests_to_a_halted_node_name_the_cause(make_fsm) -> None:
     with Cluster(1, make_fsm=make_fsm) as cluster:
         node = cluster.leader().node
-        node.apply(b"large").error(ANSWER)
+        node.apply(b"large").error(WAIT_TIMEOUT)
         cluster.wait_for(lambda: node.state() is RaftState.SHUTDOWN)
 
-        for request in lambda: node.apply(b"x").result(ANSWER), lambda: node.call(b"x", ANSWER):
+        for request in (
+            lambda: node.apply(b"x").result(WAIT_TIMEOUT),
+            lambda: node.call(b"x", WAIT_TIMEOUT),
+        ):
             with pytest.raises(NotAppliedError, match=r"shut down: FSM\.apply raised"):
                 request()
 
@@ -110,13 +113,13 @@ def test_later_requests_to_a_halted_node_name_the_cause(make_fsm) -> None:
 def test_the_way_out_of_a_halt_works() -> None:
     with Cluster(1, make_fsm=FullDiskFSM) as cluster:
         leader = cluster.leader()
-        leader.node.apply(b"large").error(ANSWER)
+        leader.node.apply(b"large").error(WAIT_TIMEOUT)
 
         leader.config.fsm_halt_on = ()
         again = cluster.restart(leader)
         cluster.leader()
 
-        assert again.node.apply(b"small").result(ANSWER) == 1
+        assert again.node.apply(b"small").result(WAIT_TIMEOUT) == 1
         assert again.node.stats()["fsm_failed_commands"] == "1"
 
 
@@ -146,7 +149,7 @@ def test_a_replica_that_alone_raises_is_logged_counted_and_observed(
 
         futures = [leader.node.apply(b"x") for _ in range(3)]
 
-        observed = [seen.get(timeout=ANSWER).data for _ in futures]
+        observed = [seen.get(timeout=WAIT_TIMEOUT).data for _ in futures]
         assert [o.index for o in observed] == [f.index() for f in futures]
         assert [o.is_answered for o in observed] == [False] * 3
         assert lonely.node.stats()["fsm_failed_commands"] == "3"
@@ -165,9 +168,9 @@ def test_a_caller_who_gets_the_exception_is_enough() -> None:
             Observer(seen, filter=lambda o: isinstance(o.data, FailedCommandObservation))
         )
 
-        leader.node.apply(MISSING).error(ANSWER)
+        leader.node.apply(MISSING).error(WAIT_TIMEOUT)
 
-        assert seen.get(timeout=ANSWER).data.is_answered
+        assert seen.get(timeout=WAIT_TIMEOUT).data.is_answered
 
 
 class NoRestore:

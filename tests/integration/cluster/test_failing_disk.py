@@ -12,7 +12,13 @@ from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, SegmentLog
 from raft.testing.cluster import SCALE, Cluster, Member
 from raftsqlite import SQLiteStore
-from tests.integration.cluster.helpers import ANSWER, PROPAGATION, apply_count, setting, stays_so
+from tests.integration.cluster.helpers import (
+    PROPAGATION,
+    WAIT_TIMEOUT,
+    apply_count,
+    setting,
+    stays_so,
+)
 from tests.integration.cluster.stores import WilfulStore
 
 
@@ -24,7 +30,7 @@ def wilful_leader(cluster: Cluster, **options: object) -> tuple[Member, WilfulSt
     cluster.leader()
     for _ in range(2):
         other = cluster.add()
-        first.node.add_voter(other.id, other.address).result(ANSWER)
+        first.node.add_voter(other.id, other.address).result(WAIT_TIMEOUT)
     cluster.followers()
     # What a leader notes about its voters is written after they have joined.
     cluster.wait_for(lambda: len(first.node._core.incarnations.records) == 2)
@@ -43,7 +49,7 @@ def test_a_leader_whose_write_fails_leaves_and_another_goes_on() -> None:
 
         future = first.node.apply(b"x")
 
-        assert isinstance(future.error(ANSWER), StorageFailedError | type(None))
+        assert isinstance(future.error(WAIT_TIMEOUT), StorageFailedError | type(None))
         cluster.wait_for(has_stepped_down(first))
         cluster.wait_for(lambda: cluster.leader() is not first)
         stays_so(cluster, "unfit", 5 * PROPAGATION, has_stepped_down(first))
@@ -63,10 +69,10 @@ def test_a_leader_whose_write_stalls_leaves_and_another_goes_on() -> None:
 
         future = first.node.apply(b"x")  # the others commit it: our own disk is not needed
 
-        assert future.result(ANSWER) == 1
+        assert future.result(WAIT_TIMEOUT) == 1
         cluster.wait_for(has_stepped_down(first))
         cluster.wait_for(lambda: any(m.is_leader() for m in cluster.running() if m is not first))
-        assert isinstance(first.node.apply(b"y").error(ANSWER), Exception)
+        assert isinstance(first.node.apply(b"y").error(WAIT_TIMEOUT), Exception)
 
         store.free.set()
 
@@ -93,7 +99,7 @@ def test_a_store_that_cannot_be_read_when_leadership_ends_is_tried_again() -> No
         cluster.leader()
         for _ in range(2):
             other = cluster.add()
-            first.node.add_voter(other.id, other.address).result(ANSWER)
+            first.node.add_voter(other.id, other.address).result(WAIT_TIMEOUT)
         apply_count(first, 3)
 
         store.is_blind = True
@@ -105,7 +111,7 @@ def test_a_store_that_cannot_be_read_when_leadership_ends_is_tried_again() -> No
         cluster.wait_for(lambda: first.node._core.storage_error is None)
         assert first.node.failure is None
         for command in (b"1", b"2", b"3"):
-            first.node.call(command, ANSWER)  # leaders may still change
+            first.node.call(command, WAIT_TIMEOUT)  # leaders may still change
         assert len(cluster.assert_same_state()) == 6
 
 
@@ -119,14 +125,14 @@ def test_a_damaged_newest_snapshot_does_not_keep_a_peer_out(tmp_path: Path) -> N
         leader = cluster.leader()
         for count in (20, 2):
             apply_count(leader, count, b"before-%d" % count)
-            leader.node.snapshot().result(ANSWER)
+            leader.node.snapshot().result(WAIT_TIMEOUT)
         cluster.wait_for(lambda: leader.node._core.raft_log.first_index() > 1)
         newest = snapshots.list()[0]
         state = tmp_path / "snapshots" / newest.id / "state.bin"
         state.write_bytes(b"spoiled" + state.read_bytes()[7:])
 
         joiner = cluster.add()
-        leader.node.add_voter(joiner.id, joiner.address).result(ANSWER)
+        leader.node.add_voter(joiner.id, joiner.address).result(WAIT_TIMEOUT)
 
         assert len(cluster.assert_same_state()) == 22
         assert joiner.fsm.restores == 1
@@ -152,7 +158,7 @@ def test_a_log_in_segments_is_opened_anew_after_its_stable_store(
             failing.setattr("raft.util.system.pwrite", fail)  # where Python lacks RWF_DSYNC
             stable._database._failure = OSError("disk on fire")  # as a failed write leaves it
 
-            assert first.node.apply(b"x").error(ANSWER) is not None
+            assert first.node.apply(b"x").error(WAIT_TIMEOUT) is not None
             cluster.wait_for(has_stepped_down(first))
 
         apply_count(cluster.leader(), 3)

@@ -23,7 +23,7 @@ from raft.shared import Shared
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
 from raft.transport.listening import split_address
 from tests.integration.cluster.clients import SECRET, Machine, blocked, node_of
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.names import NameServer
 
 
@@ -76,11 +76,11 @@ def allow_move(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     leave = ClientConnection.leave
 
     def leave_once(connection: ClientConnection, *, is_silent: bool) -> None:
-        failover._FAILOVER_TIMEOUT = ANSWER
+        failover._FAILOVER_TIMEOUT = WAIT_TIMEOUT
         leave(connection, is_silent=is_silent)
 
     monkeypatch.setattr(failover, "_PROBE_INTERVAL", 0.02)
-    monkeypatch.setattr(failover, "_FAILOVER_TIMEOUT", ANSWER)
+    monkeypatch.setattr(failover, "_FAILOVER_TIMEOUT", WAIT_TIMEOUT)
     monkeypatch.setattr(failover.Nodes, "probe_first", lambda _: None)  # see test_return.py
     monkeypatch.setattr(ClientConnection, "leave", leave_once)
     return lambda: setattr(failover, "_FAILOVER_TIMEOUT", 0.1 * SCALE)
@@ -107,10 +107,12 @@ def client(ports: list[Port], monkeypatch: pytest.MonkeyPatch) -> Iterator[RaftC
     named = [port.address.replace("127.0.0.1", "raft.test") for port in ports[1:]]
     with RaftClient([ports[0].address, *named], secret=SECRET) as client:
         with monkeypatch.context() as patch:
-            patch.setattr(failover, "_ATTEMPT_DELAY", ANSWER)
+            patch.setattr(failover, "_ATTEMPT_DELAY", WAIT_TIMEOUT)
             patch.setattr(ports[0].member.node, "is_ready", lambda: True)
-            assert client.call(b"first", ANSWER) == 1
-        wait_for(lambda: len(client._route.own_address().resolver._known) == len(named), ANSWER)
+            assert client.call(b"first", WAIT_TIMEOUT) == 1
+        wait_for(
+            lambda: len(client._route.own_address().resolver._known) == len(named), WAIT_TIMEOUT
+        )
         names.records.clear()  # every move happens during a DNS outage
         yield client
 
@@ -164,7 +166,7 @@ def test_the_error_names_the_cause_for_each_address():
 
 @pytest.mark.slow
 def test_a_new_client_passes_over_silent_unknown_and_leaderless_nodes(ports, monkeypatch):
-    monkeypatch.setattr(failover, "_READY_NODE_GRACE", ANSWER)
+    monkeypatch.setattr(failover, "_READY_NODE_GRACE", WAIT_TIMEOUT)
     ports[0].vanish()
     monkeypatch.setattr(ports[1].member.node, "is_ready", lambda: False)
     monkeypatch.setattr(ports[2].member.node, "is_ready", lambda: True)
@@ -183,7 +185,7 @@ def test_a_full_node_is_passed_over_and_gets_no_advice_to_start_one(ports, monke
         assert node_of(client) == ports[1].member.id
     with RaftClient([f"tcp://{free_address()}", ports[0].address], secret=SECRET) as client:
         # On a busy machine, the time may run out before the node has answered.
-        advice = wait_for(lambda: advice_if_full(client), ANSWER)
+        advice = wait_for(lambda: advice_if_full(client), WAIT_TIMEOUT)
     assert "Start" not in advice
 
 
@@ -197,15 +199,15 @@ def advice_if_full(client: RaftClient) -> str:
 def test_a_write_whose_response_is_lost_is_not_applied_twice(ports, client, allow_move):
     ports[0].drops_responses = True
     with ThreadPoolExecutor(2) as pool:
-        with_id = pool.submit(client.call, b"with id", ANSWER, operation_id="order")
-        without_id = pool.submit(client.call, b"without id", ANSWER)
-        wait_for(lambda: len(ports[0].member.fsm.application.commands()) == 3, ANSWER)
+        with_id = pool.submit(client.call, b"with id", WAIT_TIMEOUT, operation_id="order")
+        without_id = pool.submit(client.call, b"without id", WAIT_TIMEOUT)
+        wait_for(lambda: len(ports[0].member.fsm.application.commands()) == 3, WAIT_TIMEOUT)
         allow_move()
 
-        assert with_id.result(ANSWER) in (2, 3)
-        assert isinstance(without_id.exception(ANSWER), OutcomeUnknownError)
+        assert with_id.result(WAIT_TIMEOUT) in (2, 3)
+        assert isinstance(without_id.exception(WAIT_TIMEOUT), OutcomeUnknownError)
 
-    assert client.call(b"last", ANSWER) == 4
+    assert client.call(b"last", WAIT_TIMEOUT) == 4
     assert node_of(client) != ports[0].member.id
 
 
@@ -213,39 +215,39 @@ def test_a_write_whose_response_is_lost_is_not_applied_twice(ports, client, allo
 def test_a_write_that_a_leaderless_node_holds_back_goes_to_the_next_node(
     cluster, ports, client, allow_move, monkeypatch
 ):
-    monkeypatch.setattr("raft.ipc.connection._TIMEOUT_GRACE", ANSWER)
+    monkeypatch.setattr("raft.ipc.connection._TIMEOUT_GRACE", WAIT_TIMEOUT)
     monkeypatch.setattr(failover.NodeMonitor, "_silent_seconds", lambda _: 0.0)
     cluster.disconnect(ports[0].member)
-    wait_for(lambda: not ports[0].member.node.is_ready(), ANSWER)
+    wait_for(lambda: not ports[0].member.node.is_ready(), WAIT_TIMEOUT)
     with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(client.call, b"second", ANSWER)
-        wait_for(lambda: ports[0].endpoint.batch._calls._pending, ANSWER)
+        call = pool.submit(client.call, b"second", WAIT_TIMEOUT)
+        wait_for(lambda: ports[0].endpoint.batch._calls._pending, WAIT_TIMEOUT)
         allow_move()
 
-        assert call.result(ANSWER) == 2
+        assert call.result(WAIT_TIMEOUT) == 2
 
 
 @pytest.mark.slow
 def test_a_node_that_stops_finishes_the_calls_in_flight(ports, client, monkeypatch):
-    monkeypatch.setattr("raft.endpoint._DRAIN_TIMEOUT", ANSWER)
-    monkeypatch.setattr("raft.ipc.connection._CLOSING_DRAIN_TIMEOUT", ANSWER)
+    monkeypatch.setattr("raft.endpoint._DRAIN_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("raft.ipc.connection._CLOSING_DRAIN_TIMEOUT", WAIT_TIMEOUT)
     connection, machine = client._connection, ports[0].member.fsm.application
     with ThreadPoolExecutor(2) as pool:
         with blocked(machine, "apply", monkeypatch) as has_begun:
-            call = pool.submit(client.call, b"second", ANSWER)
-            assert has_begun.wait(ANSWER)
+            call = pool.submit(client.call, b"second", WAIT_TIMEOUT)
+            assert has_begun.wait(WAIT_TIMEOUT)
             closing = pool.submit(ports[0].endpoint.close)
-            wait_for(lambda: connection._is_leaving, ANSWER)
-            assert client.call(b"third", ANSWER) == 3
+            wait_for(lambda: connection._is_leaving, WAIT_TIMEOUT)
+            assert client.call(b"third", WAIT_TIMEOUT) == 3
 
-        assert (call.result(ANSWER), closing.result(ANSWER)) == (2, None)
+        assert (call.result(WAIT_TIMEOUT), closing.result(WAIT_TIMEOUT)) == (2, None)
 
 
 @pytest.mark.slow
 def test_a_client_leaves_a_node_that_has_shut_down_behind_an_open_port(cluster, ports, client):
     cluster.stop(ports[0].member)
 
-    assert client.call(b"second", ANSWER) == 2
+    assert client.call(b"second", WAIT_TIMEOUT) == 2
 
 
 @pytest.mark.slow
@@ -259,15 +261,15 @@ def test_a_busy_node_keeps_its_calls_while_new_ones_go_elsewhere(
     connection, machine = client._connection, ports[0].member.fsm.application
     with ThreadPoolExecutor(1) as pool:
         with blocked(machine, "apply", monkeypatch) as has_begun:
-            call = pool.submit(client.call, b"second", ANSWER)
-            assert has_begun.wait(ANSWER)
+            call = pool.submit(client.call, b"second", WAIT_TIMEOUT)
+            assert has_begun.wait(WAIT_TIMEOUT)
             monkeypatch.setattr(ports[0].member.node, "is_ready", lambda: False)
             allow_move()
-            wait_for(lambda: connection._is_leaving, ANSWER)
-            assert client.call(b"third", ANSWER) == 3
+            wait_for(lambda: connection._is_leaving, WAIT_TIMEOUT)
+            assert client.call(b"third", WAIT_TIMEOUT) == 3
 
-        assert call.result(ANSWER) == 2
-    wait_for(lambda: not connection.is_open, ANSWER)
+        assert call.result(WAIT_TIMEOUT) == 2
+    wait_for(lambda: not connection.is_open, WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -288,19 +290,19 @@ def test_a_client_takes_along_what_its_node_cannot_send_to_the_leader(
     monkeypatch.setattr(core.follower_reads, "add", lambda *read: reads.append(read))
     with ThreadPoolExecutor(3) as pool:
         with blocked(core.leader_client, "forward", monkeypatch) as is_dialing:
-            dialing = pool.submit(client.call, b"dialing", ANSWER, operation_id=operation_id)
-            assert is_dialing.wait(ANSWER)
-            queued = pool.submit(client.call, b"queued", ANSWER)
-            query, barrier = pool.submit(client.query, b"four", ANSWER), client.read_barrier()
-            wait_for(lambda: len(reads) == len(core.forwarder.calls._by_id) == 2, ANSWER)
+            dialing = pool.submit(client.call, b"dialing", WAIT_TIMEOUT, operation_id=operation_id)
+            assert is_dialing.wait(WAIT_TIMEOUT)
+            queued = pool.submit(client.call, b"queued", WAIT_TIMEOUT)
+            query, barrier = pool.submit(client.query, b"four", WAIT_TIMEOUT), client.read_barrier()
+            wait_for(lambda: len(reads) == len(core.forwarder.calls._by_id) == 2, WAIT_TIMEOUT)
             monkeypatch.setattr(ports[0].member.node, "is_ready", lambda: False)
             allow_move()
 
-            assert (queued.result(ANSWER), query.result(ANSWER)) == (2, 4)
-            assert barrier.result(ANSWER)
+            assert (queued.result(WAIT_TIMEOUT), query.result(WAIT_TIMEOUT)) == (2, 4)
+            assert barrier.result(WAIT_TIMEOUT)
 
-        assert dialing.result(ANSWER) == 3
-    wait_for(lambda: not connection.is_open and not core.forwarder.calls._by_id, ANSWER)
+        assert dialing.result(WAIT_TIMEOUT) == 3
+    wait_for(lambda: not connection.is_open and not core.forwarder.calls._by_id, WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -316,14 +318,17 @@ def test_a_client_keeps_its_connection_while_no_node_is_ready(
         monkeypatch.setattr(port.member.node, "is_ready", lambda: False)
     allow_move()
 
-    wait_for(lambda: len(searches) > 1, ANSWER)
+    wait_for(lambda: len(searches) > 1, WAIT_TIMEOUT)
 
     assert connection.is_connected()
 
 
 @pytest.mark.slow
 def test_locks_copies_and_workers_go_on_after_a_move(ports, client, allow_move):
-    shared, observer = Shared(client, timeout=ANSWER), Shared(ports[2].member.node, timeout=ANSWER)
+    shared, observer = (
+        Shared(client, timeout=WAIT_TIMEOUT),
+        Shared(ports[2].member.node, timeout=WAIT_TIMEOUT),
+    )
     double = shared.durable(lambda number: 2 * number, name="double")
     flags = shared.dict("flags").copy()
     with ExitStack() as opened, ThreadPoolExecutor(1) as pool:
@@ -331,16 +336,18 @@ def test_locks_copies_and_workers_go_on_after_a_move(ports, client, allow_move):
         with shared.lock("held", ttl=60) as held:
             ports[0].drops_responses = True
             in_flight = pool.submit(shared.lock("in flight", ttl=60, wait=0).take)
-            wait_for(lambda: "lock/in flight" in observer.sizes()["keys"], ANSWER)
+            wait_for(lambda: "lock/in flight" in observer.sizes()["keys"], WAIT_TIMEOUT)
             allow_move()
 
-            in_flight.result(ANSWER).release()
+            in_flight.result(WAIT_TIMEOUT).release()
             observer.dict("flags").set("moved", True)
-            wait_for(lambda: flags.get("moved"), ANSWER)
-            assert double.start(21).result(ANSWER) == 42
+            wait_for(lambda: flags.get("moved"), WAIT_TIMEOUT)
+            assert double.start(21).result(WAIT_TIMEOUT) == 42
             held.check()
 
-        ports[2].member.node.read_barrier(ANSWER).result(ANSWER)  # `sizes` reads the local replica
+        ports[2].member.node.read_barrier(WAIT_TIMEOUT).result(
+            WAIT_TIMEOUT
+        )  # `sizes` reads the local replica
         assert not {"lock/held", "lock/in flight"} & observer.sizes()["keys"].keys()
 
 
@@ -415,7 +422,7 @@ def test_a_client_follows_a_recovery_past_an_empty_node(
     monkeypatch.setattr(empty, "is_ready", lambda: False)
 
     assert node_of(client) == foreign.member.id
-    wait_for(lambda: "another cluster" in caplog.text, ANSWER)
+    wait_for(lambda: "another cluster" in caplog.text, WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -425,7 +432,7 @@ def test_a_client_learns_the_cluster_once_its_node_is_ready(ports, monkeypatch):
         nodes = client._route.own_address()
         with monkeypatch.context() as patch:
             patch.setattr(node, "is_ready", lambda: False)
-            assert not client.is_ready(ANSWER)
+            assert not client.is_ready(WAIT_TIMEOUT)
             assert not nodes.cluster_id
 
-        assert wait_for(lambda: nodes.cluster_id, ANSWER) == node.stats()["cluster_id"]
+        assert wait_for(lambda: nodes.cluster_id, WAIT_TIMEOUT) == node.stats()["cluster_id"]

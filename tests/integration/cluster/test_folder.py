@@ -28,7 +28,7 @@ from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.names import NameServer
 
 Start = Callable[..., Raft]
@@ -61,7 +61,7 @@ def start(tmp_path: Path, members: dict[str, str]) -> Iterator[Start]:
                 wait=5,
                 remove_dead_after=remove_dead_after,
             )
-            stack.callback(lambda: node.shutdown().result(ANSWER))
+            stack.callback(lambda: node.shutdown().result(WAIT_TIMEOUT))
             return node
 
         yield start
@@ -77,7 +77,7 @@ def test_servers_form_a_cluster_in_any_order(start: Start, order: tuple[str, ...
     nodes.append(start(order[2]))
 
     for number, node in enumerate(nodes, 1):
-        assert node.call(b"x", ANSWER) == number
+        assert node.call(b"x", WAIT_TIMEOUT) == number
     assert {s.id for s in nodes[0].get_configuration().result().voters()} == set(order)
 
 
@@ -107,9 +107,9 @@ def test_a_server_that_lost_its_folder_forms_no_other_cluster(
     start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     nodes = {name: start(name) for name in ("n1", "n2", "n3")}
-    nodes["n2"].call(b"x", ANSWER)
+    nodes["n2"].call(b"x", WAIT_TIMEOUT)
     for name in ("n1", "n3"):
-        nodes[name].shutdown().result(ANSWER)
+        nodes[name].shutdown().result(WAIT_TIMEOUT)
         shutil.rmtree(tmp_path / name)
     # n2 may have taken over in between, and would then send them its log.
     wait_for(
@@ -126,24 +126,24 @@ def test_a_server_that_lost_its_folder_forms_no_other_cluster(
 def test_a_restart_finds_everything(start: Start, members: dict[str, str]) -> None:
     del members["n2"], members["n3"]
     node = start("n1")
-    node.call(b"x", ANSWER)
-    node.shutdown().result(ANSWER)
+    node.call(b"x", WAIT_TIMEOUT)
+    node.shutdown().result(WAIT_TIMEOUT)
 
-    assert start("n1").call(b"y", ANSWER) == 2
+    assert start("n1").call(b"y", WAIT_TIMEOUT) == 2
 
 
 @pytest.mark.slow
 def test_a_later_server_is_added_by_the_leader(start: Start, members: dict[str, str]) -> None:
     later = members.pop("n3")
     nodes = [start("n1"), start("n2")]
-    nodes[0].call(b"x", ANSWER)
+    nodes[0].call(b"x", WAIT_TIMEOUT)
     members["n3"] = later
     new = start("n3")
     leader = next(node for node in nodes if node.state() is RaftState.LEADER)
 
-    leader.add_voter("n3", later, timeout=ANSWER, catch_up=True).result(ANSWER)
+    leader.add_voter("n3", later, timeout=WAIT_TIMEOUT, catch_up=True).result(WAIT_TIMEOUT)
 
-    assert new.call(b"y", ANSWER) == 2
+    assert new.call(b"y", WAIT_TIMEOUT) == 2
 
 
 def test_a_folder_has_one_node(start: Start, tmp_path: Path, members: dict[str, str]) -> None:
@@ -165,15 +165,15 @@ def test_a_folder_belongs_to_one_server(tmp_path: Path, has_log: bool) -> None:
     with open_as("n7", "n8"):
         pass  # a wrong id, noticed before there is a cluster
     with open_as("n1") as node:
-        node.call(b"x", ANSWER)
+        node.call(b"x", WAIT_TIMEOUT)
         if not has_log:
-            node.snapshot().result(ANSWER)
+            node.snapshot().result(WAIT_TIMEOUT)
             wait_for(lambda: node._core.raft_log.first_index() == 0, what="an empty log")
 
     with pytest.raises(InvalidConfigError, match="data belongs to server n1, not to n7: open it"):
         open_as("n7")
     with open_as("n1") as node:
-        assert node.call(b"y", ANSWER) == 2
+        assert node.call(b"y", WAIT_TIMEOUT) == 2
 
 
 def test_the_transport_is_where_the_others_look(tmp_path: Path, members: dict[str, str]) -> None:
@@ -224,9 +224,9 @@ def test_the_leader_removes_a_dead_server_if_it_may(
         "any", heartbeat_timeout=timeout, election_timeout=timeout, leader_lease_timeout=timeout
     )
     nodes = {name: start(name, 5 * timeout, config) for name in ("n1", "n2", "n3")}
-    nodes["n1"].call(b"x", ANSWER)
+    nodes["n1"].call(b"x", WAIT_TIMEOUT)
 
-    nodes["n3"].shutdown().result(ANSWER)
+    nodes["n3"].shutdown().result(WAIT_TIMEOUT)
 
     wait_for(lambda: "n3" not in nodes["n1"].stats()["latest_configuration"], what="the removal")
 
@@ -250,14 +250,14 @@ def test_a_log_may_move_to_segments_and_stays_there(
         with open_node(
             tmp_path, machine, "n1", alone, config=QUICK, segment_log=segment_log
         ) as node:
-            node.call(b"x", ANSWER)
+            node.call(b"x", WAIT_TIMEOUT)
     assert machine.commands() == [b"x"] * 3
     assert list((tmp_path / "log").glob("*.log"))
 
 
 def test_the_log_of_another_server_does_not_move(tmp_path: Path, members: dict[str, str]) -> None:
     with open_node(tmp_path, RecordingFSM(), "n1", {"n1": members["n1"]}, config=QUICK) as node:
-        node.call(b"x", ANSWER)
+        node.call(b"x", WAIT_TIMEOUT)
 
     with pytest.raises(InvalidConfigError, match="belongs to server n1"):
         open_node(tmp_path, RecordingFSM(), "n2", members, config=QUICK, segment_log=True)
@@ -275,13 +275,15 @@ def test_followers_elect_a_leader_during_a_dns_outage(
         names.records[f"{name}.test"] = ["127.0.0.1"]
     nodes = {name: start(name) for name in members}
     resolvers = [node._core.transport._layer._resolver for node in nodes.values()]
-    wait_for(lambda: all(len(each._known) >= 2 for each in resolvers), ANSWER)
-    _, leader = nodes["n1"].wait_for_leader(ANSWER)
+    wait_for(lambda: all(len(each._known) >= 2 for each in resolvers), WAIT_TIMEOUT)
+    _, leader = nodes["n1"].wait_for_leader(WAIT_TIMEOUT)
 
     with names.hanging():
-        nodes.pop(leader).shutdown().result(ANSWER)
+        nodes.pop(leader).shutdown().result(WAIT_TIMEOUT)
 
-        wait_for(lambda: all(node.leader_with_id()[1] in nodes for node in nodes.values()), ANSWER)
+        wait_for(
+            lambda: all(node.leader_with_id()[1] in nodes for node in nodes.values()), WAIT_TIMEOUT
+        )
 
 
 def test_a_server_advertises_its_name_in_members(
@@ -304,7 +306,7 @@ def test_a_cluster_forms_although_empty_servers_voted_for_a_founder_that_was_wip
             HardState(2, "n1").save(store)
         start(name)
 
-    assert start("n1").call(b"x", ANSWER) == 1
+    assert start("n1").call(b"x", WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.slow
@@ -312,4 +314,4 @@ def test_empty_servers_that_have_a_cluster_id_get_advice_that_needs_no_leader(st
     start("n2")._core.publish_cluster_id("of a founder that sent only a heartbeat")
     founder = start("n1")
 
-    wait_for(lambda: "rename their folders" in founder.explain()[0], ANSWER)
+    wait_for(lambda: "rename their folders" in founder.explain()[0], WAIT_TIMEOUT)

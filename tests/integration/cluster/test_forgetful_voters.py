@@ -14,7 +14,13 @@ from raft.engine.receivers import append_entries
 from raft.errors import RemoteError
 from raft.logs import flush
 from raft.testing.cluster import SCALE, Cluster
-from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, apply_count, setting, stays_so
+from tests.integration.cluster.helpers import (
+    HEARTBEAT,
+    WAIT_TIMEOUT,
+    apply_count,
+    setting,
+    stays_so,
+)
 from tests.integration.cluster.wiping import has_vote, wipe
 
 
@@ -27,7 +33,7 @@ def test_an_acknowledged_write_is_not_lost_by_a_voter_that_forgot_it() -> None:
         apply_count(leader, 3)
         cluster.assert_same_state()
         cluster.disconnect(behind)
-        leader.node.apply(b"acknowledged").result(ANSWER)
+        leader.node.apply(b"acknowledged").result(WAIT_TIMEOUT)
         cluster.stop(leader)
         cluster.stop(forgetful)
         wipe(cluster, forgetful)
@@ -42,7 +48,7 @@ def test_an_acknowledged_write_is_not_lost_by_a_voter_that_forgot_it() -> None:
             lambda: not forgetful.is_leader() and not behind.is_leader(),
         )
         cluster.restart(leader)
-        cluster.leader().node.apply(b"after").result(ANSWER)
+        cluster.leader().node.apply(b"after").result(WAIT_TIMEOUT)
         assert b"acknowledged" in cluster.assert_same_state()
 
 
@@ -65,9 +71,9 @@ def test_a_leader_does_not_commit_or_read_by_a_voter_that_forgot(
             Observer(seen, filter=lambda o: isinstance(o.data, VoterReplacedObservation))
         )
         cluster.restart(forgetful)
-        assert seen.get(timeout=ANSWER).data.server_id == forgetful.id
+        assert seen.get(timeout=WAIT_TIMEOUT).data.server_id == forgetful.id
         assert leader.node.stats()["replaced_voters"] == forgetful.id
-        flush(ANSWER)
+        flush(WAIT_TIMEOUT)
         assert "voter's data directory was replaced" in caplog.text
         assert any(("raft.voter.replaced", ()) in each.counters for each in sink.intervals())
         apply_count(leader, 1, b"by-two")
@@ -90,10 +96,10 @@ def test_a_voter_that_forgot_gets_the_log_and_counts_once_it_was_removed_and_add
         cluster.assert_same_state()
         leader = cluster.leader()
 
-        leader.node.remove_server(forgetful.id).result(ANSWER)
+        leader.node.remove_server(forgetful.id).result(WAIT_TIMEOUT)
         leader.node.add_voter(
-            forgetful.id, forgetful.address, timeout=ANSWER, catch_up=True
-        ).result(ANSWER)
+            forgetful.id, forgetful.address, timeout=WAIT_TIMEOUT, catch_up=True
+        ).result(WAIT_TIMEOUT)
 
         assert leader.node.stats()["replaced_voters"] == ""
         cluster.stop(other)
@@ -123,9 +129,11 @@ def test_a_leader_that_forgot_is_known_to_a_server_that_was_added_while_it_led()
         leader = cluster.leader()
         other = cluster.followers()[0]
         late = cluster.add()
-        leader.node.add_voter(late.id, late.address, timeout=ANSWER, catch_up=True).result(ANSWER)
+        leader.node.add_voter(late.id, late.address, timeout=WAIT_TIMEOUT, catch_up=True).result(
+            WAIT_TIMEOUT
+        )
         cluster.disconnect(late)
-        leader.node.apply(b"acknowledged").result(ANSWER)
+        leader.node.apply(b"acknowledged").result(WAIT_TIMEOUT)
         cluster.stop(other)
         cluster.stop(leader)
         wipe(cluster, leader)
@@ -259,7 +267,7 @@ def test_a_server_with_lost_writes_waits_for_a_person(monkeypatch):
 def test_a_demoted_server_that_is_wiped_is_ready_and_gets_no_vote():
     with Cluster(4) as cluster:
         leader, member, *_ = settled(cluster)
-        leader.node.demote_voter(member.id).result(ANSWER)
+        leader.node.demote_voter(member.id).result(WAIT_TIMEOUT)
 
         restart_on(cluster, member)
 
@@ -285,7 +293,7 @@ def test_a_snapshot_does_not_make_a_wiped_voter_ready(monkeypatch):
         apply_count(leader, 3, b"missed")
         # Until the leader has noticed the stop, it keeps the entries, and would send no snapshot.
         cluster.wait_for(lambda: len(leader.node._core.leadership.peer_indexes()) == 1)
-        leader.node.snapshot().result(ANSWER)
+        leader.node.snapshot().result(WAIT_TIMEOUT)
         monkeypatch.setattr(append_entries, "_learn_from_leader", await_restore)
 
         cluster.restart(wiped)
@@ -319,7 +327,7 @@ def test_a_server_is_not_ready_when_the_record_of_its_disk_overtakes_its_promoti
         permit_promotion = begin_readmission(cluster, leader, wiped)
         apply_count(leader, 1, b"after the demotion")
         cluster.assert_same_state()
-        wiped.node.snapshot().result(ANSWER)  # which hides the mark on the demotion's entry
+        wiped.node.snapshot().result(WAIT_TIMEOUT)  # which hides the mark on the demotion's entry
         cluster.stop(wiped)
         cluster.restart(wiped)
         monkeypatch.setattr(append_entries, "_store_entries", await_record)
@@ -336,11 +344,11 @@ def test_a_readmission_outlasts_snapshots_and_restarts_unless_a_person_demotes(i
         leader, wiped, other = settled(cluster)
         begin_readmission(cluster, leader, wiped)
         if is_cancelled:
-            leader.node.demote_voter(wiped.id).result(ANSWER)
+            leader.node.demote_voter(wiped.id).result(WAIT_TIMEOUT)
         apply_count(leader, 1, b"after the demotion")
         cluster.assert_same_state()
         for each in (wiped, other, leader):
-            each.node.snapshot().result(ANSWER)
+            each.node.snapshot().result(WAIT_TIMEOUT)
             cluster.stop(each)
 
         for each in (wiped, other, leader):

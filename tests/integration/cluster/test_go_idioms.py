@@ -27,7 +27,7 @@ from raft.stores import InmemStore, LogCache, SegmentLog
 from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import NetworkTransport, SocketStream, TCPStreamLayer, TCPTransport
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 @pytest.fixture
@@ -51,8 +51,8 @@ def start():
 
 def found(start, **parts):
     node, address = start("n1", **parts)
-    node.bootstrap_cluster(Configuration([Server("n1", address)])).result(ANSWER)
-    node.wait_for_leader(ANSWER)
+    node.bootstrap_cluster(Configuration([Server("n1", address)])).result(WAIT_TIMEOUT)
+    node.wait_for_leader(WAIT_TIMEOUT)
     return node
 
 
@@ -68,7 +68,7 @@ def test_membership_changes_with_the_timeout_0_wait_for_their_turn(start):
         node.remove_server("n4", 0, 0),
     ]
 
-    assert [change.error(ANSWER) for change in changes] == [None] * 5
+    assert [change.error(WAIT_TIMEOUT) for change in changes] == [None] * 5
     members = node.get_configuration().configuration()
     assert sorted(server.id for server in members.voters()) == ["n1", "n2", "n3"]
     assert members.server("n4") is None
@@ -80,7 +80,7 @@ def test_a_full_queue_of_commands_does_not_refuse_a_membership_change(start):
 
     for _ in range(20):
         node.apply(b"x", 0)
-        assert node.add_nonvoter("n2", address, 0, 0).error(ANSWER) is None
+        assert node.add_nonvoter("n2", address, 0, 0).error(WAIT_TIMEOUT) is None
 
 
 @pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
@@ -88,12 +88,12 @@ def test_an_unread_queue_gets_every_change_of_leadership(start, kind):
     changes = kind()
     first = found(start, notify_ch=changes)
     second, address = start("n2")
-    first.add_voter("n2", address, catch_up=True).result(ANSWER)
+    first.add_voter("n2", address, catch_up=True).result(WAIT_TIMEOUT)
 
     for old, new in (first, second), (second, first):
-        old.leadership_transfer().result(ANSWER)
-        wait_for(lambda new=new: new.barrier().error(ANSWER) is None)
-    first.shutdown().result(ANSWER)
+        old.leadership_transfer().result(WAIT_TIMEOUT)
+        wait_for(lambda new=new: new.barrier().error(WAIT_TIMEOUT) is None)
+    first.shutdown().result(WAIT_TIMEOUT)
 
     assert [changes.get_nowait() for _ in range(changes.qsize())] == [True, False, True, False]
 
@@ -103,7 +103,7 @@ def test_a_queue_that_was_shut_down_does_not_stop_the_node(start):
         def put(self, *_):
             raise RuntimeError("shut down")
 
-    assert found(start, notify_ch=Closed()).apply(b"x").error(ANSWER) is None
+    assert found(start, notify_ch=Closed()).apply(b"x").error(WAIT_TIMEOUT) is None
 
 
 def test_a_duration_as_a_timeout_is_named(start):
@@ -113,7 +113,7 @@ def test_a_duration_as_a_timeout_is_named(start):
 
 def test_leader_ch_reads_like_a_queue(start):
     node = found(start)
-    node.barrier().result(ANSWER)
+    node.barrier().result(WAIT_TIMEOUT)
     channel = node.leader_ch()
 
     assert (channel.empty(), channel.qsize(), channel.get_nowait()) == (False, 1, True)
@@ -158,14 +158,14 @@ def test_a_stable_store_may_report_a_missing_key_as_in_go(start, missing, tmp_pa
     with closing(SegmentLog(tmp_path / "log", stable)) as logs:
         assert not has_existing_state(logs, stable, snapshots)
         with found(start, logs=logs, stable=stable) as node:
-            node.apply(b"x").result(ANSWER)
+            node.apply(b"x").result(WAIT_TIMEOUT)
             members = node.get_configuration().configuration()
         assert stable.values[INCARNATION_KEY]  # or each restart would look like a new disk
         recover_cluster(fast_config("n1"), RecordingFSM(), logs, stable, snapshots, members)
 
         with start("n1", logs, stable, snapshots)[0] as node:
-            node.wait_for_leader(ANSWER)
-            assert node.apply(b"y").error(ANSWER) is None
+            node.wait_for_leader(WAIT_TIMEOUT)
+            assert node.apply(b"y").error(WAIT_TIMEOUT) is None
 
 
 def test_another_error_of_a_stable_store_is_no_missing_key(start):
@@ -186,16 +186,16 @@ def test_a_joining_server_is_told_before_it_counts_and_the_advice_works(start):
     leader, logs, stable = found(start), LogStoreOfGo(six_fields), InmemStore()
     node, address = start("n2", logs, stable)
 
-    leader.add_nonvoter("n2", address).result(ANSWER)
+    leader.add_nonvoter("n2", address).result(WAIT_TIMEOUT)
 
     wait_for(lambda: "Log.checksum" in " ".join(node.explain()))
     assert leader.peers()[0].match_index == 0
-    node.shutdown().result(ANSWER)
+    node.shutdown().result(WAIT_TIMEOUT)
     with pytest.raises(IncompatibleLogStoreError, match=r"sealed\(\)"):
         start("n2", logs, stable)
     logs.decode = lambda log: six_fields(log).sealed()
     node, address = start("n2", logs, stable)
-    assert leader.add_voter("n2", address, catch_up=True).error(ANSWER) is None
+    assert leader.add_voter("n2", address, catch_up=True).error(WAIT_TIMEOUT) is None
 
 
 @pytest.mark.parametrize("dropped", [{"appended_at": 0}, {"extensions": b""}])
@@ -205,8 +205,8 @@ def test_a_log_store_is_told_of_a_field_that_it_drops(start, caplog, dropped):
 
     node = found(start, logs=LogStoreOfGo(decode))
     for _ in range(3):
-        node.apply_log(Log(0, 0, data=b"x", extensions=b"y")).result(ANSWER)
-    node.shutdown().result(ANSWER)
+        node.apply_log(Log(0, 0, data=b"x", extensions=b"y")).result(WAIT_TIMEOUT)
+    node.shutdown().result(WAIT_TIMEOUT)
 
     wait_for(lambda: f"does not keep Log.{next(iter(dropped))} " in caplog.text)
     assert caplog.text.count("does not keep") == 1
@@ -242,9 +242,9 @@ def test_the_node_reads_from_the_consumer_of_a_subclass(start):
 
     leader = found(start, transport=Recording("127.0.0.1:0"))
     follower, address = start("n2", transport=Recording("127.0.0.1:0"))
-    leader.add_voter("n2", address, catch_up=True).result(ANSWER)
+    leader.add_voter("n2", address, catch_up=True).result(WAIT_TIMEOUT)
 
-    assert follower.call(b"x", ANSWER) == 1
+    assert follower.call(b"x", WAIT_TIMEOUT) == 1
     assert any(log.data == b"x" for rpc in seen for log in getattr(rpc.command, "entries", ()))
 
 
@@ -279,9 +279,9 @@ def test_a_stream_layer_can_share_a_port_by_a_first_byte(start):
 
     leader = found(start, transport=NetworkTransport(Multiplexed()))
     follower, address = start("n2", transport=NetworkTransport(Multiplexed()))
-    leader.add_voter("n2", address, catch_up=True).result(ANSWER)
+    leader.add_voter("n2", address, catch_up=True).result(WAIT_TIMEOUT)
 
-    assert follower.call(b"x", ANSWER) == 1
+    assert follower.call(b"x", WAIT_TIMEOUT) == 1
 
 
 def refuse():

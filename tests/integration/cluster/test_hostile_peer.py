@@ -17,7 +17,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import fast_config
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 HUGE = 1 << 20_000  # Python refuses to write so many digits
 
@@ -50,7 +50,7 @@ def test_an_answer_with_an_endless_number_costs_a_call_and_not_the_node(what):
             except OSError:
                 return
             with sock:
-                sock.settimeout(ANSWER)
+                sock.settimeout(WAIT_TIMEOUT)
                 sock.recv(10_000)
                 (again if answered.is_set() else answered).set()
                 sock.sendall(ANSWERS[what])
@@ -58,16 +58,18 @@ def test_an_answer_with_an_endless_number_costs_a_call_and_not_the_node(what):
 
     threading.Thread(target=answer, daemon=True).start()
     store = InmemStore()
-    transport = TCPTransport("127.0.0.1:0", timeout=ANSWER)
+    transport = TCPTransport("127.0.0.1:0", timeout=WAIT_TIMEOUT)
     config = fast_config("n1")
     with Raft(config, RecordingFSM(), store, store, InmemSnapshotStore(), transport) as node:
-        node.bootstrap_cluster(Configuration([Server("n1", transport.local_addr())])).result(ANSWER)
-        node.wait_for_leader(ANSWER)
-        node.add_nonvoter("n2", f"127.0.0.1:{listener.getsockname()[1]}").result(ANSWER)
+        node.bootstrap_cluster(Configuration([Server("n1", transport.local_addr())])).result(
+            WAIT_TIMEOUT
+        )
+        node.wait_for_leader(WAIT_TIMEOUT)
+        node.add_nonvoter("n2", f"127.0.0.1:{listener.getsockname()[1]}").result(WAIT_TIMEOUT)
 
-        assert answered.wait(ANSWER)
-        assert again.wait(ANSWER)  # so what was answered first has been looked at
-        node.apply(b"1", ANSWER).result(ANSWER)
+        assert answered.wait(WAIT_TIMEOUT)
+        assert again.wait(WAIT_TIMEOUT)  # so what was answered first has been looked at
+        node.apply(b"1", WAIT_TIMEOUT).result(WAIT_TIMEOUT)
         assert node.failure is None
     with contextlib.suppress(OSError):  # macOS refuses this for a listening socket
         listener.shutdown(socket.SHUT_RDWR)

@@ -25,7 +25,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
-from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, compact
+from tests.integration.cluster.helpers import HEARTBEAT, WAIT_TIMEOUT, compact
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +58,7 @@ class TCPServer:
         """Shut the node down; store, snapshots and address stay."""
         if self.is_up:
             self.is_up = False
-            self.node.shutdown().result(ANSWER)
+            self.node.shutdown().result(WAIT_TIMEOUT)
 
     def server(self) -> Server:
         """Return the server as a voter."""
@@ -85,7 +85,7 @@ class Servers:
     def bootstrap(self, servers: list[TCPServer]) -> None:
         """Make servers one cluster."""
         everybody = Configuration([server.server() for server in servers])
-        servers[0].node.bootstrap_cluster(everybody).result(ANSWER)
+        servers[0].node.bootstrap_cluster(everybody).result(WAIT_TIMEOUT)
         for server in servers:
             server.is_member = True
         self.leader()
@@ -93,7 +93,7 @@ class Servers:
     def add(self, configure: Configure) -> None:
         """Start a blank server and have it added as a voter."""
         added = self.start(1, configure)[0]
-        self.leader().node.add_voter(added.id, added.address).result(ANSWER)
+        self.leader().node.add_voter(added.id, added.address).result(WAIT_TIMEOUT)
         added.is_member = True
 
     def agreed(self) -> TCPServer | None:
@@ -143,7 +143,7 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
         batch = [command.ljust(size, b"x") for command in batch]
         node = servers.leader().node
         for future in [node.apply(command) for command in batch]:
-            future.result(ANSWER)
+            future.result(WAIT_TIMEOUT)
         sent.extend(batch)
 
     def check() -> None:
@@ -153,13 +153,13 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
     first = servers.start(1, configure)[0]
     servers.bootstrap([first])
     apply()
-    first.node.snapshot().result(ANSWER)
+    first.node.snapshot().result(WAIT_TIMEOUT)
     for _ in range(4):
         servers.add(configure)
     apply()
     check()
 
-    servers.leader().node.snapshot().result(ANSWER)
+    servers.leader().node.snapshot().result(WAIT_TIMEOUT)
     away = next(server for server in servers.followers() if server is not first)
     away.stop()
     apply(size=10_000)
@@ -178,7 +178,7 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
     for _ in range(2):
         servers.add(configure)
     for server in dead:
-        servers.leader().node.remove_server(server.id).result(ANSWER)
+        servers.leader().node.remove_server(server.id).result(WAIT_TIMEOUT)
     check()
     first.stop()
     apply()
@@ -270,7 +270,7 @@ def test_pre_votes_are_no_contact_on_the_heartbeat_fast_path(servers: Servers) -
         last = leader.node.last_index()
         term = leader.node.current_term()
         request = RequestPreVoteRequest(header, term, last, term)
-        return asking.request_pre_vote(follower.id, follower.address, request, ANSWER).granted
+        return asking.request_pre_vote(follower.id, follower.address, request, WAIT_TIMEOUT).granted
 
     def refuse(rpc: RPC) -> None:
         if isinstance(rpc.command, AppendEntriesRequest):

@@ -14,7 +14,7 @@ from raft.engine.state import HardState
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member
 from raft.testing.script import configuration_entry, entries, servers
-from tests.integration.cluster.helpers import ANSWER, apply_count, compact, hand_over, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, compact, hand_over, setting
 
 
 def has_state(member: Member, state: RaftState) -> Callable[[], bool]:
@@ -164,7 +164,7 @@ def test_a_new_nonvoter_of_a_compacted_log_gets_a_snapshot_and_the_rest() -> Non
         nonvoter = cluster.add()
         cluster.disconnect(nonvoter)
 
-        leader.node.add_nonvoter(nonvoter.id, nonvoter.address).result(ANSWER)
+        leader.node.add_nonvoter(nonvoter.id, nonvoter.address).result(WAIT_TIMEOUT)
         apply_count(leader, 5, b"more")
         assert nonvoter.fsm.logs() == []
         cluster.heal()

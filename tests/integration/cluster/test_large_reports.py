@@ -18,7 +18,7 @@ from raft.endpoint import Endpoint
 from raft.ipc import admin
 from raft.status.findings import Finding, Kind
 from raft.testing.cluster import SCALE, Cluster, wait_for
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.page_login import TOKEN, log_in
 
 pytestmark = pytest.mark.slow
@@ -42,7 +42,7 @@ def fleet(tmp_path, capsys, monkeypatch):
 
         def add_nonvoter():
             member = cluster.add()
-            leader.add_nonvoter(member.id, member.address).result(ANSWER)
+            leader.add_nonvoter(member.id, member.address).result(WAIT_TIMEOUT)
             return member
 
         def socket(name):
@@ -56,14 +56,16 @@ def fleet(tmp_path, capsys, monkeypatch):
 
         add_nonvoter()
         for name in DELETED:
-            leader.add_nonvoter(name, f"{name}:1").result(ANSWER)
+            leader.add_nonvoter(name, f"{name}:1").result(WAIT_TIMEOUT)
         voter = cluster.add()
-        leader.add_voter(voter.id, voter.address).result(ANSWER)
+        leader.add_voter(voter.id, voter.address).result(WAIT_TIMEOUT)
         for member in cluster.running():
-            member.node.call(b"x", ANSWER)
+            member.node.call(b"x", WAIT_TIMEOUT)
             opened.enter_context(Endpoint(member.node, socket(member.id)))
-        wait_for(lambda: len(admin._report_health(leader)["silent"]) == len(DELETED), ANSWER)
-        wait_for(lambda: sum(bool(i.failures) for i in leader.peers()) == len(DELETED), ANSWER)
+        wait_for(lambda: len(admin._report_health(leader)["silent"]) == len(DELETED), WAIT_TIMEOUT)
+        wait_for(
+            lambda: sum(bool(i.failures) for i in leader.peers()) == len(DELETED), WAIT_TIMEOUT
+        )
         yield SimpleNamespace(**locals())
 
 
@@ -193,7 +195,7 @@ def test_many_missing_non_voters_take_two_paragraphs_after_the_voters(fleet, mon
 
 
 def test_the_page_sums_up_non_voters(fleet, monkeypatch):
-    monkeypatch.setattr("raft.contrib.web.cluster.QUERY_TIMEOUT", ANSWER)
+    monkeypatch.setattr("raft.contrib.web.cluster.QUERY_TIMEOUT", WAIT_TIMEOUT)
 
     page = log_in(make_page(fleet.connect("n1"), token=TOKEN).test_client())
 

@@ -34,7 +34,7 @@ from raft.testing.cluster import Cluster, fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
-from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, apply_count
+from tests.integration.cluster.helpers import HEARTBEAT, WAIT_TIMEOUT, apply_count
 
 
 def test_repr_shows_the_live_state(tmp_path: Path) -> None:
@@ -46,8 +46,8 @@ def test_repr_shows_the_live_state(tmp_path: Path) -> None:
             assert repr(node) == "<Raft n1 Follower term=0 last=0 commit=0 applied=0 leader=None>"
 
             node.bootstrap_cluster(Configuration([Server("n1", transport.local_addr())]))
-            node.wait_for_leader(ANSWER)
-            node.barrier().result(ANSWER)
+            node.wait_for_leader(WAIT_TIMEOUT)
+            node.barrier().result(WAIT_TIMEOUT)
 
             assert repr(node) == "<Raft n1 Leader term=2 last=3 commit=3 applied=3 leader=n1>"
             assert repr(transport) == f"<TCPTransport {transport.local_addr()}>"
@@ -62,7 +62,7 @@ def test_after_shutdown_every_call_is_answered_with_shutdown() -> None:
     """LIF-01, LIF-02; also those that the original leaves out (GAP-15)."""
     with Cluster(1) as cluster:
         node = cluster.leader().node
-        node.shutdown().result(ANSWER)
+        node.shutdown().result(WAIT_TIMEOUT)
 
         futures = [
             node.apply(b""),
@@ -77,10 +77,10 @@ def test_after_shutdown_every_call_is_answered_with_shutdown() -> None:
         ]
 
         for future in futures:
-            assert isinstance(future.error(ANSWER), RaftShutdownError)
-        assert node.shutdown().error(ANSWER) is None
+            assert isinstance(future.error(WAIT_TIMEOUT), RaftShutdownError)
+        assert node.shutdown().error(WAIT_TIMEOUT) is None
         with pytest.raises(RaftShutdownError):
-            node.wait_for_leader(ANSWER)
+            node.wait_for_leader(WAIT_TIMEOUT)
 
 
 def test_a_running_blank_node_is_bootstrapped_once() -> None:
@@ -89,14 +89,14 @@ def test_a_running_blank_node_is_bootstrapped_once() -> None:
         first = cluster["n1"]
         everybody = Configuration([member.server() for member in cluster.members.values()])
 
-        first.node.bootstrap_cluster(everybody).result(ANSWER)
+        first.node.bootstrap_cluster(everybody).result(WAIT_TIMEOUT)
 
         leader = cluster.leader()
         assert len(cluster.followers()) == 2
-        assert leader.node.apply(b"test").result(ANSWER) == 1
+        assert leader.node.apply(b"test").result(WAIT_TIMEOUT) == 1
         cluster.wait_for_commands(1)
         again = first.node.bootstrap_cluster(Configuration([first.server()]))
-        assert isinstance(again.error(ANSWER), CantBootstrapError)
+        assert isinstance(again.error(WAIT_TIMEOUT), CantBootstrapError)
 
 
 def test_bootstrapping_again_alike_succeeds_on_every_server() -> None:
@@ -104,14 +104,14 @@ def test_bootstrapping_again_alike_succeeds_on_every_server() -> None:
     with Cluster(3, bootstrap=False) as cluster:
         everybody = Configuration([member.server() for member in cluster.members.values()])
         backwards = Configuration(everybody.servers[::-1])
-        cluster["n1"].node.bootstrap_cluster(everybody).result(ANSWER)
+        cluster["n1"].node.bootstrap_cluster(everybody).result(WAIT_TIMEOUT)
         members = cluster.members.values()
         cluster.wait_for(lambda: all(member.node.last_index() for member in members))
 
         for member in members:
-            member.node.bootstrap_cluster(backwards).result(ANSWER)
+            member.node.bootstrap_cluster(backwards).result(WAIT_TIMEOUT)
             other = member.node.bootstrap_cluster(everybody, "another cluster")
-            assert isinstance(other.error(ANSWER), CantBootstrapError)
+            assert isinstance(other.error(WAIT_TIMEOUT), CantBootstrapError)
 
 
 def test_the_configuration_can_be_read_with_its_index() -> None:
@@ -135,11 +135,13 @@ def test_both_channels_tell_when_leadership_comes_and_goes() -> None:
     notify = LatestValue()
     with Cluster(1, configure=lambda config: setattr(config, "notify_ch", notify)) as cluster:
         channels = (cluster["n1"].node.leader_ch(), notify)
-        assert [channel.get(timeout=8 * HEARTBEAT + ANSWER) for channel in channels] == [True] * 2
+        assert [channel.get(timeout=8 * HEARTBEAT + WAIT_TIMEOUT) for channel in channels] == [
+            True
+        ] * 2
 
         cluster.stop(cluster["n1"])
 
-        assert [channel.get(timeout=ANSWER) for channel in channels] == [False] * 2
+        assert [channel.get(timeout=WAIT_TIMEOUT) for channel in channels] == [False] * 2
         assert cluster["n1"].node.state() is RaftState.SHUTDOWN
 
 
@@ -150,10 +152,10 @@ def test_a_configuration_of_something_else_than_servers_is_refused(other: Any) -
         node = cluster["n1"].node
         own = cluster["n1"].server()
 
-        error = node.bootstrap_cluster(Configuration([own, other]), "id").error(ANSWER)
+        error = node.bootstrap_cluster(Configuration([own, other]), "id").error(WAIT_TIMEOUT)
 
         assert isinstance(error, InvalidConfigurationError)
-        assert node.bootstrap_cluster(Configuration([own])).error(ANSWER) is None
+        assert node.bootstrap_cluster(Configuration([own])).error(WAIT_TIMEOUT) is None
 
 
 def test_bootstrapping_with_something_else_than_a_configuration_is_refused_at_once() -> None:
@@ -179,9 +181,9 @@ def test_a_cluster_id_that_no_handshake_can_carry_is_refused_at_once(cluster_id:
             member.node.bootstrap_cluster(everybody, cluster_id)
         with pytest.raises((TypeError, ValueError)):
             bootstrap_cluster(member.config, *stores, everybody, cluster_id)
-        member.node.bootstrap_cluster(everybody, "c" * 1024).result(ANSWER)
+        member.node.bootstrap_cluster(everybody, "c" * 1024).result(WAIT_TIMEOUT)
 
-        member.node.shutdown().result(ANSWER)
+        member.node.shutdown().result(WAIT_TIMEOUT)
         with pytest.raises((TypeError, ValueError)):
             recover_cluster(member.config, RecordingFSM(), *stores, everybody, cluster_id)
         with pytest.raises(KeyNotFoundError):
@@ -210,17 +212,17 @@ def test_a_bootstrap_that_shutdown_interrupts_may_or_may_not_have_happened() -> 
 
         def slow(key: bytes, value: bytes) -> None:
             begun.set()
-            door.wait(ANSWER)
+            door.wait(WAIT_TIMEOUT)
             write(key, value)
 
         member.stable.set = slow  # type: ignore[method-assign]
         future = member.node.bootstrap_cluster(Configuration([member.server()]))
-        assert begun.wait(ANSWER)
+        assert begun.wait(WAIT_TIMEOUT)
         down = member.node.shutdown()
 
-        assert isinstance(future.error(ANSWER), OutcomeUnknownError)
+        assert isinstance(future.error(WAIT_TIMEOUT), OutcomeUnknownError)
         door.set()
-        down.result(ANSWER)
+        down.result(WAIT_TIMEOUT)
 
 
 class OwnRuntime:
@@ -237,9 +239,11 @@ def test_a_node_leads_with_a_runtime_of_the_program() -> None:
     runtime: Any = OwnRuntime()
     stores = store, store, InmemSnapshotStore()
     with Raft(fast_config("n1"), RecordingFSM(), *stores, transport, runtime=runtime) as node:
-        node.bootstrap_cluster(Configuration([Server("n1", transport.local_addr())])).result(ANSWER)
+        node.bootstrap_cluster(Configuration([Server("n1", transport.local_addr())])).result(
+            WAIT_TIMEOUT
+        )
         wait_for(lambda: node.state() is RaftState.LEADER)
-        assert node.apply(b"a").result(ANSWER) == 1
+        assert node.apply(b"a").result(WAIT_TIMEOUT) == 1
 
 
 # ---- no thread to be had ----
@@ -283,9 +287,9 @@ def test_a_node_that_cannot_start_leaves_nothing_running(name: str) -> None:
     with start() as node:
         assert {"raft-scarce-main", "raft-scarce-accept"} <= set(threads_of("scarce"))
         node.bootstrap_cluster(Configuration([Server("scarce", transport.local_addr())])).result(
-            ANSWER
+            WAIT_TIMEOUT
         )
-        node.wait_for_leader(ANSWER)
+        node.wait_for_leader(WAIT_TIMEOUT)
     wait_for(lambda: threads_of("scarce") == [], what="the end of the one that has shut it down")
 
 
@@ -296,6 +300,6 @@ def test_a_node_shuts_down_without_a_thread_for_it() -> None:
     node = Raft(config, RecordingFSM(), store, store, snapshots, transport, runtime=runtime)
     runtime.is_used_up = True
 
-    node.shutdown().result(ANSWER)
+    node.shutdown().result(WAIT_TIMEOUT)
 
     assert threads_of("scarce") == []

@@ -13,7 +13,7 @@ import pytest
 
 from raft import RaftState, logs
 from raft.testing.cluster import Cluster
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, setting
 
 RAFT = logging.getLogger("raft")
 
@@ -43,7 +43,7 @@ def stuck(level: None) -> Iterator[Stuck]:
     yield handler
     handler.go_on.set()
     RAFT.removeHandler(handler)
-    logs.flush(ANSWER)
+    logs.flush(WAIT_TIMEOUT)
 
 
 def refuse(record: logging.LogRecord) -> bool:
@@ -56,7 +56,7 @@ def refusing(level: None) -> Iterator[None]:
     for name in names:
         logging.getLogger(name).addFilter(refuse)
     yield
-    logs.flush(ANSWER)
+    logs.flush(WAIT_TIMEOUT)
     for name in names:
         logging.getLogger(name).removeFilter(refuse)
 
@@ -72,7 +72,7 @@ def test_a_log_that_fails_stops_neither_elections_nor_writes_nor_shutdown(troubl
         apply_count(cluster.leader(), 10)
         assert [m.node.failure for m in cluster.running()] == [None, None]
 
-        cluster.leader().node.shutdown().result(ANSWER)
+        cluster.leader().node.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_a_leader_whose_replication_thread_dies_shuts_down_though_nobody_can_log(refusing):
@@ -117,7 +117,7 @@ def test_a_full_pipe_of_stderr_stops_no_cluster():
     with child:
         try:
             assert child.stdout is not None
-            watchdog = threading.Timer(3 * ANSWER, child.kill)
+            watchdog = threading.Timer(3 * WAIT_TIMEOUT, child.kill)
             watchdog.start()
             assert child.stdout.read() == b"done"
         finally:
@@ -133,14 +133,14 @@ def test_each_line_of_a_running_cluster_names_its_node_and_term(caplog):
         leader = cluster.leader()
         apply_count(leader, 3)
         cluster.wait_for(lambda: all(peer.lag == 0 for peer in leader.node.peers()))
-        leader.node.snapshot().result(ANSWER)
+        leader.node.snapshot().result(WAIT_TIMEOUT)
         cluster.wait_for(lambda: leader.node._core.raft_log.first_index() != 1, what="compaction")
         late = cluster.add()  # it gets the snapshot
-        leader.node.add_nonvoter(late.id, late.address).result(ANSWER)
+        leader.node.add_nonvoter(late.id, late.address).result(WAIT_TIMEOUT)
         cluster.wait_for_commands(3)
         cluster.disconnect(leader)
         cluster.wait_for(lambda: leader.node.state() is not RaftState.LEADER)
-    assert logs.flush(ANSWER)
+    assert logs.flush(WAIT_TIMEOUT)
 
     for part in ("sending snapshot", "restored from snapshot", "heartbeat failed"):
         assert any(part in line for line in caplog.messages), part

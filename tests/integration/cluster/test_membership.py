@@ -11,8 +11,8 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, Cluster, Member
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import (
-    ANSWER,
     PROPAGATION,
+    WAIT_TIMEOUT,
     add_voter,
     apply_count,
     setting,
@@ -56,7 +56,7 @@ def test_a_removed_follower_learns_of_it_and_stays_a_follower() -> None:
     with Cluster(3) as cluster:
         leader, (removed, other) = cluster.leader(), cluster.followers()
 
-        leader.node.remove_server(removed.id).result(ANSWER)
+        leader.node.remove_server(removed.id).result(WAIT_TIMEOUT)
 
         cluster.wait_for(lambda: len(ids(leader)) == len(ids(other)) == 2)
         cluster.wait_for(lambda: removed.id not in ids(removed))
@@ -75,7 +75,7 @@ def test_a_leader_that_removes_itself_shuts_down() -> None:
     with Cluster(3) as cluster:
         old = cluster.leader()
 
-        old.node.remove_server(old.id).result(ANSWER)
+        old.node.remove_server(old.id).result(WAIT_TIMEOUT)
 
         cluster.wait_for(lambda: old.node.state() is RaftState.SHUTDOWN)
         cluster.stop(old)
@@ -94,7 +94,7 @@ def test_a_removal_without_quorum_fails() -> None:
         future = leader.node.remove_server(stayed.id)
 
         # The leader refuses the removal if it has already noticed the failures.
-        assert isinstance(future.error(ANSWER), LeadershipLostError | NotAppliedError)
+        assert isinstance(future.error(WAIT_TIMEOUT), LeadershipLostError | NotAppliedError)
 
 
 @pytest.mark.slow
@@ -106,24 +106,24 @@ def test_a_server_gets_a_log_in_which_its_leader_was_removed_once() -> None:
 
         def add(leader: Member, member: Member) -> None:
             change = leader.node.add_voter(member.id, member.address, catch_up=True)
-            change.result(ANSWER)
+            change.result(WAIT_TIMEOUT)
 
         for member in others:
             add(first, member)
         for member in others:
-            first.node.remove_server(member.id).result(ANSWER)
+            first.node.remove_server(member.id).result(WAIT_TIMEOUT)
             cluster.stop(member)
             member.logs = member.stable = InmemStore()
         apply_count(first, 20)
         again, leader = others
         add(first, cluster.restart(leader))
-        first.node.remove_server(first.id).result(ANSWER)
+        first.node.remove_server(first.id).result(WAIT_TIMEOUT)
         cluster.wait_for(leader.is_leader)
         cluster.stop(first)
 
         add(leader, cluster.restart(again))
 
-        assert again.node.call(b"x", ANSWER) == 21
+        assert again.node.call(b"x", WAIT_TIMEOUT) == 21
 
 
 @pytest.mark.parametrize("index", [-1, 2**63])
@@ -155,7 +155,7 @@ def test_membership_changes_while_commands_flow() -> None:
             while not stop.is_set():
                 number += 1
                 future = cluster["n1"].node.apply(b"w-%d" % number)
-                results.append(future.error(ANSWER))
+                results.append(future.error(WAIT_TIMEOUT))
 
         cluster.wait_for(lambda: cluster["n1"].node.leader_with_id()[1])
         writer = threading.Thread(target=write, daemon=True)
@@ -164,9 +164,9 @@ def test_membership_changes_while_commands_flow() -> None:
             for _ in range(3):
                 leader = cluster.leader()
                 joiner = cluster.add()
-                leader.node.add_nonvoter(joiner.id, joiner.address).result(ANSWER)
-                leader.node.add_voter(joiner.id, joiner.address).result(ANSWER)
-                leader.node.remove_server(joiner.id).result(ANSWER)
+                leader.node.add_nonvoter(joiner.id, joiner.address).result(WAIT_TIMEOUT)
+                leader.node.add_voter(joiner.id, joiner.address).result(WAIT_TIMEOUT)
+                leader.node.remove_server(joiner.id).result(WAIT_TIMEOUT)
                 cluster.stop(joiner)
         finally:
             stop.set()

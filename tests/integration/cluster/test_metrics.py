@@ -20,7 +20,7 @@ from raft.testing.fsm import BatchingRecordingFSM, ConfigurationRecordingFSM, Re
 from raft.transport import TCPTransport
 from raft.types import RaftState
 from raftsqlite import SQLiteStore
-from tests.integration.cluster.helpers import ANSWER, apply_count, hand_over, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, hand_over, setting
 
 WITH_LEGACY_NAMES = [  # what the original has for each peer
     "raft.replication.appendEntries.rpc",
@@ -80,14 +80,14 @@ def drive(cluster, leader):
     """Have a cluster do once whatever is measured; all but what needs time alone."""
     apply_count(leader, 10)
     with pytest.raises(ValueError, match="bad"):
-        leader.node.apply(b"bad").result(ANSWER)
-    leader.node.barrier().result(ANSWER)
-    leader.node.verify_leader().result(ANSWER)
+        leader.node.apply(b"bad").result(WAIT_TIMEOUT)
+    leader.node.barrier().result(WAIT_TIMEOUT)
+    leader.node.verify_leader().result(WAIT_TIMEOUT)
     taken = leader.node.snapshot()
-    taken.result(ANSWER)
+    taken.result(WAIT_TIMEOUT)
 
     late = cluster.add()  # the log is compacted, so it gets the snapshot
-    leader.node.add_nonvoter(late.id, late.address).result(ANSWER)
+    leader.node.add_nonvoter(late.id, late.address).result(WAIT_TIMEOUT)
     cluster.wait_for_commands(11)
     meta, reader = taken.open()
     leader.node.restore(meta, reader)
@@ -170,7 +170,7 @@ def test_calls_are_counted_also_when_they_are_refused():
         node = cluster["n1"].node
         for call in (node.apply, node.apply, lambda _: node.barrier()):
             with pytest.raises(NotLeaderError):
-                call(b"x").result(ANSWER)
+                call(b"x").result(WAIT_TIMEOUT)
         with pytest.raises(EnqueueTimeoutError):
             node.call(b"x", timeout=0)
 
@@ -285,13 +285,13 @@ def test_a_network_transport_measures_what_it_takes_in():
             stores = (store, store, InmemSnapshotStore())
             nodes.append(Raft(config, RecordingFSM(), *stores, transport))
         members = Configuration([Server(i, t.local_addr()) for i, t in transports.items()])
-        nodes[0].bootstrap_cluster(members).result(ANSWER)
-        nodes[0].wait_for_leader(ANSWER)
+        nodes[0].bootstrap_cluster(members).result(WAIT_TIMEOUT)
+        nodes[0].wait_for_leader(WAIT_TIMEOUT)
         leader = Cluster.wait_for(
             lambda: next((n for n in nodes if n.state() is RaftState.LEADER), None)
         )
-        leader.apply(b"x").result(ANSWER)
-        leader.leadership_transfer().result(ANSWER)
+        leader.apply(b"x").result(WAIT_TIMEOUT)
+        leader.leadership_transfer().result(WAIT_TIMEOUT)
 
         def types(name):
             samples = {key for s in sinks.values() for i in s.intervals() for key in i.samples}
@@ -304,7 +304,7 @@ def test_a_network_transport_measures_what_it_takes_in():
         assert expected(net) <= seen(*sinks.values())
     finally:
         for node in nodes:
-            node.shutdown().result(ANSWER)
+            node.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_a_sink_is_not_called_on_the_threads_of_callers():
@@ -318,7 +318,7 @@ def test_a_sink_is_not_called_on_the_threads_of_callers():
     with Cluster(1, configure=lambda config: setattr(config, "metrics", Sink())) as cluster:
         node = cluster.leader().node
         node.call(b"x")
-        node.verify_leader().result(ANSWER)
+        node.verify_leader().result(WAIT_TIMEOUT)
 
     assert threads
     assert threading.current_thread() not in threads

@@ -37,7 +37,7 @@ from raft.testing import Cluster
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 @dataclass
@@ -68,7 +68,7 @@ def folder(monkeypatch):
 @pytest.fixture
 def node(folder):
     with open_dev_node("data/dev", ExactlyOnce(Shop())) as node, Endpoint(node, "data/raft.sock"):
-        node.wait_for_leader(ANSWER)
+        node.wait_for_leader(WAIT_TIMEOUT)
         yield node
 
 
@@ -119,7 +119,7 @@ def test_a_client_and_the_command_take_a_plain_path(node, folder, form, capsys):
 
 
 def test_state_and_wait_for_leader_are_those_of_the_node(node, client):
-    assert client.wait_for_leader(ANSWER) == node.wait_for_leader() == ("dev:0", "dev")
+    assert client.wait_for_leader(WAIT_TIMEOUT) == node.wait_for_leader() == ("dev:0", "dev")
     assert client.state() is RaftState.LEADER
 
 
@@ -144,7 +144,7 @@ def test_a_client_bootstraps_an_empty_node_only_once(empty_node):
     with RaftClient("empty.sock") as client:
         client.bootstrap_cluster(Configuration([Server("n1", "n1:1")])).result()
 
-        assert client.wait_for_leader(ANSWER) == ("n1:1", "n1")
+        assert client.wait_for_leader(WAIT_TIMEOUT) == ("n1:1", "n1")
         with pytest.raises(CantBootstrapError):
             client.bootstrap_cluster(Configuration([Server("n1", "n1:1"), Server("n2", "n2:1")]))
 
@@ -155,7 +155,7 @@ def test_the_command_bootstraps_the_node_that_asks_for_it(empty_node, folder):
 
     assert main(["bootstrap", "--peers", "peers.json", "--socket", "empty.sock"]) == 0
 
-    assert empty_node.call(b"tea", ANSWER) == 1
+    assert empty_node.call(b"tea", WAIT_TIMEOUT) == 1
 
 
 @pytest.fixture
@@ -181,11 +181,11 @@ def test_a_barrier_survives_a_restart_of_the_node(folder, hold_request, method):
     arrived = hold_request(method)
     with RaftClient("raft.sock") as client:
         with open_dev_node("dev", Shop()) as node, Endpoint(node, "raft.sock"):
-            client.call(b"tea", ANSWER)
+            client.call(b"tea", WAIT_TIMEOUT)
             future = getattr(client, method)()
-            assert arrived.wait(ANSWER)
+            assert arrived.wait(WAIT_TIMEOUT)
         with open_dev_node("dev", shop := Shop()) as node, Endpoint(node, "raft.sock"):
-            future.result(ANSWER)
+            future.result(WAIT_TIMEOUT)
 
             assert shop.commands() == [b"tea"]
 
@@ -194,11 +194,11 @@ def test_a_barrier_fails_if_the_node_stays_away(folder, hold_request):
     arrived = hold_request("read_barrier")
     with RaftClient("raft.sock") as client:
         with open_dev_node("dev", Shop()) as node, Endpoint(node, "raft.sock"):
-            client.wait_for_leader(ANSWER)
+            client.wait_for_leader(WAIT_TIMEOUT)
             future = client.read_barrier(0.2)
-            assert arrived.wait(ANSWER)
+            assert arrived.wait(WAIT_TIMEOUT)
 
-        assert isinstance(future.exception(ANSWER), EnqueueTimeoutError)
+        assert isinstance(future.exception(WAIT_TIMEOUT), EnqueueTimeoutError)
 
 
 def status_of(action):
@@ -235,11 +235,13 @@ def test_a_read_without_a_leader_is_a_503():
         cluster.disconnect(leader := cluster.leader())
 
         assert status_of(lambda: leader.node.query(b"", 0.01)) == 503
-        assert status_of(lambda: leader.node.read_barrier().result(ANSWER)) == 503
+        assert status_of(lambda: leader.node.read_barrier().result(WAIT_TIMEOUT)) == 503
 
 
 @pytest.mark.parametrize("command", [b"object", b"nested"])
-@pytest.mark.parametrize("send", [RaftClient.call, lambda it, data: it.apply(data).result(ANSWER)])
+@pytest.mark.parametrize(
+    "send", [RaftClient.call, lambda it, data: it.apply(data).result(WAIT_TIMEOUT)]
+)
 def test_a_result_that_cannot_be_sent_is_a_500_that_names_its_class(client, send, command):
     with pytest.raises(AnswerLostError, match=": Receipt is not plain data") as caught:
         send(client, command)

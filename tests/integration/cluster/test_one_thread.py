@@ -16,7 +16,7 @@ from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 MEMBERS = Configuration([Server("n1", "n1:1")])
 
@@ -51,18 +51,18 @@ def test_all_methods_run_on_one_thread_without_the_callers_rounding(tmp_path, is
     with SQLiteStore(tmp_path / "raft.db") as store, decimal.localcontext(prec=3):
         stores = store, store, FileSnapshotStore(tmp_path)
         with Raft(config, Witness(), *stores, InmemTransport("n1:1")) as node:
-            node.bootstrap_cluster(MEMBERS).result(ANSWER)
-            node.call(b"x", ANSWER)
-            node.snapshot().result(ANSWER)
-            node.call(b"y", ANSWER)
-            node.call(b"z", ANSWER)
+            node.bootstrap_cluster(MEMBERS).result(WAIT_TIMEOUT)
+            node.call(b"x", WAIT_TIMEOUT)
+            node.snapshot().result(WAIT_TIMEOUT)
+            node.call(b"y", WAIT_TIMEOUT)
+            node.call(b"z", WAIT_TIMEOUT)
 
         if is_recovery:
             recover_cluster(config, fsm, *stores, MEMBERS)
         else:
             with Raft(config, fsm, *stores, InmemTransport("n1:1")) as node:
-                node.call(b"x", ANSWER)
-                node.snapshot().result(ANSWER)
+                node.call(b"x", WAIT_TIMEOUT)
+                node.snapshot().result(WAIT_TIMEOUT)
 
     assert fsm.methods == {"use_version", "restore", "apply", "snapshot"}
     expected = threading.current_thread().name if is_recovery else "raft-n1-fsm"
@@ -79,11 +79,11 @@ def start(tmp_path):
             return Raft(Config("n1", **settings), fsm, *stores, InmemTransport("n1:1"))
 
         with start(Witness(), restore_committed_logs=True) as node:
-            node.bootstrap_cluster(MEMBERS).result(ANSWER)
-            node.call(b"x", ANSWER)
-            node.snapshot().result(ANSWER)
-            node.call(b"y", ANSWER)
-            node.call(b"z", ANSWER)
+            node.bootstrap_cluster(MEMBERS).result(WAIT_TIMEOUT)
+            node.call(b"x", WAIT_TIMEOUT)
+            node.snapshot().result(WAIT_TIMEOUT)
+            node.call(b"y", WAIT_TIMEOUT)
+            node.call(b"z", WAIT_TIMEOUT)
         start.stores = stores
         yield start
 
@@ -100,7 +100,7 @@ def test_only_restore_sees_the_callers_variables_and_what_it_sets_stays(start):
 
     tenant.set("ada")
     with start(Machine(), restore_committed_logs=True) as node:
-        node.call(b"x", ANSWER)
+        node.call(b"x", WAIT_TIMEOUT)
 
     assert seen == {(None, "to ada")}
 
@@ -158,7 +158,7 @@ def test_a_lock_that_restore_does_not_take_leaves_the_machine_on_its_thread(star
                 return start(self)
 
     with (fsm := Lazy()).node as node:
-        node.call(b"x", ANSWER)
+        node.call(b"x", WAIT_TIMEOUT)
 
     assert [thread.name for thread, _ in fsm.conditions] == ["raft-n1-fsm"]
 
@@ -172,9 +172,9 @@ def test_a_stop_under_a_plain_lock_does_not_wait_for_a_snapshot(start, caplog):
                 return b""
 
     node = start(fsm := Guarded())
-    node.call(b"x", ANSWER)
+    node.call(b"x", WAIT_TIMEOUT)
     with fsm.lock:
-        node.shutdown().result(ANSWER)
+        node.shutdown().result(WAIT_TIMEOUT)
 
     assert "did not exit in time" not in caplog.text
 
@@ -240,6 +240,8 @@ def test_restore_can_use_the_module_that_opens_the_node_while_it_is_imported(tmp
     (tmp_path / "shop.py").write_text(SHOP)
     command = [sys.executable, "-c", "import shop; shop.buy()"]
 
-    printed = [subprocess.check_output(command, cwd=tmp_path, timeout=ANSWER) for _ in range(2)]
+    printed = [
+        subprocess.check_output(command, cwd=tmp_path, timeout=WAIT_TIMEOUT) for _ in range(2)
+    ]
 
     assert printed == [b"1\n", b"2\n"]

@@ -16,7 +16,7 @@ from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.sole_server import raiser
 
 BRIEFLY = 0.05  # the timeout of a request that must not get its turn
@@ -33,7 +33,7 @@ class Gated(RecordingFSM):
         self.work.append(request)
         if request == b"wait":
             self.is_waiting.set()
-            self.gate.wait(ANSWER)
+            self.gate.wait(WAIT_TIMEOUT)
         threading.Event().wait(0.03 if request == b"slow" else 0.0)
 
     def apply(self, log):
@@ -54,17 +54,17 @@ class Host:
         self.client = stack.enter_context(RaftClient(path))
         self.pool = stack.enter_context(ThreadPoolExecutor(16))
         stack.callback(self.machine.gate.set)
-        self.client.call(b"first", ANSWER)
+        self.client.call(b"first", WAIT_TIMEOUT)
 
     def configure(self, config):
         config.metrics = self.sink
 
     def block(self, method):
         """Keep the FSM thread busy, until a command would have to wait for too long."""
-        self.pool.submit(method, b"wait", ANSWER)
-        assert self.machine.is_waiting.wait(ANSWER)
+        self.pool.submit(method, b"wait", WAIT_TIMEOUT)
+        assert self.machine.is_waiting.wait(WAIT_TIMEOUT)
         if method == self.node.call:
-            wait_for(lambda: self.workload.seconds_for(1) > BRIEFLY, ANSWER)
+            wait_for(lambda: self.workload.seconds_for(1) > BRIEFLY, WAIT_TIMEOUT)
 
     def shed_counts(self):
         counters = [each.counters.items() for each in self.sink.intervals()]
@@ -87,7 +87,7 @@ def test_a_call_that_would_be_late_has_no_effect(start, wrap, caller):
         getattr(host, caller).call(b"late", BRIEFLY)
 
     host.machine.gate.set()
-    getattr(host, caller).call(b"last", ANSWER)
+    getattr(host, caller).call(b"last", WAIT_TIMEOUT)
     assert host.machine.commands() == [b"first", b"wait", b"last"]
 
 
@@ -95,22 +95,22 @@ def test_a_call_that_would_be_late_has_no_effect(start, wrap, caller):
 def test_a_held_call_fails_without_effect_when_the_node_stops(start, caller):
     host = start()
     host.block(host.node.call)
-    host.workload.record_entries(1000, 1000 * ANSWER)
-    call = host.pool.submit(getattr(host, caller).call, b"held", ANSWER)
-    wait_for(lambda: host.node._core.forwarder.pacer._held, ANSWER)
+    host.workload.record_entries(1000, 1000 * WAIT_TIMEOUT)
+    call = host.pool.submit(getattr(host, caller).call, b"held", WAIT_TIMEOUT)
+    wait_for(lambda: host.node._core.forwarder.pacer._held, WAIT_TIMEOUT)
 
     host.node.shutdown()
-    wait_for(lambda: host.node._core.fsm._stopped, ANSWER)
+    wait_for(lambda: host.node._core.fsm._stopped, WAIT_TIMEOUT)
     host.machine.gate.set()
 
-    assert isinstance(call.exception(ANSWER), NotAppliedError)
+    assert isinstance(call.exception(WAIT_TIMEOUT), NotAppliedError)
 
 
 def test_a_client_calls_a_node_that_takes_no_timeouts(start, monkeypatch):
     monkeypatch.setattr("raft.endpoint.TIMED_CALL", "a request of a later version")
     host = start()
 
-    assert host.client.call(b"second", ANSWER) == 2
+    assert host.client.call(b"second", WAIT_TIMEOUT) == 2
 
 
 def test_a_command_is_not_sent_again_for_raising_like_such_a_node(start):
@@ -119,7 +119,7 @@ def test_a_command_is_not_sent_again_for_raising_like_such_a_node(start):
     before = host.node.last_index()
 
     with pytest.raises(Exception, match="does not offer"):
-        host.client.call(b"x", ANSWER)
+        host.client.call(b"x", WAIT_TIMEOUT)
 
     assert host.node.last_index() == before + 1
 
@@ -128,19 +128,20 @@ def test_a_command_gets_its_turn_between_slow_queries(start):
     host = start()
     host.block(host.node.query)
     queries = [
-        host.pool.submit(host.client.query, b"slow", ANSWER, is_consistent=False) for _ in range(4)
+        host.pool.submit(host.client.query, b"slow", WAIT_TIMEOUT, is_consistent=False)
+        for _ in range(4)
     ]
     runner = host.node._core.fsm
     host.node.apply(b"earlier")
-    wait_for(lambda: len(runner.queries._waiting) == 4 and runner.pending(), ANSWER)
-    call = host.pool.submit(host.client.call, b"write", ANSWER)
-    wait_for(lambda: runner.pending() == 2, ANSWER)
+    wait_for(lambda: len(runner.queries._waiting) == 4 and runner.pending(), WAIT_TIMEOUT)
+    call = host.pool.submit(host.client.call, b"write", WAIT_TIMEOUT)
+    wait_for(lambda: runner.pending() == 2, WAIT_TIMEOUT)
     runner.seconds_per_entry = 1.0  # so that the next batch has one entry
 
     host.machine.gate.set()
 
     for each in (call, *queries):
-        each.result(ANSWER)
+        each.result(WAIT_TIMEOUT)
     assert host.machine.work[-1] == b"slow"
 
 
@@ -157,7 +158,7 @@ def test_queries_that_a_node_sheds_share_their_read_index(start, monkeypatch):
     monkeypatch.setattr(core.fsm.queries, "surplus_timeout", lambda: 2.0)
 
     for _ in range(3):
-        host.client.query(b"quick", ANSWER)
+        host.client.query(b"quick", WAIT_TIMEOUT)
 
     assert len(sent_at) == 3
     assert sent_at[2] - sent_at[0] > 0.15
@@ -185,14 +186,14 @@ def test_a_query_of_the_shared_parts_goes_before_slow_queries(start):
     host.block(host.node.query)
     queries = host.node._core.fsm.queries
     host.machine.gate, first_gate = threading.Event(), host.machine.gate
-    slow = host.pool.submit(host.client.query, b"wait", ANSWER)
-    wait_for(lambda: queries._waiting, ANSWER)
+    slow = host.pool.submit(host.client.query, b"wait", WAIT_TIMEOUT)
+    wait_for(lambda: queries._waiting, WAIT_TIMEOUT)
     read = host.pool.submit(flags.get, "ready")
-    wait_for(lambda: queries._urgent, ANSWER)
+    wait_for(lambda: queries._urgent, WAIT_TIMEOUT)
 
     first_gate.set()
 
-    assert (read.result(ANSWER), slow.done()) == (True, False)
+    assert (read.result(WAIT_TIMEOUT), slow.done()) == (True, False)
     host.machine.gate.set()
 
 
@@ -206,10 +207,10 @@ def test_doctor_and_a_metric_say_what_is_shed_and_what_takes_the_time(start, met
     with suppress(TimeoutError):
         getattr(host.node, method)(b"late", BRIEFLY)
     host.machine.gate.set()
-    getattr(host.node, method)(b"last", ANSWER)
+    getattr(host.node, method)(b"last", WAIT_TIMEOUT)
 
     (finding,) = [each for each in host.node.explain() if "sheds load" in each]
 
     assert f"{work} time out" in finding
     assert f"Make FSM.{advice} faster" in finding
-    wait_for(lambda: host.shed_counts() == {(("work", work),)}, ANSWER)
+    wait_for(lambda: host.shed_counts() == {(("work", work),)}, WAIT_TIMEOUT)

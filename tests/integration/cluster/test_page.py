@@ -32,7 +32,7 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport.listening import split_address
 from raft.util.system import raise_open_file_limit
 from tests.integration.cluster.browser import PROGRAM, Browser
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in, press
 from tests.integration.cluster.shop import sell, shop
 
@@ -139,7 +139,7 @@ def test_the_page_shows_the_application_and_the_commands_that_raised(visitor, cl
     assert "No command has raised" in log_in(visitor)
     monkeypatch.setattr(RecordingFSM, "apply", lambda *_: {}["a secret"])
     failed = leader.node.apply(b"bad")
-    assert isinstance(failed.exception(ANSWER), KeyError)
+    assert isinstance(failed.exception(WAIT_TIMEOUT), KeyError)
 
     page = " ".join(re.sub("<.*?>", " ", visitor.get("/").text).split())
 
@@ -295,7 +295,9 @@ def test_idle_connections_keep_nobody_from_the_page(
         assert page.stdout is not None
         page.stdout.readline()
         for _ in range(700):  # more than it takes at a time
-            idle = opened.enter_context(socket.create_connection(split_address(listen), ANSWER))
+            idle = opened.enter_context(
+                socket.create_connection(split_address(listen), WAIT_TIMEOUT)
+            )
             idle.sendall(said)
 
         asking = opened.enter_context(closing(HTTPConnection(listen, timeout=30.0)))
@@ -511,7 +513,7 @@ def test_the_page_fits_every_window(
     """With PICTURES=docs this makes the pictures of docs/operating.md."""
     monkeypatch.setattr("socket.gethostname", lambda: "web1")
     folder = os.environ.get("PICTURES")
-    with shop(Shared(client, timeout=ANSWER)) as runs:
+    with shop(Shared(client, timeout=WAIT_TIMEOUT)) as runs:
         open_page.open(open_page.run("location.href"))  # now with the tabs of the shared parts
         for name, width, height, is_dark in (
             ("page", 1000, 1230, False),

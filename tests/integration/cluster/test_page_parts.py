@@ -21,7 +21,7 @@ from raft.endpoint import Endpoint
 from raft.shared import Run, Shared, SharedMachine, step
 from raft.shared.fsm.queries import KEY_QUERIES
 from raft.testing.cluster import Cluster, wait_for
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.page_forms import buttons, operator, press, read, words
 from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in
 from tests.integration.cluster.programs import cluster_of, with_first_parts, with_parts
@@ -45,7 +45,7 @@ def client(cluster: Cluster, tmp_path: Path) -> Iterator[RaftClient]:
 
 @pytest.fixture
 def shared(client: RaftClient) -> Shared:
-    return Shared(client, timeout=ANSWER)
+    return Shared(client, timeout=WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -57,8 +57,8 @@ def runs(shared: Shared) -> Iterator[Runs]:
 @pytest.fixture
 def visitor(client: RaftClient, monkeypatch: pytest.MonkeyPatch) -> FlaskClient:
     # The machine may be busy.
-    monkeypatch.setattr("raft.contrib.web.primitives.QUERY_TIMEOUT", ANSWER)
-    monkeypatch.setattr("raft.contrib.web.cluster.QUERY_TIMEOUT", ANSWER)
+    monkeypatch.setattr("raft.contrib.web.primitives.QUERY_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("raft.contrib.web.cluster.QUERY_TIMEOUT", WAIT_TIMEOUT)
     return operator(client)
 
 
@@ -119,7 +119,7 @@ def test_a_run_shows_that_a_change_was_too_large_to_record(
 ) -> None:
     run = shared.durable(lambda: step([].append, bytes(1 << 21)), name="fill").start()
     with shared.work(1):
-        run.result(ANSWER)
+        run.result(WAIT_TIMEOUT)
 
     assert "Warning: step '1 append' has made a change" in read(visitor, run)
 
@@ -127,7 +127,7 @@ def test_a_run_shows_that_a_change_was_too_large_to_record(
 @pytest.mark.slow
 def test_a_ready_run_says_what_it_lacks(visitor: FlaskClient, shared: Shared) -> None:
     go_on = threading.Event()
-    single = shared.durable(lambda: go_on.wait(ANSWER), name="single", most=1)
+    single = shared.durable(lambda: go_on.wait(WAIT_TIMEOUT), name="single", most=1)
     other = shared.durable(lambda: None, name="other")
     first, second = single.start(), single.start()
     assert "No worker is running this function" in read(visitor, first)
@@ -315,7 +315,7 @@ def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_pa
     with Cluster(2, make_fsm=SharedMachine) as cluster:
         leader, (follower,) = cluster.leader(), cluster.followers()
         with Endpoint(leader.node, address), RaftClient(address) as client:
-            shared, visitor = Shared(client, timeout=ANSWER), operator(client)
+            shared, visitor = Shared(client, timeout=WAIT_TIMEOUT), operator(client)
             hold(shared, "lock/report")
             run = shared.durable(lambda: 1, name="sell").start()
             before = visitor.get(f"/runs/{run.number}").text
@@ -343,10 +343,11 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
         monkeypatch.setattr(f"{module}.QUERY_TIMEOUT", 0.1)
     has_begun, go_on = threading.Event(), threading.Event()
     monkeypatch.setattr(
-        "raft.shared.fsm.machine._NullFSM.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
+        "raft.shared.fsm.machine._NullFSM.apply",
+        lambda *_: has_begun.set() or go_on.wait(WAIT_TIMEOUT),
     )
     cluster.leader().node.apply(b"")
-    has_begun.wait(ANSWER)
+    has_begun.wait(WAIT_TIMEOUT)
 
     text = read(operator(client), "/")
 
@@ -384,7 +385,7 @@ def test_the_page_names_the_server_that_holds_functions_back(tmp_path: Path) -> 
     address = f"unix://{tmp_path}/raft.sock"
     with cluster_of(with_parts, 1) as cluster:
         node, old = cluster.leader().node, cluster.add(make_fsm=with_first_parts)
-        node.add_voter(old.id, old.address).result(ANSWER)
+        node.add_voter(old.id, old.address).result(WAIT_TIMEOUT)
         with Endpoint(node, address), RaftClient(address) as client:
             visitor = make_page(client, token=TOKEN).test_client()
             with pytest.raises(TimeoutError):
@@ -396,7 +397,7 @@ def test_the_page_names_the_server_that_holds_functions_back(tmp_path: Path) -> 
 @pytest.mark.slow
 def test_watching_appends_nothing_to_the_log(cluster: Cluster, visitor: FlaskClient) -> None:
     node = cluster.leader().node
-    node.barrier().result(ANSWER)
+    node.barrier().result(WAIT_TIMEOUT)
     before = node.last_index()
 
     overview, *_ = [read(visitor, path) for path in ("/", "/runs", "/locks")]

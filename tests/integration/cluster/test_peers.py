@@ -4,7 +4,7 @@ import pytest
 
 from raft.testing.cluster import Cluster
 from raft.types import RaftState, ServerSuffrage
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, setting
 
 
 def peer(member, server_id):
@@ -25,7 +25,7 @@ def test_a_leader_knows_how_far_each_peer_is():
             assert known.counts
             assert known.match_index == leader.node.last_index()
             assert known.next_index == known.match_index + 1
-            assert known.last_contact < ANSWER
+            assert known.last_contact < WAIT_TIMEOUT
             assert known.failures == 0
 
 

@@ -26,7 +26,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 IDS = ("n1", "n2", "n3")
 
@@ -50,7 +50,7 @@ class PlainTransport:
 @pytest.fixture
 def nodes(request: pytest.FixtureRequest) -> Iterator[list[Raft]]:
     wrap = getattr(request, "param", lambda fsm: fsm)
-    inner = {name: InmemTransport(f"{name}:1", ANSWER) for name in IDS}
+    inner = {name: InmemTransport(f"{name}:1", WAIT_TIMEOUT) for name in IDS}
     for one in inner.values():
         for other in inner.values():
             if other is not one:
@@ -84,14 +84,14 @@ def test_it_has_no_capability() -> None:
 @pytest.mark.slow
 def test_requests_of_its_queue_reach_the_node(nodes: list[Raft]) -> None:
     nodes[0].bootstrap_cluster(Configuration([Server(name, f"{name}:1") for name in IDS])).result(
-        ANSWER
+        WAIT_TIMEOUT
     )
-    nodes[0].wait_for_leader(ANSWER)
+    nodes[0].wait_for_leader(WAIT_TIMEOUT)
     leader = nodes[0]
 
     index = [leader.apply(b"%d" % number) for number in range(50)][-1]
 
-    assert index.result(ANSWER) == 50
+    assert index.result(WAIT_TIMEOUT) == 50
     wait_for(lambda: all(node.applied_index() == index.index() for node in nodes))
 
 
@@ -101,10 +101,10 @@ def test_call_with_sessions_works_on_the_leader_and_fails_at_once_elsewhere(
     nodes: list[Raft],
 ) -> None:
     members = Configuration([Server(name, f"{name}:1") for name in IDS])
-    nodes[0].bootstrap_cluster(members).result(ANSWER)
-    nodes[0].wait_for_leader(ANSWER)
+    nodes[0].bootstrap_cluster(members).result(WAIT_TIMEOUT)
+    nodes[0].wait_for_leader(WAIT_TIMEOUT)
     leader = nodes[0]
 
-    assert [leader.call(b"x", ANSWER, operation_id="one") for _ in range(2)] == [1, 1]
+    assert [leader.call(b"x", WAIT_TIMEOUT, operation_id="one") for _ in range(2)] == [1, 1]
     with pytest.raises(NotLeaderError):
-        nodes[1].call(b"x", ANSWER)
+        nodes[1].call(b"x", WAIT_TIMEOUT)

@@ -8,7 +8,7 @@ import pytest
 
 from raft import Config
 from raft.testing.cluster import Cluster, Member
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,7 @@ def test_the_preferred_server_leads_and_nothing_is_lost_on_the_way() -> None:
         wanted = cluster.members["n2"]
         apply_count(cluster.leader(), 10)
 
-        cluster.wait_for(wanted.is_leader, ANSWER, "the preferred leader")
+        cluster.wait_for(wanted.is_leader, WAIT_TIMEOUT, "the preferred leader")
 
         cluster.wait_for(
             lambda: {p.id: p.priority for p in wanted.node.peers()} == {"n1": 0, "n3": 3}
@@ -41,6 +41,6 @@ def test_it_can_be_changed_while_the_nodes_run() -> None:
         for member in cluster.members.values():
             prefer(member, 7)
 
-            cluster.wait_for(member.is_leader, ANSWER, f"{member.id} to lead")
+            cluster.wait_for(member.is_leader, WAIT_TIMEOUT, f"{member.id} to lead")
 
             prefer(member, 0)

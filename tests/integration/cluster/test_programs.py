@@ -29,8 +29,8 @@ from raft.shared.fsm.commands import V1_PREFIX
 from raft.shared.fsm.machine import SharedFSM
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.integration.cluster.helpers import (
-    ANSWER,
     HEARTBEAT,
+    WAIT_TIMEOUT,
     hand_over,
     header_of,
     stays_so,
@@ -68,7 +68,7 @@ def double(number):
 
 
 def call(member, command=b"x"):
-    return member.node.call(command, ANSWER)
+    return member.node.call(command, WAIT_TIMEOUT)
 
 
 def says(member, text):
@@ -92,19 +92,19 @@ def status(member, text):
 
 def backup(member):
     future = member.node.snapshot()
-    future.result(ANSWER)
+    future.result(WAIT_TIMEOUT)
     meta, reader = future.open()
     with reader:
         return meta, reader.read()
 
 
 def restore(cluster, taken):
-    cluster.leader().node.restore(taken[0], io.BytesIO(taken[1]), ANSWER)
+    cluster.leader().node.restore(taken[0], io.BytesIO(taken[1]), WAIT_TIMEOUT)
 
 
 def add_replica(cluster, make_fsm):
     replica = cluster.add(make_fsm=make_fsm)
-    cluster.leader().node.add_nonvoter(replica.id, replica.address).result(ANSWER)
+    cluster.leader().node.add_nonvoter(replica.id, replica.address).result(WAIT_TIMEOUT)
     return replica
 
 
@@ -132,7 +132,7 @@ def test_all_go_by_the_old_rules_until_the_last_voter_has_the_program():
 @pytest.mark.slow
 def test_a_new_cluster_begins_with_the_newest_rules():
     with cluster_of(Shop) as cluster:
-        assert cluster.leader().node.apply(b"x").result(ANSWER) == 1
+        assert cluster.leader().node.apply(b"x").result(WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ def test_a_silent_voter_holds_the_version_back_until_it_is_removed():
         assert call(cluster["n1"]) == 0
         stays_so(cluster, "the old rules", 10 * HEARTBEAT, lambda: call(cluster["n1"]) == 0)
 
-        cluster.leader().node.remove_server("n3").result(ANSWER)
+        cluster.leader().node.remove_server("n3").result(WAIT_TIMEOUT)
 
         wait_for(lambda: call(cluster["n1"]) == 1)
 
@@ -172,7 +172,7 @@ def test_a_host_that_goes_back_too_late_waits_votes_and_goes_on_later(has_snapsh
         with pytest.raises(NotAppliedError, match="too old"):
             call(late)
         with pytest.raises(RaftError, match="too old"):
-            late.node.query(b"?", ANSWER, is_consistent=False)
+            late.node.query(b"?", WAIT_TIMEOUT, is_consistent=False)
         with pytest.raises(LeadershipTransferError):
             hand_over(cluster, late)
         cluster.stop(leader)
@@ -276,7 +276,7 @@ def test_a_cluster_is_recovered_with_its_versions_and_not_by_an_older_program():
 def test_a_replica_with_an_older_program_waits_and_stops_nobody(program, lacking):
     with cluster_of(with_parts) as cluster:
         replica = add_replica(cluster, program)
-        invoice = Shared(cluster["n1"].node, timeout=ANSWER).counter("invoice")
+        invoice = Shared(cluster["n1"].node, timeout=WAIT_TIMEOUT).counter("invoice")
 
         assert invoice.add() == 1
 
@@ -284,7 +284,7 @@ def test_a_replica_with_an_older_program_waits_and_stops_nobody(program, lacking
         assert (invoice.add(), replica.node.failure) == (2, None)
         promotion = cluster.leader().node.add_voter(replica.id, replica.address, catch_up=True)
         with pytest.raises(CatchUpError, match=f"its program lacks {lacking}"):
-            promotion.result(ANSWER)
+            promotion.result(WAIT_TIMEOUT)
         deploy(cluster, replica, with_parts)
         cluster.assert_same_state()
 
@@ -304,7 +304,9 @@ def test_the_parts_come_server_by_server_and_count_when_the_last_voter_has_them(
 
         deploy(cluster, last, with_parts)
 
-        counters = [Shared(m.node, timeout=ANSWER).counter("invoice") for m in cluster.running()]
+        counters = [
+            Shared(m.node, timeout=WAIT_TIMEOUT).counter("invoice") for m in cluster.running()
+        ]
         assert [each.add() for each in counters] == [1, 2, 3]
         cluster.assert_same_state()
 
@@ -313,12 +315,12 @@ def test_parts_that_are_in_use_go_on_beside_a_voter_without_them():
     with cluster_of(with_parts) as cluster:
         leader = cluster.leader()
         wrong, other = cluster.followers()
-        assert Shared(leader.node, timeout=ANSWER).counter("c").add() == 1
+        assert Shared(leader.node, timeout=WAIT_TIMEOUT).counter("c").add() == 1
         deploy(cluster, wrong, old)
 
         hand_over(cluster, other)
 
-        assert Shared(leader.node, timeout=ANSWER).counter("c").add() == 2
+        assert Shared(leader.node, timeout=WAIT_TIMEOUT).counter("c").add() == 2
         says(wrong, "needs raft.shared.")
 
 
@@ -344,7 +346,7 @@ def test_the_next_version_of_the_parts_begins_at_its_first_use_once_all_voters_k
         leader = cluster.leader()
         late, other = cluster.followers()
         deploy(cluster, late, with_first_parts)
-        Shared(other.node, timeout=ANSWER).counter("c").add()
+        Shared(other.node, timeout=WAIT_TIMEOUT).counter("c").add()
         refused(lambda: other.node.call(ABOVE, SHORT), f"{late.id} has not said that it knows")
         status(leader, f"raft.shared: version 1, and 2 waits for {late.id}")
         cluster.stop(late)
@@ -378,7 +380,7 @@ def test_the_first_function_starts_with_a_server_down_although_the_others_have_r
             cluster.restart(member)
         survivor = cluster.running()[0]
 
-        Shared(survivor.node, timeout=ANSWER).durable(double).start(21)
+        Shared(survivor.node, timeout=WAIT_TIMEOUT).durable(double).start(21)
 
         status(survivor, "raft.shared: version 3")
 
@@ -393,7 +395,7 @@ def test_a_leader_that_has_not_applied_a_restore_does_not_count_on_a_version(mon
         call(leader, b"before")
         before = backup(leader)
         call(late, ABOVE)
-        late.fsm.fsm.fsm.apply = lambda _: may_go_on.wait(ANSWER)
+        late.fsm.fsm.fsm.apply = lambda _: may_go_on.wait(WAIT_TIMEOUT)
         call(leader, b"hangs there")
         restore(cluster, before)
         hand_over(cluster, late)
@@ -408,7 +410,7 @@ def test_a_leader_that_has_not_applied_a_restore_does_not_count_on_a_version(mon
 @pytest.mark.parametrize(("ahead", "version"), [(0, 1), (10**13, 2)])
 def test_tokens_rise_over_a_restore_and_close_the_way_back_only_if_they_must(ahead, version):
     def token():
-        with Shared(cluster["n1"].node, timeout=ANSWER).lock("a") as lock:
+        with Shared(cluster["n1"].node, timeout=WAIT_TIMEOUT).lock("a") as lock:
             return lock.token
 
     with cluster_of(with_parts) as cluster:
@@ -448,7 +450,7 @@ def test_a_command_that_would_halt_servers_does_not_get_into_the_log(command, re
             ((b"call/%s/1" % name, b"harmless"), (b"call/%s/2" % name, command)),
         )
 
-        answer = stranger(leader).forward(leader.id, leader.address, request, ANSWER)
+        answer = stranger(leader).forward(leader.id, leader.address, request, WAIT_TIMEOUT)
 
         assert (answer.first_index, answer.refused) == (0, (1,))
         with pytest.raises(NotAppliedError, match=reason):
@@ -463,14 +465,14 @@ def test_a_leader_that_lacks_the_application_does_not_stop_the_others():
         default, other, _ = cluster.members.values()
         if cluster.leader() is not default:
             hand_over(cluster, default)
-        other.node.call(b"first", ANSWER)
+        other.node.call(b"first", WAIT_TIMEOUT)
         wait_for(lambda: "RAFT_APP" in str(default.node.explain()))
         assert not default.node.is_ready()
 
         with pytest.raises(NotAppliedError):
             Shared(default.node, timeout=SHORT).counter("visits").add()
 
-        other.node.call(b"second", ANSWER)
+        other.node.call(b"second", WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -481,9 +483,9 @@ def test_a_server_that_lacks_the_application_takes_no_snapshot_of_the_shared_par
         default, other, _ = cluster.members.values()
         if cluster.leader() is not (leader := default if leads else other):
             hand_over(cluster, leader)
-        Shared(other.node, timeout=ANSWER).counter("visits").add()
-        other.node.call(b"sale", ANSWER)
+        Shared(other.node, timeout=WAIT_TIMEOUT).counter("visits").add()
+        other.node.call(b"sale", WAIT_TIMEOUT)
 
         wait_for(lambda: "its cluster has an application" in str(default.node.explain()))
         with pytest.raises(RaftError, match="RAFT_APP"):
-            default.node.snapshot().result(ANSWER)
+            default.node.snapshot().result(WAIT_TIMEOUT)

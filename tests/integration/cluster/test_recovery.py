@@ -12,9 +12,9 @@ from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import (
-    ANSWER,
     HEARTBEAT,
     PROPAGATION,
+    WAIT_TIMEOUT,
     apply_count,
     setting,
     stays_so,
@@ -93,9 +93,9 @@ def test_a_server_left_behind_is_refused() -> None:
         recover(survivor, Configuration([survivor.server()]))
         cluster.restart(survivor)
         cluster.restart(left_behind)
-        survivor.node.wait_for_leader(ANSWER)
-        survivor.node.add_nonvoter(left_behind.id, left_behind.address).result(ANSWER)
-        survivor.node.apply(b"after").result(ANSWER)
+        survivor.node.wait_for_leader(WAIT_TIMEOUT)
+        survivor.node.add_nonvoter(left_behind.id, left_behind.address).result(WAIT_TIMEOUT)
+        survivor.node.apply(b"after").result(WAIT_TIMEOUT)
 
         stays_so(
             cluster,
@@ -114,7 +114,7 @@ def test_a_survivor_goes_on_with_blank_servers(tmp_path: Path) -> None:
         survivor = cluster.leader()
         apply_count(survivor, 100)
         commands = cluster.assert_same_state()
-        survivor.node.snapshot().result(ANSWER)
+        survivor.node.snapshot().result(WAIT_TIMEOUT)
         for member in list(cluster.members.values()):
             cluster.stop(member)
         blanks = [cluster.add(), cluster.add()]

@@ -8,7 +8,7 @@ import raft
 from raft.snapshots import InmemSnapshotStore
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
-from tests.integration.cli.hosts import PATIENCE, QUICK, Ledger
+from tests.integration.cli.hosts import QUICK, WAIT_TIMEOUT, Ledger
 
 MEMBERS = {"n1": "db1:7000"}
 
@@ -33,7 +33,7 @@ def recover(folder, snapshots=raft.FileSnapshotStore, name="n1", members=MEMBERS
 @pytest.fixture
 def folder(tmp_path):
     with start(tmp_path) as node:
-        node.call(b"paid", PATIENCE)
+        node.call(b"paid", WAIT_TIMEOUT)
     return tmp_path
 
 
@@ -54,14 +54,14 @@ def test_a_mistake_is_refused_and_the_corrected_call_keeps_every_write(folder, m
     recover(folder)
 
     with start(folder) as node:
-        assert node.query(b"", PATIENCE) == ["paid"]
+        assert node.query(b"", WAIT_TIMEOUT) == ["paid"]
 
 
 def test_a_second_recovery_does_not_drop_what_the_first_has_saved_elsewhere(folder):
     with start(folder) as node:
-        node.call(b"shipped", PATIENCE)
+        node.call(b"shipped", WAIT_TIMEOUT)
         node.snapshot().result()
-        node.call(b"returned", PATIENCE)
+        node.call(b"returned", WAIT_TIMEOUT)
     (folder / "raft.committed").unlink()  # so nothing shows which folder the node has used
     recover(folder, lambda i: raft.FileSnapshotStore(i / "wrong"))
 
@@ -71,7 +71,7 @@ def test_a_second_recovery_does_not_drop_what_the_first_has_saved_elsewhere(fold
     (saved,) = folder.glob("wrong/snapshots/*")
     saved.rename(folder / "snapshots" / saved.name)
     with start(folder) as node:
-        assert node.query(b"", PATIENCE) == ["paid", "shipped", "returned"]
+        assert node.query(b"", WAIT_TIMEOUT) == ["paid", "shipped", "returned"]
 
 
 def test_a_recovery_can_be_repeated_and_can_choose_another_kind_of_address(folder):
@@ -79,7 +79,7 @@ def test_a_recovery_can_be_repeated_and_can_choose_another_kind_of_address(folde
     recover(folder)
 
     with start(folder) as node:
-        assert node.query(b"", PATIENCE) == ["paid"]
+        assert node.query(b"", WAIT_TIMEOUT) == ["paid"]
 
 
 def test_a_folder_can_be_recovered_under_a_new_id_for_a_node_without_open_node(folder, caplog):
@@ -89,7 +89,7 @@ def test_a_folder_can_be_recovered_under_a_new_id_for_a_node_without_open_node(f
     with SQLiteStore(folder / "raft.db") as store:
         parts = store, store, raft.FileSnapshotStore(folder), InmemTransport("db2:7000")
         with raft.Raft(replace(QUICK, local_id="n2"), Ledger(), *parts) as node:
-            assert node.query(b"", PATIENCE) == ["paid"]
+            assert node.query(b"", WAIT_TIMEOUT) == ["paid"]
 
 
 def test_a_recovery_under_a_mistaken_id_can_be_repeated(folder):
@@ -98,4 +98,4 @@ def test_a_recovery_under_a_mistaken_id_can_be_repeated(folder):
     recover(folder)
 
     with start(folder) as node:
-        assert node.query(b"", PATIENCE) == ["paid"]
+        assert node.query(b"", WAIT_TIMEOUT) == ["paid"]

@@ -32,8 +32,8 @@ from raft.shared import SharedMachine
 from raft.testing import cluster as rig
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import (
-    ANSWER,
     HEARTBEAT,
+    WAIT_TIMEOUT,
     setting,
     stays_so,
 )
@@ -125,7 +125,7 @@ def test_of_three_releases_one_applies():
         site.roll_out("c", [n2])
         assert [site.write(member) for member in site] == ["a"] * 3
         with pytest.raises(NotAppliedError, match="only voter that has the current state"):
-            n3.node.remove_server("n3").result(ANSWER)
+            n3.node.remove_server("n3").result(WAIT_TIMEOUT)
         site.roll_out("c", [n3])
         site.await_states("standby", "active", "active")
 
@@ -165,7 +165,7 @@ def test_without_a_majority_commands_wait_for_one_or_for_the_sealed_release(way_
         wait_for(lambda: any(advice in findings(each) for each in site))
         site.await_states("sealed", "sealed", "sealed")
         with pytest.raises(NotAppliedError, match="n1 runs release b; n2 runs release c"):
-            site.cluster.leader().node.apply(b"never").result(3 * ANSWER)
+            site.cluster.leader().node.apply(b"never").result(3 * WAIT_TIMEOUT)
 
         site.deploy(n3, way_out)
         assert site.write() == way_out
@@ -175,13 +175,13 @@ def test_a_queued_demotion_does_not_take_the_last_vote_of_the_open_release():
     with running(1) as site:
         node, n2 = site.cluster["n1"].node, site.cluster.add()
         site.deploy(n2, "b")
-        node.add_nonvoter(n2.id, n2.address).result(ANSWER)
+        node.add_nonvoter(n2.id, n2.address).result(WAIT_TIMEOUT)
         node.add_voter(n2.id, n2.address)
 
         def is_refused_for_the_state():
             # While a stall makes n2 look unreachable, the reason is the quorum instead.
             with pytest.raises(NotAppliedError) as refusal:
-                node.demote_voter("n1").result(ANSWER)
+                node.demote_voter("n1").result(WAIT_TIMEOUT)
             return "only voter that has the current state" in str(refusal.value)
 
         wait_for(is_refused_for_the_state)
@@ -194,7 +194,7 @@ def test_a_host_that_was_down_and_a_new_one_get_a_snapshot():
         site.roll_out("b", [n1, n2, n3])
         n4 = site.cluster.add()
         site.deploy(n4, "b")
-        site.cluster.leader().node.add_nonvoter(n4.id, n4.address).result(ANSWER)
+        site.cluster.leader().node.add_nonvoter(n4.id, n4.address).result(WAIT_TIMEOUT)
         site.await_states(*["active"] * 4)
 
 
@@ -218,10 +218,10 @@ def test_a_cluster_adopts_releases_and_drops_them(wrap):
 def test_a_server_that_never_had_a_name_stands_by_until_releases_are_turned_off():
     with running(wrap=unwrapped, trailing_logs=0) as site:
         old, leader, n4 = list(site), site.cluster.leader().node, site.cluster.add()
-        leader.snapshot().result(ANSWER)
+        leader.snapshot().result(WAIT_TIMEOUT)
         n4.stable.set(b"HadRelease", b"")  # `add` has started it with the name
         site.deploy(n4, "", code="a")
-        leader.add_nonvoter(n4.id, n4.address).result(ANSWER)
+        leader.add_nonvoter(n4.id, n4.address).result(WAIT_TIMEOUT)
         wait_for(n4.snapshots.list)
         site.roll_out("", [n4, *old], code="a")
         site.await_states(None, None, None, None)
@@ -327,7 +327,7 @@ def test_of_servers_that_all_stand_by_the_one_with_the_newest_snapshot_leads():
         n1, n2, n3 = site
         wait_for(lambda: all(member.snapshots.list() for member in site))
         site.write(n3)
-        n3.node.snapshot().result(ANSWER)
+        n3.node.snapshot().result(WAIT_TIMEOUT)
         # With a longer log than a candidate's, n3 would campaign, and need no handover.
         wait_for(lambda: len({member.node.last_index() for member in site}) == 1)
         n3.config.heartbeat_timeout = n3.config.election_timeout = 20 * HEARTBEAT
@@ -340,7 +340,7 @@ def test_of_servers_that_all_stand_by_the_one_with_the_newest_snapshot_leads():
 def test_the_only_host_refuses_new_code_after_a_crash_and_names_the_way_out():
     with running(1) as site:
         (member,) = site
-        member.node.snapshot().result(ANSWER)
+        member.node.snapshot().result(WAIT_TIMEOUT)
         site.crash(member)
         with pytest.raises(TooOldError, match="present code with RAFT_RELEASE=a"):
             site.deploy(member, "b")
@@ -562,10 +562,10 @@ def test_a_standby_node_serves_nothing_from_its_own_state():
         assert node.query(b"", is_consistent=False) == site.acknowledged
         with pytest.raises(KeyError, match="a"):
             node.call(b"raise")
-        assert isinstance(node.apply(b"x").exception(ANSWER), NotLeaderError)
+        assert isinstance(node.apply(b"x").exception(WAIT_TIMEOUT), NotLeaderError)
         for future in (node.read_barrier(), node.snapshot()):
             with pytest.raises(NotAppliedError, match=r"stands by.*on the host of n"):
-                future.result(ANSWER)
+                future.result(WAIT_TIMEOUT)
 
 
 def test_a_relayed_query_waits_for_the_state_machine_of_the_leader():
@@ -581,7 +581,7 @@ def test_a_relayed_query_waits_for_the_state_machine_of_the_leader():
 
 def test_a_non_voter_relays_too():
     with standing_by() as (site, _):
-        site.cluster.leader().node.demote_voter("n1").result(ANSWER)
+        site.cluster.leader().node.demote_voter("n1").result(WAIT_TIMEOUT)
         assert site.write(site.cluster["n1"]) == "a"
 
 
@@ -620,7 +620,7 @@ def test_a_broken_transfer_does_not_hide_that_an_earlier_snapshot_was_never_rest
         wait_for(lambda: node._core.state.published().last_snapshot.index == meta.index)
         n1.snapshots.create = lambda *_, **__: attempts.append(1) or 1 / 0
         site.write()
-        leader.snapshot().result(ANSWER)
+        leader.snapshot().result(WAIT_TIMEOUT)
         wait_for(lambda: attempts)
         stays_so(site.cluster, "readiness", HEARTBEAT, node.is_ready)
         site.cluster.stop(n1)

@@ -12,8 +12,8 @@ from raft.stores import InmemStore, LogCache
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import (
-    ANSWER,
     HEARTBEAT,
+    WAIT_TIMEOUT,
     apply_count,
     leave_behind_snapshot,
     setting,
@@ -23,7 +23,7 @@ from tests.integration.cluster.helpers import (
 def snapshot_all(cluster: Cluster) -> None:
     """Take a snapshot on every node; one that has applied nothing new may say so."""
     for member in cluster.running():
-        error = member.node.snapshot().error(ANSWER)
+        error = member.node.snapshot().error(WAIT_TIMEOUT)
         assert error is None or isinstance(error, NothingNewToSnapshotError)
 
 
@@ -36,7 +36,7 @@ def test_a_hundred_threads_apply_at_once() -> None:
         errors: list[BaseException | None] = []
 
         def apply(number: int) -> None:
-            errors.append(leader.node.apply(b"test-%d" % number).error(ANSWER))
+            errors.append(leader.node.apply(b"test-%d" % number).error(WAIT_TIMEOUT))
 
         threads = [threading.Thread(target=apply, args=(n,), daemon=True) for n in range(100)]
         for thread in threads:
@@ -57,7 +57,7 @@ class StuckStore(InmemStore):
         self.free.set()
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        self.free.wait(ANSWER)
+        self.free.wait(WAIT_TIMEOUT)
         super().store_logs(logs)
 
 
@@ -71,17 +71,17 @@ def test_a_full_queue_times_out(timeout: float) -> None:
         member = cluster.add(logs=store, stable=store)
         cluster.bootstrap()
         leader = cluster.leader()
-        leader.node.barrier().result(ANSWER)
+        leader.node.barrier().result(WAIT_TIMEOUT)
         store.free.clear()
 
         taken = leader.node.apply(b"x" * 600)
         refused = leader.node.apply(b"x" * 600, timeout=timeout)
-        error = refused.error(ANSWER)
+        error = refused.error(WAIT_TIMEOUT)
         store.free.set()
 
         assert isinstance(error, EnqueueTimeoutError)
-        assert taken.result(ANSWER) == 1
-        leader.node.barrier().result(ANSWER)
+        assert taken.result(WAIT_TIMEOUT) == 1
+        leader.node.barrier().result(WAIT_TIMEOUT)
         assert member.fsm.commands() == [b"x" * 600]
 
 
@@ -91,7 +91,7 @@ def test_a_leader_that_was_refuses_at_once_although_its_fsm_still_holds_the_byte
 
     class Slow(RecordingFSM):
         def apply(self, log: Log) -> int:
-            door.wait(ANSWER)
+            door.wait(WAIT_TIMEOUT)
             return super().apply(log)
 
     with Cluster(
@@ -106,9 +106,9 @@ def test_a_leader_that_was_refuses_at_once_although_its_fsm_still_holds_the_byte
 
         refused = leader.node.apply(b"x", timeout=HEARTBEAT)
 
-        assert isinstance(refused.error(ANSWER), NotLeaderError)
+        assert isinstance(refused.error(WAIT_TIMEOUT), NotLeaderError)
         door.set()
-        assert slow.result(ANSWER) == 1
+        assert slow.result(WAIT_TIMEOUT) == 1
 
 
 class FailingOnceStore(InmemStore):
@@ -140,13 +140,13 @@ def test_a_cache_does_not_make_up_for_entries_that_were_not_stored() -> None:
         store = FailingOnceStore()
         follower = cluster.add(logs=LogCache(100, store), stable=store)
         leader = cluster.leader()
-        leader.node.add_voter(follower.id, follower.address).result(ANSWER)
+        leader.node.add_voter(follower.id, follower.address).result(WAIT_TIMEOUT)
         apply_count(leader, 5)
 
         store.fail_next = True
         apply_count(leader, 3, b"after")
 
-        assert store.failed.wait(ANSWER)
+        assert store.failed.wait(WAIT_TIMEOUT)
         cluster.assert_same_state()
         follower.logs = store
         cluster.restart(follower)

@@ -14,7 +14,7 @@ from raft.interfaces import CommitTrackingLogStore, MonotonicLogStore
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, LogCache
 from raft.testing.cluster import SCALE, Cluster, Member
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 
 class MonotonicStore(InmemStore):
@@ -43,7 +43,7 @@ def with_snapshot(cluster: Cluster) -> tuple[Member, int]:
     """Apply 100 commands, take a snapshot, wait for compaction; return the index covered."""
     member = cluster.leader()
     apply_count(member, 100)
-    member.node.snapshot().result(ANSWER)
+    member.node.snapshot().result(WAIT_TIMEOUT)
     (meta,) = member.snapshots.list()
     cluster.wait_for(lambda: member.logs.first_index() > 1, what="compaction")
     return member, meta.index

@@ -18,7 +18,7 @@ from raft.errors import RestoreFailedError, SnapshotCorruptError, SnapshotError
 from raft.ipc import backup_client, restore_upload
 from raft.ipc.node_internals import internals_of
 from raft.testing.cluster import Cluster, wait_for
-from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
 
 @pytest.fixture
@@ -100,7 +100,7 @@ def test_a_refused_restore_keeps_the_writes_since_the_backup(
     with pytest.raises(RestoreFailedError):
         client.restore_backup("foreign")
 
-    client.read_barrier().result(ANSWER)
+    client.read_barrier().result(WAIT_TIMEOUT)
     assert created == [True, False]
     assert len(cluster.assert_same_state()) == 5
 
@@ -128,7 +128,7 @@ def test_damage_is_found_without_the_clients_own_pass(cluster: Cluster, client: 
 def test_a_complete_upload_that_is_dropped_changes_nothing(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore_upload, "_ABORT_TIMEOUT", ANSWER)
+    monkeypatch.setattr(restore_upload, "_ABORT_TIMEOUT", WAIT_TIMEOUT)
     client._request_once("drop_copy", upload(client))
     assert len(cluster.assert_same_state()) == 5
 
@@ -143,7 +143,9 @@ def test_a_stalled_upload_is_aborted(
     with open_backup("backup") as (meta, _):
         number = client._request_once("begin_restore", backup_client.pack_metadata(meta))
     client._request_once("write_restore", number, 0, b"")
-    wait_for(lambda: all(each.name != "raft-upload" for each in threading.enumerate()), ANSWER)
+    wait_for(
+        lambda: all(each.name != "raft-upload" for each in threading.enumerate()), WAIT_TIMEOUT
+    )
 
     with pytest.raises(SnapshotError, match="stalled"):
         client._request_once("restore", number)
@@ -154,11 +156,13 @@ def test_an_upload_that_loses_its_leader_says_that_nothing_was_replaced(
     cluster: Cluster, client: RaftClient, created: list[bool]
 ) -> None:
     leader, other = cluster.leader(), cluster.add()
-    leader.node.add_voter(other.id, other.address).result(ANSWER)
+    leader.node.add_voter(other.id, other.address).result(WAIT_TIMEOUT)
     number = upload(client)
-    wait_for(lambda: True in created, ANSWER)
+    wait_for(lambda: True in created, WAIT_TIMEOUT)
     cluster.stop(other)
-    wait_for(lambda: all(each.name != "raft-upload" for each in threading.enumerate()), ANSWER)
+    wait_for(
+        lambda: all(each.name != "raft-upload" for each in threading.enumerate()), WAIT_TIMEOUT
+    )
 
     with pytest.raises(SnapshotError, match="nothing was replaced"):
         client._request_once("restore", number)

@@ -15,7 +15,7 @@ from raft.ipc.node_internals import accept_results
 from raft.metrics import InmemSink
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import Cluster, wait_for
-from tests.integration.cluster.helpers import ANSWER, apply_all, hand_over, setting, stays_so
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_all, hand_over, setting, stays_so
 
 pytestmark = pytest.mark.slow
 
@@ -99,10 +99,10 @@ class Servers:
         member.make_fsm = lambda: self.wrap(code())
         self.cluster.restart(member)
         self.cluster.followers()
-        member.node.read_barrier(ANSWER).result(ANSWER)
+        member.node.read_barrier(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
     def call(self, command):
-        self.cluster["n1"].node.call(command, ANSWER)
+        self.cluster["n1"].node.call(command, WAIT_TIMEOUT)
         return self.find(lambda log: log.data == command)[-1]
 
     def find(self, matches):
@@ -154,7 +154,9 @@ def diverged(running, wrong=Lowering, **settings):
 @pytest.mark.parametrize("wrong", [Lowering, Refusing])
 def test_a_difference_is_reported_with_its_entry_and_stops_no_server(running, wrong, caplog):
     with diverged(running, wrong) as servers:
-        assert all(m.node.call(b"cy", ANSWER)["name"] == "cy" for m in servers.cluster.running())
+        assert all(
+            m.node.call(b"cy", WAIT_TIMEOUT)["name"] == "cy" for m in servers.cluster.running()
+        )
     assert servers.expected in caplog.text
 
 
@@ -170,7 +172,7 @@ def test_a_gauge_is_raised_while_the_finding_stands(running):
 def test_a_finding_survives_snapshots_restarts_and_the_wrong_server_as_leader(running):
     with diverged(running) as servers:
         for member in servers.cluster.running():
-            member.node.snapshot().result(ANSWER)
+            member.node.snapshot().result(WAIT_TIMEOUT)
             servers.deploy(member.id, Users, crash=True)
         if not servers.cluster["n3"].is_leader():
             hand_over(servers.cluster, servers.cluster["n3"])
@@ -181,7 +183,7 @@ def test_a_finding_survives_snapshots_restarts_and_the_wrong_server_as_leader(ru
 def restore(servers):
     meta, reader = servers.cluster["n1"].node.snapshot().open()
     with reader:
-        servers.cluster.leader().node.restore(meta, reader, ANSWER)
+        servers.cluster.leader().node.restore(meta, reader, WAIT_TIMEOUT)
 
 
 def make_equal(servers):
@@ -268,7 +270,7 @@ def test_a_changed_state_in_a_snapshot_stays_reported_until_it_is_accepted(runni
     with running(Users) as servers:
         servers.call(b"Bob")
         servers.deploy("n1", Lowering)
-        servers.cluster["n1"].node.snapshot().result(ANSWER)
+        servers.cluster["n1"].node.snapshot().result(WAIT_TIMEOUT)
         servers.deploy("n1", Users)
         assert "Since a restart" in servers.finding()
 
@@ -318,7 +320,7 @@ def test_equal_snapshots_do_not_excuse_a_command_that_fails_for_a_field_which_th
 
     with running(Forgetful) as servers:
         servers.call(b"create")
-        servers.cluster["n1"].node.snapshot().result(ANSWER)
+        servers.cluster["n1"].node.snapshot().result(WAIT_TIMEOUT)
         servers.call(b"redeem")
         servers.deploy("n1", Forgetful)
 
@@ -374,7 +376,7 @@ def test_a_replay_that_ignores_an_acknowledged_command_is_reported_after_a_crash
     with running(Users) as servers:
         servers.call(b"ada")
         if has_snapshot:
-            servers.cluster["n1"].node.snapshot().result(ANSWER)
+            servers.cluster["n1"].node.snapshot().result(WAIT_TIMEOUT)
         servers.call(b"Bob")
         servers.deploy("n1", Ignoring, crash=True)
 
@@ -414,5 +416,5 @@ def test_an_exit_without_shutdown_excuses_varying_results_and_leaves_the_node_ru
     command = [sys.executable, "-W", "ignore", "-c", EXITING]
 
     for _ in range(2):
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=ANSWER)
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=WAIT_TIMEOUT)
         assert (done.stdout, b"result" in done.stderr) == (b"LEADER\n", False), done.stderr

@@ -13,7 +13,7 @@ from raft.ipc import failover
 from raft.shared import Shared
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.clients import SECRET, Machine, blocked, node_of
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -27,14 +27,14 @@ def site(monkeypatch):
         addresses = [f"tcp://{free_address()}" for _ in range(2)]
         opened.enter_context(Endpoint(away.node, addresses[1], secret=SECRET))
         client = opened.enter_context(RaftClient(addresses, secret=SECRET))
-        client.call(b"first", ANSWER)
+        client.call(b"first", WAIT_TIMEOUT)
 
         def open_home():
             opened.enter_context(Endpoint(home.node, addresses[0], secret=SECRET))
 
         def go_home():
             open_home()
-            wait_for(lambda: node_of(client) == home.id, ANSWER)
+            wait_for(lambda: node_of(client) == home.id, WAIT_TIMEOUT)
 
         yield SimpleNamespace(**locals())
 
@@ -42,12 +42,12 @@ def site(monkeypatch):
 def test_a_write_in_flight_gets_its_result_and_a_lock_is_kept(site, monkeypatch):
     with Shared(site.client).lock("a") as lock, ThreadPoolExecutor() as pool:
         with blocked(site.away.fsm.application, "apply", monkeypatch) as has_begun:
-            write = pool.submit(site.client.call, b"second", ANSWER)
-            assert has_begun.wait(ANSWER)
+            write = pool.submit(site.client.call, b"second", WAIT_TIMEOUT)
+            assert has_begun.wait(WAIT_TIMEOUT)
             site.go_home()
 
-        assert write.result(ANSWER) == 2
-        assert site.client.call(b"third", ANSWER) == 3
+        assert write.result(WAIT_TIMEOUT) == 2
+        assert site.client.call(b"third", WAIT_TIMEOUT) == 3
         assert lock.is_held()
 
 
@@ -55,7 +55,7 @@ def test_only_the_first_stale_query_waits_for_the_new_node_to_catch_up(site, mon
     previous, reads, barriers = site.client._connection, site.home.node._core.follower_reads, []
     add = reads.add
     site.go_home()
-    wait_for(lambda: not previous.is_open, ANSWER)
+    wait_for(lambda: not previous.is_open, WAIT_TIMEOUT)
     monkeypatch.setattr(reads, "add", lambda *read: (barriers.append(read), add(*read)))
 
     for _ in range(3):
@@ -67,7 +67,7 @@ def test_only_the_first_stale_query_waits_for_the_new_node_to_catch_up(site, mon
 def test_a_timeout_does_not_count_as_having_caught_up(site, monkeypatch):
     previous = site.client._connection
     site.go_home()
-    wait_for(lambda: not previous.is_open, ANSWER)
+    wait_for(lambda: not previous.is_open, WAIT_TIMEOUT)
     monkeypatch.setattr(site.home.node._core.follower_reads, "add", lambda *_: None)
 
     for _ in range(2):
@@ -85,13 +85,13 @@ def test_that_query_works_without_a_leader(site):
 @pytest.mark.parametrize("reason", ["apply", "not ready"])
 def test_a_client_stays_if_the_first_node_could_not_serve_it(site, monkeypatch, reason):
     if reason == "apply":
-        site.client.apply(b"second").exception(ANSWER)
+        site.client.apply(b"second").exception(WAIT_TIMEOUT)
     else:
         monkeypatch.setattr(site.home.node, "is_ready", lambda: False)
     site.open_home()
     probes = []
     monkeypatch.setattr(site.away.node, "is_ready", lambda: not probes.append(1))
 
-    wait_for(lambda: len(probes) > 20, ANSWER)
+    wait_for(lambda: len(probes) > 20, WAIT_TIMEOUT)
 
     assert node_of(site.client) == site.away.id

@@ -14,7 +14,7 @@ from raft import Configuration, DeadlockError, SnapshotError, recover_cluster
 from raft.interfaces import SnapshotSink
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import ConfigurationRecordingFSM, RecordedSnapshot, RecordingFSM
-from tests.integration.cluster.helpers import ANSWER, apply_count, compact, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, compact, setting
 
 
 @pytest.mark.slow
@@ -25,7 +25,7 @@ def test_a_configuration_store_hears_the_members_after_an_install_and_after_a_re
         leader, absent = cluster.leader(), cluster.followers()[0]
         cluster.stop(absent)
         apply_count(leader, 5)
-        members = leader.node.get_configuration().result(ANSWER)
+        members = leader.node.get_configuration().result(WAIT_TIMEOUT)
         compact(leader.node, leader.logs, without=[absent.id])
         absent.make_fsm = ConfigurationRecordingFSM
         absent.logs.delete_range(1, absent.logs.last_index())
@@ -61,7 +61,7 @@ class SelfishView(RecordedSnapshot):
     node: Any = None
 
     def persist(self, sink: SnapshotSink) -> None:
-        SelfishView.node.apply(b"inner").result(ANSWER)
+        SelfishView.node.apply(b"inner").result(WAIT_TIMEOUT)
         super().persist(sink)
 
 
@@ -74,13 +74,13 @@ def test_a_view_that_waits_for_its_own_node_is_told_and_the_node_goes_on() -> No
     with Cluster(1, make_fsm=SelfishFSM) as cluster:
         node = cluster.leader().node
         SelfishView.node = node
-        node.apply(b"x").result(ANSWER)
+        node.apply(b"x").result(WAIT_TIMEOUT)
 
-        error = node.snapshot().error(ANSWER)
+        error = node.snapshot().error(WAIT_TIMEOUT)
 
         assert isinstance(error, SnapshotError)
         assert isinstance(error.__cause__, DeadlockError)
-        node.apply(b"y").result(ANSWER)
+        node.apply(b"y").result(WAIT_TIMEOUT)
 
 
 class LateView(RecordedSnapshot):
@@ -91,7 +91,7 @@ class LateView(RecordedSnapshot):
 
     def release(self) -> None:
         try:
-            LateView.node.apply(b"inner").result(ANSWER)
+            LateView.node.apply(b"inner").result(WAIT_TIMEOUT)
         except DeadlockError as error:
             LateView.errors.put(error)
 
@@ -106,12 +106,12 @@ def test_a_release_that_waits_for_its_own_node_is_told_and_the_snapshot_stays() 
     with Cluster(1, make_fsm=LateFSM) as cluster:
         node = cluster.leader().node
         LateView.node = node
-        node.apply(b"x").result(ANSWER)
+        node.apply(b"x").result(WAIT_TIMEOUT)
 
-        node.snapshot().result(ANSWER)
+        node.snapshot().result(WAIT_TIMEOUT)
 
-        LateView.errors.get(timeout=ANSWER)
-        node.apply(b"y").result(ANSWER)
+        LateView.errors.get(timeout=WAIT_TIMEOUT)
+        node.apply(b"y").result(WAIT_TIMEOUT)
 
 
 class GreedyView(RecordedSnapshot):
@@ -137,7 +137,7 @@ class GreedyFSM(RecordingFSM):
         view = GreedyView(self.logs())
         if view.method == "snapshot":
             view.hold_interpreter()
-            wait_for(self.is_stall_reported, ANSWER)
+            wait_for(self.is_stall_reported, WAIT_TIMEOUT)
         return view
 
 
@@ -150,13 +150,13 @@ def test_a_stall_while_a_snapshot_is_written_names_the_likely_cause(
     monkeypatch.setattr(GreedyView, "method", method)
     with Cluster(1, make_fsm=GreedyFSM) as cluster, caplog.at_level(logging.WARNING):
         node = cluster.leader().node
-        node.apply(b"x").result(ANSWER)
+        node.apply(b"x").result(WAIT_TIMEOUT)
         cluster.leader().fsm.is_stall_reported = lambda: "stalled" in caplog.text
         interval = sys.getswitchinterval()
         monkeypatch.setattr(GreedyView, "seconds", 2 * node.reloadable_config().heartbeat_timeout)
         sys.setswitchinterval(30.0)
         try:
-            node.snapshot().result(ANSWER)
+            node.snapshot().result(WAIT_TIMEOUT)
         finally:
             sys.setswitchinterval(interval)
         cluster.wait_for(lambda: f"likely_cause=`{method}` held the interpreter" in caplog.text)

@@ -25,7 +25,7 @@ from raftsqlite.plain_files import Settings
 USERS = "create table users (mail)"
 UNIQUE = "create unique index one_mail on users (mail)"
 ENDLESS = "with recursive n(i) as (select 1 union all select i from n) select count(*) from n"
-PATIENCE = 20
+WAIT_TIMEOUT = 20
 
 
 def run_sql(db, command):
@@ -48,20 +48,20 @@ class Servers(Cluster):
             self.restart(member)
 
     def sql(self, text, member=None):
-        return (member or self["n1"]).node.call(text.encode(), PATIENCE)
+        return (member or self["n1"]).node.call(text.encode(), WAIT_TIMEOUT)
 
     def versions(self):
         return {member.node.stats()["fsm_versions"] for member in self.running()}
 
     def wait_for_version(self, version):
-        wait_for(lambda: self.versions() == {f"state machine: version {version}"}, PATIENCE)
+        wait_for(lambda: self.versions() == {f"state machine: version {version}"}, WAIT_TIMEOUT)
 
     def findings(self, words):
         leaders = [member for member in self.running() if member.is_leader()]
         return [text for each in leaders for text in each.node.explain() if words in text]
 
     def wait_for_finding(self, words):
-        wait_for(lambda: self.findings(words), PATIENCE)
+        wait_for(lambda: self.findings(words), WAIT_TIMEOUT)
         return self.findings(words)
 
     def entries(self):
@@ -70,7 +70,7 @@ class Servers(Cluster):
 
     def assert_equal(self):
         self.sql("select 1")
-        assert self.leader().node.compare_replicas(PATIENCE)[1:] == ((), ())
+        assert self.leader().node.compare_replicas(WAIT_TIMEOUT)[1:] == ((), ())
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def servers(tmp_path):
 def test_a_new_cluster_has_its_schema_and_the_new_rules_for_the_first_read(tmp_path):
     with Servers(tmp_path) as servers:
         member = servers.leader()
-        member.node.read_barrier(PATIENCE).result(PATIENCE)
+        member.node.read_barrier(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
         with member.fsm.fsm.reading() as db:
             assert db.table_names() == ["users"]
         assert servers.sql("pragma user_version = 2") == []
@@ -122,7 +122,9 @@ def test_a_failed_migration_leaves_the_cluster_running_until_it_is_cured(servers
 
     servers.wait_for_version(1 if cure == "old code" else 2)
     servers.assert_equal()
-    wait_for(lambda: not (servers.findings("Migration") or servers.findings("rehearsal")), PATIENCE)
+    wait_for(
+        lambda: not (servers.findings("Migration") or servers.findings("rehearsal")), WAIT_TIMEOUT
+    )
 
 
 @pytest.mark.slow
@@ -134,7 +136,7 @@ def test_no_command_comes_between_a_rehearsal_and_its_migration(servers):
             try:
                 if use_leader:
                     servers.leader().node.apply(b"insert into users (mail) values (1)").result(
-                        PATIENCE
+                        WAIT_TIMEOUT
                     )
                 else:
                     servers.sql("insert into users (mail) values (1)")
@@ -190,7 +192,7 @@ def test_commands_do_not_wait_for_a_voter_that_hangs_in_its_rehearsal(servers):
     may_end = threading.Event()
 
     def migrate(db, is_slow=False):
-        assert not is_slow or may_end.wait(PATIENCE)
+        assert not is_slow or may_end.wait(WAIT_TIMEOUT)
 
     servers.deploy([USERS, migrate], [servers["n1"], servers["n2"]])
     try:
@@ -206,13 +208,13 @@ def test_a_restored_backup_is_migrated_before_the_next_command(tmp_path):
     with Servers(tmp_path, 1) as servers:
         servers.sql("insert into users values ('a')")
         future = servers["n1"].node.snapshot()
-        future.result(PATIENCE)
+        future.result(WAIT_TIMEOUT)
         meta, reader = future.open()
         backup = reader.read()
         servers.deploy([USERS, "alter table users add age default 7"])
         servers.wait_for_version(2)
 
-        servers["n1"].node.restore(meta, io.BytesIO(backup), PATIENCE)
+        servers["n1"].node.restore(meta, io.BytesIO(backup), WAIT_TIMEOUT)
 
         assert servers.sql("select * from users") == [("a", 7)]
 
@@ -228,7 +230,7 @@ def test_a_budget_begins_at_an_entry_once_all_voters_have_it(servers):
     servers.sql(heavy)
 
     servers.deploy([USERS], [servers["n3"]], max_steps=100_000)
-    wait_for(lambda: servers["n1"].node.stats()["sqlite_max_steps"] == "100000", PATIENCE)
+    wait_for(lambda: servers["n1"].node.stats()["sqlite_max_steps"] == "100000", WAIT_TIMEOUT)
     with pytest.raises(sqlite3.OperationalError, match="max_steps"):
         servers.sql(heavy)
 
@@ -260,7 +262,7 @@ def test_a_server_that_changes_other_rows_is_noticed_although_its_results_are_eq
         db.execute("insert into t select 1 where ?", [threading.current_thread().name < "raft-n3"])
 
     servers.deploy([USERS], apply=apply)
-    servers.leader().node.call(b"x", PATIENCE)
+    servers.leader().node.call(b"x", WAIT_TIMEOUT)
 
     servers.wait_for_finding("had one result on n1 and n2, another on n3")
 
@@ -291,7 +293,7 @@ def limit(servers, slow):
     for member in servers.running():
         apply = plan_badly if member.id in slow else run_sql
         servers.deploy([USERS], [member], apply=apply, max_steps=100_000)
-    wait_for(lambda: servers["n1"].node.stats()["sqlite_max_steps"] == "100000", PATIENCE)
+    wait_for(lambda: servers["n1"].node.stats()["sqlite_max_steps"] == "100000", WAIT_TIMEOUT)
     servers.assert_equal()
 
 
@@ -344,11 +346,11 @@ def test_the_budget_and_an_operator_end_commands_while_a_voter_is_down(servers):
     servers.stop(absent := servers.followers()[0])
     node = servers.leader().node
     future = node.apply(ENDLESS.encode())
-    wait_for(lambda: 0 < future.index() <= node.commit_index(), PATIENCE)
+    wait_for(lambda: 0 < future.index() <= node.commit_index(), WAIT_TIMEOUT)
 
     assert abort_sql(servers.leader().node, future.index())
 
-    assert "an operator" in str(future.exception(PATIENCE))
+    assert "an operator" in str(future.exception(WAIT_TIMEOUT))
     servers.restart(absent)
     limit(servers, [])
     servers.stop(servers["n3"])
@@ -366,8 +368,8 @@ def test_an_abort_needs_confirmation_if_an_absent_server_may_have_acknowledged_t
     assert servers.sql(ENDLESS, fast) == "done"
     servers.stop(fast)
     control = node._core.features.sql
-    wait_for(lambda: any(each.failures for each in node.peers()), PATIENCE)
-    wait_for(lambda: control.budget.running == node.commit_index(), PATIENCE)
+    wait_for(lambda: any(each.failures for each in node.peers()), WAIT_TIMEOUT)
+    wait_for(lambda: control.budget.running == node.commit_index(), WAIT_TIMEOUT)
 
     with Endpoint(node, address):
         assert main(["abort", str(node.commit_index()), "--socket", address]) == 1
@@ -385,16 +387,16 @@ def test_a_paused_command_does_not_block_a(event, tmp_path, monkeypatch):
     with Servers(tmp_path, 1) as servers:
         limit(servers, [])
         node, control = servers["n1"].node, servers["n1"].fsm.fsm._sql_control
-        (snapshot := node.snapshot()).result(PATIENCE)
+        (snapshot := node.snapshot()).result(WAIT_TIMEOUT)
         monkeypatch.setattr(node._core.leadership.upgrades.sql, "decide_on_commands", list)
         node.apply(ENDLESS.encode())
-        wait_for(lambda: control.report().stuck, PATIENCE)
+        wait_for(lambda: control.report().stuck, WAIT_TIMEOUT)
 
         if event == "restart":
             servers.restart(servers["n1"])
         else:
             monkeypatch.setattr(node, "read_barrier", lambda _: snapshot)  # as if it came earlier
-            node.restore(*snapshot.open(), PATIENCE)
+            node.restore(*snapshot.open(), WAIT_TIMEOUT)
 
         assert servers.sql("select 1") == [(1,)]
         assert node.failure is None
@@ -408,7 +410,7 @@ def test_an_import_keeps_the_rules_and_the_budget_while_a_voter_is_down(servers,
     node = servers.leader().node
 
     with open_as_snapshot(str(path), Settings(1), StatusLine()) as (meta, reader, _):
-        node.restore(meta, reader, PATIENCE)
+        node.restore(meta, reader, WAIT_TIMEOUT)
 
-    node.call(b"select 1", PATIENCE)
+    node.call(b"select 1", WAIT_TIMEOUT)
     assert (node.stats()["sqlite_rules"], node.stats()["sqlite_max_steps"]) == ("2", "100000")

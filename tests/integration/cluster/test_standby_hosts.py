@@ -11,7 +11,7 @@ from raft.persistent import PersistentFSM
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from raft.transport.inmem import InmemTransport
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.releases import Journal, findings, running, state_of, unwrapped
 from tests.integration.cluster.wiping import has_vote, wipe
 
@@ -26,7 +26,7 @@ def test_a_leader_that_stands_by_readmits_the_only_host_of_the_open_release():
         site.deploy(first, "b")
         site.deploy(second, "b")
         with pytest.raises(NotAppliedError, match="stands by"):
-            cluster.leader().node.remove_server(replaced.id).result(ANSWER)
+            cluster.leader().node.remove_server(replaced.id).result(WAIT_TIMEOUT)
 
         wipe(cluster, replaced)
         site.deploy(replaced, "a")
@@ -65,10 +65,10 @@ def test_a_host_that_stands_by_limits_the_size_of_its_log(monkeypatch):
         site.roll_out("b", [standby])
         leader = site.cluster.leader()
         for _ in range(60):
-            site.acknowledged.append(leader.node.call(b"x" * 1000, ANSWER))
+            site.acknowledged.append(leader.node.call(b"x" * 1000, WAIT_TIMEOUT))
         wait_for(lambda: standby.node.last_index() == leader.node.last_index())
 
-        leader.node.snapshot().result(ANSWER)
+        leader.node.snapshot().result(WAIT_TIMEOUT)
 
         wait_for(lambda: standby.logs.last_index() - standby.logs.first_index() < 35)
 
@@ -82,7 +82,7 @@ def test_a_leader_replaces_the_unreadable_snapshot_that_a_standby_host_needs(tmp
             site.deploy(member, "a")
         site.write()
         for member in others:
-            member.node.snapshot().result(ANSWER)
+            member.node.snapshot().result(WAIT_TIMEOUT)
         older = set(tmp_path.glob("*/snapshots/*/state.bin"))
         for member in others:
             site.deploy(member, "b")
@@ -115,7 +115,7 @@ def test_sealed_state_on_disk_is_restored_by_the_release_that_takes_it_over():
 
         site.deploy(member, "a", kind=OnDisk)
 
-        assert member.node.query(b"", ANSWER) == site.acknowledged
+        assert member.node.query(b"", WAIT_TIMEOUT) == site.acknowledged
 
 
 def test_a_leader_that_never_had_a_name_sends_its_snapshot_to_a_host_that_stands_by():
@@ -123,14 +123,14 @@ def test_a_leader_that_never_had_a_name_sends_its_snapshot_to_a_host_that_stands
     with running(1, trailing_logs=1000) as site:
         cluster, (first,) = site.cluster, site
         site.roll_out("", code="a")
-        first.node.snapshot().result(ANSWER)
+        first.node.snapshot().result(WAIT_TIMEOUT)
         cluster.stop(first)
         first.stable.set(RELEASE_KEY, b"")  # as on a server that has joined since
         site.deploy(first, "", code="a")
         newcomer = cluster.add()
         site.deploy(newcomer, "", code="a")
 
-        cluster.leader().node.add_nonvoter(newcomer.id, newcomer.address).result(ANSWER)
+        cluster.leader().node.add_nonvoter(newcomer.id, newcomer.address).result(WAIT_TIMEOUT)
 
         wait_for(lambda: newcomer.node.applied_index() == first.node.last_index())
         assert site.write(newcomer) == "a"

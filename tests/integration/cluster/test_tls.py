@@ -15,7 +15,7 @@ from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import MutualTLS, TLSTransport
 from raft.transport.network import NetworkTransport
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.transport.certificates import Authority
 
 
@@ -43,7 +43,7 @@ class Trio:
                 fast_config(i), self.fsms[i], store, store, InmemSnapshotStore(), transport
             )
         servers = [Server(i, transport.local_addr()) for i, transport in self.transports.items()]
-        self.nodes["n1"].bootstrap_cluster(Configuration(servers)).result(ANSWER)
+        self.nodes["n1"].bootstrap_cluster(Configuration(servers)).result(WAIT_TIMEOUT)
 
     def leader(self) -> Raft:
         """Wait until one of them leads, and return it."""
@@ -55,7 +55,7 @@ class Trio:
 
     def apply(self, command: bytes) -> None:
         """Apply a command on whoever leads."""
-        self.leader().apply(command).result(ANSWER)
+        self.leader().apply(command).result(WAIT_TIMEOUT)
 
     def wait_until_applied(self, *ids: str, commands: list[bytes]) -> None:
         """Wait until so many nodes have applied just these commands."""
@@ -74,7 +74,7 @@ def trios() -> Iterator[list[Trio]]:
     yield made
     for trio in made:
         for node in trio.nodes.values():
-            node.shutdown().result(ANSWER)
+            node.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_a_cluster_takes_new_certificates_while_it_runs(

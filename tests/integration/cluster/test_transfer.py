@@ -19,8 +19,8 @@ from raft import (
 )
 from raft.testing.cluster import SCALE, Cluster, Member
 from tests.integration.cluster.helpers import (
-    ANSWER,
     HEARTBEAT,
+    WAIT_TIMEOUT,
     apply_count,
     hand_over,
     leave_behind_snapshot,
@@ -30,7 +30,7 @@ from tests.integration.cluster.helpers import (
 
 def transfer(cluster: Cluster, target: Member) -> None:
     leader = cluster.leader()
-    leader.node.leadership_transfer_to_server(target.id, target.address).result(ANSWER)
+    leader.node.leadership_transfer_to_server(target.id, target.address).result(WAIT_TIMEOUT)
 
 
 def test_another_voter_takes_over() -> None:
@@ -61,7 +61,7 @@ def test_a_writer_sees_only_errors_that_tell_it_to_try_again() -> None:
         def write() -> None:
             while not stop.is_set():
                 node = cluster.leader().node
-                error = node.apply(b"%d" % len(written)).error(ANSWER)
+                error = node.apply(b"%d" % len(written)).error(WAIT_TIMEOUT)
                 if error is None:
                     written.append(error)
                 else:
@@ -104,7 +104,7 @@ def test_extensions_travel_with_a_command() -> None:
     with Cluster(3) as cluster:
         leader = cluster.leader()
 
-        leader.node.apply_log(Log(7, 7, data=b"x", extensions=b"more")).result(ANSWER)
+        leader.node.apply_log(Log(7, 7, data=b"x", extensions=b"more")).result(WAIT_TIMEOUT)
 
         cluster.wait_for_commands(1)
         for member in cluster.running():
@@ -163,7 +163,7 @@ def test_the_leader_keeps_its_followers_with_a_shorter_heartbeat_timeout() -> No
         leader = cluster.leader(30)
         followers = [cluster.add(), cluster.add()]
         for follower in followers:
-            leader.node.add_voter(follower.id, follower.address).result(ANSWER)
+            leader.node.add_voter(follower.id, follower.address).result(WAIT_TIMEOUT)
         term = leader.node.current_term()
 
         for member in (leader, *followers):
@@ -205,7 +205,7 @@ def test_a_leader_that_is_shut_down_hands_over_first(patient: Cluster, leave: st
         with leader.node:
             pass
     else:
-        leader.node.shutdown(transfer=True).result(ANSWER)
+        leader.node.shutdown(transfer=True).result(WAIT_TIMEOUT)
     began = time.monotonic()
     patient.wait_for(lambda: any(m.is_leader() for m in others))
 
@@ -216,7 +216,7 @@ def test_a_leader_without_anybody_else_is_shut_down_at_once() -> None:
     with Cluster(1) as cluster:
         node = cluster.leader().node
 
-        node.shutdown(transfer=True).result(ANSWER)
+        node.shutdown(transfer=True).result(WAIT_TIMEOUT)
 
         assert node.failure is None
 
@@ -226,4 +226,4 @@ def test_a_leader_that_nobody_answers_is_shut_down_within_a_bound() -> None:
         leader = cluster.leader()
         cluster.disconnect(leader)
 
-        leader.node.shutdown(transfer=True).result(ANSWER)
+        leader.node.shutdown(transfer=True).result(WAIT_TIMEOUT)

@@ -31,7 +31,7 @@ from raft.runtime import SimulatedThreadExit
 from raft.testing.cluster import Cluster
 from raft.testing.fsm import RecordingFSM
 from raft.types import EMPTY_CONFIGURATION
-from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, setting
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -44,9 +44,9 @@ class WaitingFSM(RecordingFSM):
 
     def apply(self, log: Log) -> Any:
         if log.data == b"wait for self":
-            return WaitingFSM.node.apply(b"inner").result(ANSWER)
+            return WaitingFSM.node.apply(b"inner").result(WAIT_TIMEOUT)
         if log.data == b"wait for ever":
-            WaitingFSM.go_on.wait(ANSWER * 3)
+            WaitingFSM.go_on.wait(WAIT_TIMEOUT * 3)
         return super().apply(log)
 
 
@@ -68,8 +68,8 @@ def test_fsm_code_that_applies_does_not_wait_for_room() -> None:
         Applying.node = cluster.leader().node
         outer = Applying.node.apply(b"outer" + bytes(60))
 
-        assert outer.result(ANSWER) == 1
-        assert isinstance(inner[0].error(ANSWER), EnqueueTimeoutError)
+        assert outer.result(WAIT_TIMEOUT) == 1
+        assert isinstance(inner[0].error(WAIT_TIMEOUT), EnqueueTimeoutError)
 
 
 def test_fsm_code_that_waits_for_its_own_node_is_told_so() -> None:
@@ -78,7 +78,7 @@ def test_fsm_code_that_waits_for_its_own_node_is_told_so() -> None:
 
         outer = WaitingFSM.node.apply(b"wait for self")
 
-        error = outer.error(ANSWER)
+        error = outer.error(WAIT_TIMEOUT)
         assert isinstance(error, FSMError)
         assert isinstance(error.__cause__, DeadlockError)
         WaitingFSM.node = None
@@ -96,15 +96,15 @@ def test_fsm_code_that_restores_its_own_cluster_is_told_so_before_anything_happe
 
     with Cluster(1, make_fsm=Restoring) as cluster:
         node = Restoring.node = cluster.leader().node
-        node.apply(b"x").result(ANSWER)
+        node.apply(b"x").result(WAIT_TIMEOUT)
         taken = node.snapshot()
-        taken.result(ANSWER)
+        taken.result(WAIT_TIMEOUT)
         Restoring.given = taken.open()
 
-        error = node.apply(b"restore").error(ANSWER)
+        error = node.apply(b"restore").error(WAIT_TIMEOUT)
 
         assert isinstance(error.__cause__, DeadlockError)
-        node.apply(b"y").result(ANSWER)
+        node.apply(b"y").result(WAIT_TIMEOUT)
         assert cluster["n1"].fsm.restores == 0
         Restoring.given[1].close()
 
@@ -120,7 +120,7 @@ def test_an_fsm_that_blocks_delays_answers_but_no_heartbeat_and_no_shutdown(
         stuck = leader.node.apply(b"wait for ever")
         later = leader.node.apply(b"later")
 
-        leader.node.verify_leader().result(ANSWER)
+        leader.node.verify_leader().result(WAIT_TIMEOUT)
         cluster.wait_for(lambda: leader.node.commit_index() >= later.index() > 0)
         assert not stuck.done()
         assert (leader.is_leader(), leader.node.current_term()) == (True, term)
@@ -128,7 +128,7 @@ def test_an_fsm_that_blocks_delays_answers_but_no_heartbeat_and_no_shutdown(
         cluster.stop(leader)
 
         assert time.monotonic() - began < 5
-        assert isinstance(later.error(ANSWER), OutcomeUnknownError | RaftShutdownError)
+        assert isinstance(later.error(WAIT_TIMEOUT), OutcomeUnknownError | RaftShutdownError)
         assert stuck.done()
         assert f"raft-{leader.id}-fsm" in caplog.text
         WaitingFSM.go_on.set()
@@ -147,8 +147,8 @@ def test_a_callback_runs_on_the_events_thread_and_may_fail(error: BaseException)
         future = node.apply(b"x")
         future.add_done_callback(fail)
 
-        assert names.get(timeout=ANSWER) == "raft-n1-events"
-        assert node.apply(b"y").result(ANSWER) == 2
+        assert names.get(timeout=WAIT_TIMEOUT) == "raft-n1-events"
+        assert node.apply(b"y").result(WAIT_TIMEOUT) == 2
 
 
 def test_an_events_thread_that_ends_all_the_same_is_no_secret() -> None:
@@ -172,16 +172,16 @@ def test_a_callback_that_halts_the_node_keeps_none_behind_it_waiting() -> None:
         go_on = threading.Event()
 
         def fail(_: object) -> None:
-            go_on.wait(ANSWER)
+            go_on.wait(WAIT_TIMEOUT)
             raise SimulatedThreadExit("nothing stops this one")
 
         node.apply(b"x").add_done_callback(fail)
         node.apply(b"y").add_done_callback(told.put)
         go_on.set()
 
-        assert told.get(timeout=ANSWER)
+        assert told.get(timeout=WAIT_TIMEOUT)
         cluster.wait_for(lambda: node.state() is RaftState.SHUTDOWN)
-        assert node.shutdown().result(ANSWER) is None
+        assert node.shutdown().result(WAIT_TIMEOUT) is None
 
 
 def test_a_caller_who_is_interrupted_while_he_waits_gives_his_bytes_back(
@@ -201,7 +201,7 @@ def test_a_caller_who_is_interrupted_while_he_waits_gives_his_bytes_back(
                 with pytest.raises(KeyboardInterrupt):
                     node.apply(command, timeout=0.01)
 
-        assert node.apply(b"x", timeout=0.01).result(ANSWER) == 1
+        assert node.apply(b"x", timeout=0.01).result(WAIT_TIMEOUT) == 1
 
 
 def test_a_command_that_is_no_bytes_is_a_type_error() -> None:
@@ -231,7 +231,7 @@ def test_an_argument_of_the_wrong_type_raises_in_the_calling_thread(
         with pytest.raises(TypeError):
             call(node)
 
-        node.apply(b"x").result(ANSWER)
+        node.apply(b"x").result(WAIT_TIMEOUT)
         assert node.failure is None
 
 
@@ -258,8 +258,8 @@ def test_a_forked_child_is_told_the_cure_and_the_parent_goes_on() -> None:
             lambda: node.register_observer(Observer(None)),
             lambda: node.failure,
             lambda: node.reloadable_config(),
-            lambda: pending.result(ANSWER),  # nobody is here who could answer it
-            lambda: pending.exception(ANSWER),
+            lambda: pending.result(WAIT_TIMEOUT),  # nobody is here who could answer it
+            lambda: pending.exception(WAIT_TIMEOUT),
         ]
 
         child = os.fork()
@@ -274,7 +274,7 @@ def test_a_forked_child_is_told_the_cure_and_the_parent_goes_on() -> None:
         _, status = os.waitpid(child, 0)
 
         assert status == 0
-        assert node.apply(b"y").result(ANSWER) == 1
+        assert node.apply(b"y").result(WAIT_TIMEOUT) == 1
 
 
 PROGRAM = """
@@ -358,10 +358,10 @@ def test_a_snapshot_that_was_answered_shows_in_the_stats(monkeypatch: pytest.Mon
     with Cluster(1) as cluster:
         node = cluster.leader().node
         applied = node.apply(b"x")
-        applied.result(ANSWER)
+        applied.result(WAIT_TIMEOUT)
         monkeypatch.setattr(node._core.inbox, "post", lambda _: None)  # main hears of nothing
 
-        node.snapshot().result(ANSWER)
+        node.snapshot().result(WAIT_TIMEOUT)
 
         assert int(node.stats()["last_snapshot_index"]) >= applied.index()
         monkeypatch.undo()

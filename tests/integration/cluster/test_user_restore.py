@@ -25,7 +25,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.backups import snapshot_of_five, take_snapshot, wait_for_settled
-from tests.integration.cluster.helpers import ANSWER, apply_count, compact, setting
+from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, compact, setting
 
 ROOM = 1 << 24  # for commands that come while a snapshot is copied
 
@@ -51,7 +51,7 @@ def commands(first: int, last: int) -> list[bytes]:
 
 def apply_range(leader: Member, first: int, last: int) -> None:
     for future in [leader.node.apply(command) for command in commands(first, last)]:
-        future.result(ANSWER)
+        future.result(WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -73,11 +73,11 @@ def test_a_snapshot_replaces_everything(offset: int, monotonic: bool, fresh: boo
         if fresh:
             cluster = stack.enter_context(make_cluster(monotonic=monotonic))
             leader = cluster.leader()
-            leader.node.barrier().result(ANSWER)
+            leader.node.barrier().result(WAIT_TIMEOUT)
         last = leader.node.last_index()
         meta = replace(meta, index=meta.index + offset)
 
-        leader.node.restore(meta, io.BytesIO(data), ANSWER)
+        leader.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
 
         expected = max(last + ROOM, meta.index + 1) + 1
         assert leader.node.last_index() == expected
@@ -101,7 +101,7 @@ class HeldReader(io.BytesIO):
 
     def read(self, size: int | None = -1, /) -> bytes:
         self.is_read.set()
-        self.may_go_on.wait(ANSWER)
+        self.may_go_on.wait(WAIT_TIMEOUT)
         return super().read(size)
 
 
@@ -111,7 +111,7 @@ def restoring(leader: Member, meta: SnapshotMeta, reader: io.BytesIO) -> Callabl
 
     def restore() -> None:
         try:
-            leader.node.restore(meta, reader, ANSWER)
+            leader.node.restore(meta, reader, WAIT_TIMEOUT)
             outcome.append(None)
         except RaftError as error:
             outcome.append(error)
@@ -120,7 +120,7 @@ def restoring(leader: Member, meta: SnapshotMeta, reader: io.BytesIO) -> Callabl
     thread.start()
 
     def wait() -> object:
-        thread.join(ANSWER)
+        thread.join(WAIT_TIMEOUT)
         return outcome[0]
 
     return wait
@@ -131,11 +131,11 @@ def test_writes_go_on_until_all_of_a_snapshot_is_there() -> None:
     with snapshot_of_five() as (cluster, leader, meta, data):
         reader = HeldReader(data)
         wait = restoring(leader, meta, reader)
-        assert reader.is_read.wait(ANSWER)
+        assert reader.is_read.wait(WAIT_TIMEOUT)
 
-        assert leader.node.apply(b"replaced").result(ANSWER) == 6
+        assert leader.node.apply(b"replaced").result(WAIT_TIMEOUT) == 6
         with pytest.raises(RestoreInProgressError, match="another snapshot"):
-            leader.node.restore(meta, io.BytesIO(data), ANSWER)
+            leader.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
         reader.may_go_on.set()
 
         assert wait() is None
@@ -152,17 +152,17 @@ def test_a_snapshot_whose_place_is_gone_when_it_is_there_changes_nothing(
     with snapshot_of_five() as (cluster, leader, meta, data):
         reader = HeldReader(data)
         wait = restoring(leader, meta, reader)
-        assert reader.is_read.wait(ANSWER)
+        assert reader.is_read.wait(WAIT_TIMEOUT)
         apply_count(leader, 3)
         if "members" in cause:
-            leader.node.add_nonvoter("n9", "n9:1").result(ANSWER)
+            leader.node.add_nonvoter("n9", "n9:1").result(WAIT_TIMEOUT)
 
         reader.may_go_on.set()
 
         error = wait()
         assert isinstance(error, RestoreInProgressError)
         assert cause in str(error)
-        assert leader.node.apply(b"x").result(ANSWER) == 9
+        assert leader.node.apply(b"x").result(WAIT_TIMEOUT) == 9
         assert len(cluster.assert_same_state()) == 9
         wait_for_settled(cluster)
 
@@ -174,7 +174,7 @@ def test_writes_are_refused_while_the_state_machine_tries_a_snapshot() -> None:
     class Slow(RecordingFSM):
         def restore(self, reader: Any) -> None:
             is_tried.set()
-            may_go_on.wait(ANSWER)
+            may_go_on.wait(WAIT_TIMEOUT)
             super().restore(reader)
 
     with Cluster(3, make_fsm=Slow) as cluster:
@@ -182,7 +182,7 @@ def test_writes_are_refused_while_the_state_machine_tries_a_snapshot() -> None:
         apply_count(leader, 5)
         meta, data = take_snapshot(leader)
         wait = restoring(leader, meta, io.BytesIO(data))
-        assert is_tried.wait(ANSWER)
+        assert is_tried.wait(WAIT_TIMEOUT)
 
         refused = [
             leader.node.apply(b"x"),
@@ -191,10 +191,10 @@ def test_writes_are_refused_while_the_state_machine_tries_a_snapshot() -> None:
             leader.node.leadership_transfer(),
         ]
 
-        assert {type(future.error(ANSWER)) for future in refused} == {RestoreInProgressError}
+        assert {type(future.error(WAIT_TIMEOUT)) for future in refused} == {RestoreInProgressError}
         may_go_on.set()
         assert wait() is None
-        assert leader.node.apply(b"x").result(ANSWER) == 6
+        assert leader.node.apply(b"x").result(WAIT_TIMEOUT) == 6
 
 
 @pytest.mark.parametrize(
@@ -217,23 +217,23 @@ def test_a_snapshot_that_is_not_as_it_says_changes_nothing(
         content = io.BytesIO((data + b"x")[: len(data) + longer])
 
         with pytest.raises(SnapshotError, match=said):
-            leader.node.restore(replace(meta, checksum="", **wrong), content, ANSWER)
+            leader.node.restore(replace(meta, checksum="", **wrong), content, WAIT_TIMEOUT)
 
         assert not any(listed.unsettled for listed in leader.snapshots.list())
-        assert leader.node.apply(b"x").result(ANSWER) == 6
+        assert leader.node.apply(b"x").result(WAIT_TIMEOUT) == 6
         assert len(cluster.assert_same_state()) == 6
 
 
 def test_a_snapshot_of_a_very_late_index_leaves_room_for_the_next() -> None:
     """Otherwise the cluster could never read its own backups."""
     with snapshot_of_five(1) as (_cluster, leader, meta, data):
-        leader.node.restore(replace(meta, index=2**62 - 1), io.BytesIO(data), ANSWER)
+        leader.node.restore(replace(meta, index=2**62 - 1), io.BytesIO(data), WAIT_TIMEOUT)
 
         apply_count(leader, 2)
         again, data = take_snapshot(leader)
-        leader.node.restore(again, io.BytesIO(data), ANSWER)
+        leader.node.restore(again, io.BytesIO(data), WAIT_TIMEOUT)
 
-        assert leader.node.apply(b"x").result(ANSWER) == 8
+        assert leader.node.apply(b"x").result(WAIT_TIMEOUT) == 8
 
 
 def test_a_reader_that_fails_changes_nothing() -> None:
@@ -247,9 +247,9 @@ def test_a_reader_that_fails_changes_nothing() -> None:
         meta, _ = take_snapshot(leader)
 
         with pytest.raises(SnapshotError, match="gone"):
-            leader.node.restore(meta, Broken(), ANSWER)
+            leader.node.restore(meta, Broken(), WAIT_TIMEOUT)
 
-        assert leader.node.apply(b"x").result(ANSWER) == 6
+        assert leader.node.apply(b"x").result(WAIT_TIMEOUT) == 6
 
 
 class Hesitant(InmemSnapshotStore):
@@ -285,10 +285,10 @@ def test_a_snapshot_that_may_be_stored_is_taken_back_or_its_outcome_unknown(
         meta, data = take_snapshot(leader)
 
         with pytest.raises(error, match="is it there"):
-            leader.node.restore(meta, io.BytesIO(data), ANSWER)
+            leader.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
 
         assert [m for m in member.snapshots.list() if m.unsettled] == [] or not may_remove
-        assert cluster.leader().node.apply(b"x").result(ANSWER) == 6
+        assert cluster.leader().node.apply(b"x").result(WAIT_TIMEOUT) == 6
 
 
 @pytest.mark.slow
@@ -301,12 +301,12 @@ def test_writes_after_a_failed_restore_rollback_survive_a_restart() -> None:
         term = member.node.current_term()
         meta, data = take_snapshot(member)
         with pytest.raises(StorageFailedError, match="take effect after a restart"):
-            member.node.restore(replace(meta, index=1000), io.BytesIO(data), ANSWER)
+            member.node.restore(replace(meta, index=1000), io.BytesIO(data), WAIT_TIMEOUT)
         cluster.wait_for(lambda: member.node.current_term() > term)
         apply_count(cluster.leader(), 3, b"later")
 
         cluster.restart(member)
-        cluster.leader().node.barrier().result(ANSWER)
+        cluster.leader().node.barrier().result(WAIT_TIMEOUT)
 
         assert len(cluster.assert_same_state()) == 8
 
@@ -316,7 +316,7 @@ def test_only_a_leader_restores() -> None:
         follower = cluster.followers()[0]
 
         with pytest.raises(NotLeaderError):
-            follower.node.restore(meta, io.BytesIO(data), ANSWER)
+            follower.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -329,7 +329,7 @@ def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
         meta, data = take_snapshot(old)
         reader = HeldReader(data)
         wait = restoring(old, meta, reader)
-        assert reader.is_read.wait(ANSWER)
+        assert reader.is_read.wait(WAIT_TIMEOUT)
 
         cluster.disconnect(old)
         error = wait()
@@ -357,7 +357,7 @@ def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
         cluster.assert_same_state()
         reader = HeldReader(data)
         wait = restoring(old, meta, reader)
-        assert reader.is_read.wait(ANSWER)
+        assert reader.is_read.wait(WAIT_TIMEOUT)
         for follower in followers:
             cluster.cut(old, follower)  # heartbeats fail, the lease still runs
         reader.may_go_on.set()
@@ -378,7 +378,7 @@ def test_a_restore_survives_its_leader_once_a_majority_has_it() -> None:
     with snapshot_of_five() as (cluster, leader, meta, data):
         apply_count(leader, 5)
 
-        leader.node.restore(meta, io.BytesIO(data), ANSWER)
+        leader.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
         cluster.stop(leader)
 
         assert len(cluster.assert_same_state()) == 5

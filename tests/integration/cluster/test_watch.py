@@ -15,7 +15,7 @@ from raft.engine.fsm import results
 from raft.ipc import isolation
 from raft.testing.cluster import Cluster, wait_for
 from raft.watching import poller
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.state.versions import load
 
 pytestmark = pytest.mark.slow
@@ -75,7 +75,7 @@ def source(request, member):
 
 
 def until_waiting(watch):
-    wait_for(lambda: any(each.seen for each in watch._poller().waiters.copy()), ANSWER)
+    wait_for(lambda: any(each.seen for each in watch._poller().waiters.copy()), WAIT_TIMEOUT)
 
 
 def test_each_step_is_a_fresh_read_that_differs_from_the_last(source, shop):
@@ -90,7 +90,7 @@ def test_each_step_is_a_fresh_read_that_differs_from_the_last(source, shop):
         step = pool.submit(next, counts)
         until_waiting(watch)
         shop.buy("rye"), shop.buy("tea")
-        assert step.result(ANSWER) == 19
+        assert step.result(WAIT_TIMEOUT) == 19
 
 
 def test_a_timeout_returns_the_current_result(source, shop):
@@ -107,7 +107,7 @@ def test_a_watch_raises_like_its_query_and_stays_usable(source, shop):
 
     assert watch.get() is watch.get()
     shop.buy("rye")
-    wait_for(lambda: watch.get().item == "rye", ANSWER)
+    wait_for(lambda: watch.get().item == "rye", WAIT_TIMEOUT)
 
 
 def test_without_a_question_it_follows_the_applied_index(source, shop):
@@ -144,7 +144,7 @@ def test_a_restored_backup_arrives_as_a_change(cluster, source, shop, tmp_path):
 
     restore_backup(cluster.leader().node, tmp_path / "backup")
 
-    wait_for(lambda: watch.get() == 0, ANSWER)
+    wait_for(lambda: watch.get() == 0, WAIT_TIMEOUT)
 
 
 def test_closing_ends_a_wait_at_once(cluster, member, source):
@@ -186,9 +186,9 @@ def test_coroutines_share_one_thread_and_cancelling_ends_their_watches(member, s
 
     asyncio.run(main())  # cancels the others
 
-    wait_for(lambda: member.node._core.fsm.watches.count() == 2, ANSWER)  # and the release's
+    wait_for(lambda: member.node._core.fsm.watches.count() == 2, WAIT_TIMEOUT)  # and the release's
     poller = watches.pop(0)._poller()
-    wait_for(lambda: not poller._is_running, ANSWER)
+    wait_for(lambda: not poller._is_running, WAIT_TIMEOUT)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -236,7 +236,7 @@ def test_at_a_switch_a_new_query_begins_and_a_misread_one_raises(tmp_path):
     with cluster, RaftClient(tmp_path / "s") as client, ThreadPoolExecutor() as pool:
         member, old, new = cluster.leader(), Shop.last.watch(client), newer.total.watch(client)
         with Endpoint(member.node, tmp_path / "s"):
-            wait_for(lambda: client.stats()["release_state"] == "active", ANSWER)
+            wait_for(lambda: client.stats()["release_state"] == "active", WAIT_TIMEOUT)
             Shop.connect(client).buy("tea")
             assert old.get().item == "tea"
             total = pool.submit(new.get)
@@ -245,7 +245,7 @@ def test_at_a_switch_a_new_query_begins_and_a_misread_one_raises(tmp_path):
         cluster.stop(member)
         member.make_fsm, member.config.release = newer, "b"
         with Endpoint(cluster.restart(member).node, tmp_path / "s"):
-            assert total.result(ANSWER) == 1
+            assert total.result(WAIT_TIMEOUT) == 1
             with pytest.raises(TypeError, match=r"has changed Order\.item"):
                 old.get()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.cluster import Cluster, Member, WatchedStore
-from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 
 def wipe(cluster: Cluster, member: Member) -> None:
@@ -16,4 +16,4 @@ def wipe(cluster: Cluster, member: Member) -> None:
 
 
 def has_vote(at, member):
-    return at.node.get_configuration().result(ANSWER).has_vote(member.id)
+    return at.node.get_configuration().result(WAIT_TIMEOUT).has_vote(member.id)

@@ -15,7 +15,7 @@ from raft import Config, InvalidConfigError, RaftClient
 from raft.contrib.django import environment
 from raft.logs import flush
 from raft.service.config_variable import read_config
-from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 from tests.integration.cli.conftest import SHOP
 from tests.manual.tables import VARIABLES
 
@@ -83,7 +83,7 @@ def test_a_setting_of_another_form_is_ignored_with_a_warning(name, value, monkey
 
     environment.warn_of_ignored_settings()
 
-    assert flush(PATIENCE)
+    assert flush(WAIT_TIMEOUT)
     assert [f"the setting {name} is ignored" in each for each in caplog.messages] == [True]
 
 
@@ -113,7 +113,7 @@ def test_a_node_and_its_recovery_take_the_release_from_the_settings(tmp_path):
     manage, members = ["-m", "django", "raft", "--settings=settings"], f"n1={free_address()}"
     with Host(tmp_path, "n1", members, command=[*manage, "serve"]) as host:
         with RaftClient(host.address) as client:
-            client.call(b"3", PATIENCE)
+            client.call(b"3", WAIT_TIMEOUT)
             assert client.stats()["release"] == "v1"
         host.kill()
 
@@ -122,7 +122,7 @@ def test_a_node_and_its_recovery_take_the_release_from_the_settings(tmp_path):
         cwd=tmp_path,
         env=host.environment,
         check=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
     )
 
     with Host(tmp_path, "n1", members, command=[*manage, "serve"]) as host:

@@ -15,13 +15,13 @@ from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine
 from raft.shared.client.watcher import Watcher
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture
 def shared() -> Iterator[Shared]:
     with Cluster(1, make_fsm=SharedMachine) as cluster:
-        yield Shared(cluster.leader().node, timeout=ANSWER)
+        yield Shared(cluster.leader().node, timeout=WAIT_TIMEOUT)
 
 
 def test_tasks_share_a_lock_object_and_the_loop_goes_on(shared: Shared) -> None:
@@ -65,7 +65,7 @@ def test_a_cancelled_task_leaves_nothing_taken(shared: Shared) -> None:
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-        async with shared.lock("report", wait=ANSWER):
+        async with shared.lock("report", wait=WAIT_TIMEOUT):
             pass
 
     asyncio.run(main())
@@ -103,7 +103,7 @@ def test_the_parts_can_be_awaited(shared: Shared) -> None:
         with pytest.raises(ZeroDivisionError):
             async with mails.take():
                 raise ZeroDivisionError
-        async with mails.take(wait=ANSWER) as mail:
+        async with mails.take(wait=WAIT_TIMEOUT) as mail:
             assert (mail.value, mail.tries) == ("a", 2)
         assert await mails.size() == 0
 
@@ -115,7 +115,7 @@ def hold_watch_starts(monkeypatch) -> threading.Event:
     may_start, read_state = threading.Event(), Watcher.read_state
 
     def read_later(watcher):
-        assert may_start.wait(ANSWER)
+        assert may_start.wait(WAIT_TIMEOUT)
         return read_state(watcher)
 
     monkeypatch.setattr(Watcher, "read_state", read_later)
@@ -132,7 +132,7 @@ def test_a_watch_begins_before_the_next_awaited_call(shared: Shared, monkeypatch
         may_start.set()
         await write
         await prices.set("milk", 1)
-        assert (await asyncio.wait_for(anext(changes), ANSWER)).key == "tea"
+        assert (await asyncio.wait_for(anext(changes), WAIT_TIMEOUT)).key == "tea"
 
     asyncio.run(main())
 
@@ -146,7 +146,7 @@ def test_a_watch_keeps_its_start_if_the_first_wait_is_cancelled(shared: Shared) 
         await asyncio.sleep(0)
         first.cancel()
         await prices.set("tea", 3)
-        assert (await asyncio.wait_for(anext(changes), ANSWER)).key == "tea"
+        assert (await asyncio.wait_for(anext(changes), WAIT_TIMEOUT)).key == "tea"
 
     asyncio.run(main())
 
@@ -181,8 +181,8 @@ def test_on_lost_reaches_an_idle_event_loop(shared: Shared, kind, is_async) -> N
         on_lost = stop if is_async else lost.set
         async with getattr(shared, kind)("report", ttl=3600, on_lost=on_lost) as held:
             held._latest_lease.valid_until = 0.0
-            deadline = loop.time() + ANSWER
-            await asyncio.wait_for(lost.wait(), ANSWER)
+            deadline = loop.time() + WAIT_TIMEOUT
+            await asyncio.wait_for(lost.wait(), WAIT_TIMEOUT)
             assert loop.time() < deadline
 
     with pytest.raises(LockLostError):
@@ -198,7 +198,7 @@ def test_an_async_on_lost_runs_without_an_event_loop(shared: Shared) -> None:
     lease = shared.lock("report", ttl=3600, on_lost=stop).take()
     lease.valid_until = 0.0
 
-    assert lost.wait(ANSWER)
+    assert lost.wait(WAIT_TIMEOUT)
 
 
 def test_a_finished_call_does_not_keep_its_thread_while_the_loop_is_busy(shared: Shared) -> None:
@@ -209,7 +209,7 @@ def test_a_finished_call_does_not_keep_its_thread_while_the_loop_is_busy(shared:
     async def main() -> None:
         change = asyncio.create_task(shared.aio.dict("prices").change("tea", compute))
         await asyncio.sleep(0)
-        wait_for(lambda: callers and not callers[0].is_alive(), ANSWER, "the thread to end")
+        wait_for(lambda: callers and not callers[0].is_alive(), WAIT_TIMEOUT, "the thread to end")
         assert await change == 1
 
     callers: list[threading.Thread] = []
@@ -229,6 +229,6 @@ def test_closing_a_watch_ends_the_task_that_waits_for_it(shared: Shared) -> None
         await prices.set("tea", 3)
         await has_change.wait()  # the follower is waiting again before this task resumes
         await watch.aclose()
-        await asyncio.wait_for(follower, ANSWER)
+        await asyncio.wait_for(follower, WAIT_TIMEOUT)
 
     asyncio.run(main())

@@ -21,7 +21,7 @@ from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.shared.waiters import long_polls, threads, waiting_polls
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 FOREVER = 3600.0  # seconds; a timeout that expires only when a test advances the loop's clock
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
@@ -43,7 +43,7 @@ def node(machine, monkeypatch):
 
 @pytest.fixture
 def shared(node):
-    return Shared(node, timeout=ANSWER)
+    return Shared(node, timeout=WAIT_TIMEOUT)
 
 
 @pytest.fixture(params=["node", "socket"])
@@ -52,7 +52,7 @@ def either_shared(request, node, shared, tmp_path):
         yield shared
         return
     with Endpoint(node, address := f"unix://{tmp_path}/s"):
-        remote = Shared(address, timeout=ANSWER)
+        remote = Shared(address, timeout=WAIT_TIMEOUT)
         yield remote
         remote.close()
 
@@ -78,7 +78,7 @@ class Stepper(asyncio.SelectorEventLoop):
     def _work(self, thread):
         thread.start()
         if not self.is_closed():
-            assert self._noticed.acquire(timeout=ANSWER)
+            assert self._noticed.acquire(timeout=WAIT_TIMEOUT)
 
     def call_soon_threadsafe(self, callback, *arguments, context=None):
         if self.is_closed() or threading.current_thread() not in self.threads:
@@ -108,7 +108,7 @@ class Stepper(asyncio.SelectorEventLoop):
             self._steps.popleft()()
         self.close()
         for thread in self.threads:
-            thread.join(ANSWER)
+            thread.join(WAIT_TIMEOUT)
             assert not thread.is_alive()
 
 
@@ -268,7 +268,7 @@ def test_a_closed_loop_does_not_put_back_an_item_that_is_being_removed(
         task.cancel()
         loop.turn()
     loop.close()
-    loop.threads[0].join(ANSWER)  # it has acquired the item, and notices the closed loop
+    loop.threads[0].join(WAIT_TIMEOUT)  # it has acquired the item, and notices the closed loop
     loop.finish(task)
     task.get_coro().close()
 
@@ -317,7 +317,7 @@ def test_other_calls_leave_no_thread(shared, interrupt_everywhere):
         assert await shared.aio.dict("prices").copy() == {"tea": 1}
 
     interrupt_everywhere(scenario, lambda: None)
-    wait_for(lambda: not threads("copy"), ANSWER, "the copies' threads to end")
+    wait_for(lambda: not threads("copy"), WAIT_TIMEOUT, "the copies' threads to end")
 
 
 @pytest.mark.parametrize("start", ["zero", "version"])
@@ -380,13 +380,15 @@ def test_an_endless_wait_ends_its_thread_and_leaves_the_node(either_shared, mach
         loop.run_until_complete(asyncio.sleep(0))
         return long_polls(machine) and len(threads(name)) == count
 
-    wait_for(is_waiting, ANSWER, "the long poll")
+    wait_for(is_waiting, WAIT_TIMEOUT, "the long poll")
     for task in tasks:
         action(loop, task)
     if action is cancel:
         loop.run_until_complete(asyncio.wait(tasks))
 
-    wait_for(lambda: not threads(name) and not long_polls(machine), ANSWER, "the waits to end")
+    wait_for(
+        lambda: not threads(name) and not long_polls(machine), WAIT_TIMEOUT, "the waits to end"
+    )
     assert not any(each.head_lock.locked() for each in shared._parts._wait_queues.values())
     holder.release()
     loop.close()
@@ -404,20 +406,24 @@ def test_the_next_waiter_takes_over_a_cancelled_long_poll(shared, machine, monke
 
     async def main():
         first = asyncio.create_task(start())
-        await asyncio.to_thread(wait_for, lambda: long_polls(machine), ANSWER, "the long poll")
-        [thread] = wait_for(lambda: threads("call")[1:] == [] and threads("call"), ANSWER, "one")
+        await asyncio.to_thread(
+            wait_for, lambda: long_polls(machine), WAIT_TIMEOUT, "the long poll"
+        )
+        [thread] = wait_for(
+            lambda: threads("call")[1:] == [] and threads("call"), WAIT_TIMEOUT, "one"
+        )
         [poll] = waiting_polls(machine)
         second = asyncio.create_task(start())
         await asyncio.sleep(0)
         first.cancel()
-        await asyncio.to_thread(thread.join, ANSWER)
+        await asyncio.to_thread(thread.join, WAIT_TIMEOUT)
         assert not thread.is_alive()
         # The node drops the poll a moment later. Until then, it could get the release's only
         # wake-up, and the next waiter would need its retry interval, which is endless here.
-        await asyncio.to_thread(poll.exception, ANSWER)
+        await asyncio.to_thread(poll.exception, WAIT_TIMEOUT)
         holder.release()
         shared.dict("flags").set("a", 1)
-        await asyncio.wait_for(second, ANSWER)
+        await asyncio.wait_for(second, WAIT_TIMEOUT)
 
     asyncio.run(main())
 
@@ -425,7 +431,7 @@ def test_the_next_waiter_takes_over_a_cancelled_long_poll(shared, machine, monke
 def test_a_lock_that_a_finished_task_passed_on_outlasts_its_loop(shared):
     stack = AsyncExitStack()
     held = asyncio.run(stack.enter_async_context(shared.lock("report")))
-    wait_for(lambda: not threads("call"), ANSWER, "the thread to end")
+    wait_for(lambda: not threads("call"), WAIT_TIMEOUT, "the thread to end")
 
     assert held.is_held()
     asyncio.run(stack.aclose())
@@ -471,7 +477,7 @@ def test_stop_iteration_from_user_code_does_not_hang_the_task(shared):
     change = shared.aio.dict("prices").change("tea", lambda _: next(iter(())))
 
     with pytest.raises(RuntimeError, match="StopIteration"):
-        asyncio.run(asyncio.wait_for(change, ANSWER))
+        asyncio.run(asyncio.wait_for(change, WAIT_TIMEOUT))
 
 
 def test_the_result_of_a_run_can_be_awaited(shared):
@@ -480,7 +486,7 @@ def test_the_result_of_a_run_can_be_awaited(shared):
         asyncio.run(shared.aio.result(run, 0))
     worker = shared.work(threads=1)
     try:
-        assert asyncio.run(shared.aio.result(run, ANSWER)) == "hello"
+        assert asyncio.run(shared.aio.result(run, WAIT_TIMEOUT)) == "hello"
     finally:
         worker.stop()
 

@@ -11,22 +11,22 @@ from raft.shared import LockLostError, Shared, SharedMachine
 from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture
 def shared():
     with Cluster(1, make_fsm=SharedMachine) as cluster:
-        yield Shared(cluster.leader().node, timeout=ANSWER)
+        yield Shared(cluster.leader().node, timeout=WAIT_TIMEOUT)
 
 
 def outcome_of(shared, job):
     """Schedule a job, and return the state of a finished run."""
     runner = shared.run_on_one("job", job, every=0.1)
     try:
-        wait_for(runner.last, ANSWER)
+        wait_for(runner.last, WAIT_TIMEOUT)
     finally:
-        assert runner.stop(ANSWER)
+        assert runner.stop(WAIT_TIMEOUT)
     return runner.last()
 
 
@@ -69,7 +69,7 @@ def test_an_async_on_lost_runs(shared):
 
     with pytest.raises(LockLostError, match="operator"), shared.lock("a", ttl=1, on_lost=on_lost):  # noqa: PT012
         shared._parts.apply(DeleteKeys("lock/a", None, None))
-        assert lost.wait(ANSWER)
+        assert lost.wait(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])

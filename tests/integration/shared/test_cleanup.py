@@ -11,7 +11,7 @@ from raft.runtime import start_thread
 from raft.shared import LeaseLostError, LockTakenError, Shared, SharedMachine, dicts
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 10.0  # seconds
+WAIT_TIMEOUT = 10.0  # seconds
 
 
 @pytest.fixture
@@ -68,10 +68,10 @@ def test_the_thread_of_a_discarded_copy_ends(node, monkeypatch):
     monkeypatch.setattr(dicts, "start_thread", start_observed)
     copy = flags.copy()
     flags.set("dark", False)
-    wait_for(copy.keys, ANSWER, "the copy to follow")
+    wait_for(copy.keys, WAIT_TIMEOUT, "the copy to follow")
 
     del copy
     gc.collect()
     flags.set("dark", True)
 
-    assert ended.wait(ANSWER)
+    assert ended.wait(WAIT_TIMEOUT)

@@ -13,7 +13,7 @@ from raft.shared import Shared, SharedMachine
 from raft.shared.client.connection import redirect_to
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture
@@ -40,13 +40,13 @@ def test_credentials_are_not_needed_before_the_first_call(monkeypatch):
 
 def test_a_test_node_replaces_even_a_malformed_address(address):
     with redirect_to(address):
-        assert Shared("placeholder", timeout=ANSWER).counter("visits").add() == 1
+        assert Shared("placeholder", timeout=WAIT_TIMEOUT).counter("visits").add() == 1
 
 
 @pytest.mark.slow
 def test_parts_of_a_given_client_keep_working_after_close(address):
     with RaftClient(address) as client:
-        shared = Shared(client, timeout=ANSWER)
+        shared = Shared(client, timeout=WAIT_TIMEOUT)
         flags = shared.dict("flags").copy()
 
         shared.close()
@@ -54,28 +54,28 @@ def test_parts_of_a_given_client_keep_working_after_close(address):
         for number in range(3):
             with shared.lock("flags"):
                 shared.dict("flags").set("number", number)
-            wait_for(lambda n=number: flags.get("number") == n, ANSWER, "the copy")
+            wait_for(lambda n=number: flags.get("number") == n, WAIT_TIMEOUT, "the copy")
 
 
 @pytest.mark.slow
 def test_close_ends_the_durable_functions_of_a_given_client(address):
     with RaftClient(address) as client:
-        shared = Shared(client, timeout=ANSWER)
+        shared = Shared(client, timeout=WAIT_TIMEOUT)
         function = shared.durable(lambda: 1, name="one")
         worker = shared.work(1)
-        assert function.start().result(ANSWER) == 1
+        assert function.start().result(WAIT_TIMEOUT) == 1
 
         shared.close()
 
         with pytest.raises(TransportShutdownError):
             function.start()
-        wait_for(lambda: worker.failure, ANSWER, "the end of the worker")
+        wait_for(lambda: worker.failure, WAIT_TIMEOUT, "the end of the worker")
         assert isinstance(worker.failure, TransportShutdownError)
 
 
 @pytest.mark.slow
 def test_close_ends_all_calls_if_an_address_was_given(address):
-    shared = Shared(address, timeout=ANSWER)
+    shared = Shared(address, timeout=WAIT_TIMEOUT)
     shared.counter("visits").add()
 
     shared.close()

@@ -26,7 +26,7 @@ from raft.shared import SharedMachine, make_node
 from raft.testing.cluster import wait_for
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 def who_answers(transport: TCPTransport | TLSTransport, address: str) -> str:
@@ -34,7 +34,7 @@ def who_answers(transport: TCPTransport | TLSTransport, address: str) -> str:
     with closing(transport):
         transport.identify("n1", lambda: None)
         request = RequestPreVoteRequest(RPCHeader("n1", transport.local_addr()), 0, 0, 0)
-        return transport.request_pre_vote("n2", address, request, ANSWER).header.id
+        return transport.request_pre_vote("n2", address, request, WAIT_TIMEOUT).header.id
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ def test_metrics_are_served(n2: dict[str, str], monkeypatch: pytest.MonkeyPatch)
     )
 
     def scrape() -> bytes:
-        with closing(HTTPConnection(at, timeout=ANSWER)) as connection:
+        with closing(HTTPConnection(at, timeout=WAIT_TIMEOUT)) as connection:
             connection.request("GET", "/metrics")
             return connection.getresponse().read()
 
@@ -316,6 +316,6 @@ def test_an_existing_folder_may_look_like_a_variable(n2):
 )
 def test_a_release_warns_once_of_a_new_folder_in_its_directory(n2, caplog, variables, count):
     for _ in range(2):
-        make_node(n2 | variables).shutdown().result(ANSWER)
+        make_node(n2 | variables).shutdown().result(WAIT_TIMEOUT)
 
     assert caplog.text.count("FOLDER to an absolute path") == count

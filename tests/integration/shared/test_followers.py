@@ -12,7 +12,7 @@ from raft import Raft
 from raft.shared import DictChange, Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 FOLLOWERS = 10
 
 
@@ -58,7 +58,7 @@ def follow(shared: Shared) -> list[list[DictChange]]:
 
 @pytest.mark.slow
 def test_all_hear_each_change_once_and_by_one_question(target: Target) -> None:
-    shared = Shared(target, timeout=ANSWER)
+    shared = Shared(target, timeout=WAIT_TIMEOUT)
     flags = shared.dict("flags")
     told = follow(shared)
 
@@ -68,27 +68,33 @@ def test_all_hear_each_change_once_and_by_one_question(target: Target) -> None:
         versions.append(flags.set("a", 0))
         return len(target.open) == 1
 
-    wait_for(is_one_open, ANSWER, "one question for all")
+    wait_for(is_one_open, WAIT_TIMEOUT, "one question for all")
     versions.append(flags.set("end", 0))
-    wait_for(lambda: all(mine[-1:] and mine[-1].key == "end" for mine in told), ANSWER, "the end")
+    wait_for(
+        lambda: all(mine[-1:] and mine[-1].key == "end" for mine in told), WAIT_TIMEOUT, "the end"
+    )
     assert [[change.version for change in mine] for mine in told] == [versions] * FOLLOWERS
 
 
 def test_they_hear_what_another_state_has(target: Target) -> None:
-    shared = Shared(target, timeout=ANSWER)
+    shared = Shared(target, timeout=WAIT_TIMEOUT)
     flags = shared.dict("flags")
     told = follow(shared)
-    wait_for(lambda: flags.set("a", 1) and len(target.open) == 1, ANSWER, "one question for all")
+    wait_for(
+        lambda: flags.set("a", 1) and len(target.open) == 1, WAIT_TIMEOUT, "one question for all"
+    )
 
     snapshot = target.node.snapshot()
-    snapshot.result(ANSWER)
+    snapshot.result(WAIT_TIMEOUT)
     meta, reader = snapshot.open()
     with reader:
         flags.update({"a": 2, "b": 2})
         target.node.restore(meta, reader)
     flags.set("end", 3)
 
-    wait_for(lambda: all(mine[-1:] and mine[-1].key == "end" for mine in told), ANSWER, "the end")
+    wait_for(
+        lambda: all(mine[-1:] and mine[-1].key == "end" for mine in told), WAIT_TIMEOUT, "the end"
+    )
     for mine in told:
         known = {change.key: change.value for change in mine}
         assert {"b": None} | known == {"a": 1, "b": None, "end": 3}
@@ -98,7 +104,7 @@ def test_each_hears_of_his_own_keys_though_there_are_many(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.shared.client.connection._MAX_PREFIX_WATCHES", 3)
-    flags = Shared(target, timeout=ANSWER).dict("flags")
+    flags = Shared(target, timeout=WAIT_TIMEOUT).dict("flags")
     since = flags.set("begin", 0)
     told: dict[str, DictChange] = {}
 
@@ -107,12 +113,12 @@ def test_each_hears_of_his_own_keys_though_there_are_many(
 
     for number in range(FOLLOWERS):
         threading.Thread(target=run, args=[str(number)], daemon=True).start()
-    wait_for(lambda: len(target.open) >= 3, ANSWER, "the questions")
+    wait_for(lambda: len(target.open) >= 3, WAIT_TIMEOUT, "the questions")
     assert len(target.open) < FOLLOWERS
     for number in range(FOLLOWERS):
         flags.set(str(number), number)
 
-    wait_for(lambda: len(told) == FOLLOWERS, ANSWER, "the changes")
+    wait_for(lambda: len(told) == FOLLOWERS, WAIT_TIMEOUT, "the changes")
     assert {key: change.value for key, change in told.items()} == {str(n): n for n in range(10)}
 
 
@@ -120,17 +126,21 @@ def test_a_slow_watcher_catches_up_without_blocking_others(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.shared.fsm.watches._MAX_CHANGES", 5)
-    shared = Shared(target, timeout=ANSWER)
+    shared = Shared(target, timeout=WAIT_TIMEOUT)
     flags = shared.dict("flags")
     slow = flags.watch(since=flags.set("a", 0))
     told = follow(shared)
     flags.set("a", 1)
     assert next(slow).value == 1
-    wait_for(lambda: flags.set("a", 2) and len(target.open) == 1, ANSWER, "one question for all")
+    wait_for(
+        lambda: flags.set("a", 2) and len(target.open) == 1, WAIT_TIMEOUT, "one question for all"
+    )
 
     for number in range(3, 20):
         flags.set("a", number)
     last = flags.set("end", 0)
 
     assert last in (change.version for change in slow)
-    wait_for(lambda: all(mine[-1:] and mine[-1].key == "end" for mine in told), ANSWER, "the end")
+    wait_for(
+        lambda: all(mine[-1:] and mine[-1].key == "end" for mine in told), WAIT_TIMEOUT, "the end"
+    )

@@ -12,7 +12,7 @@ from raft.shared import Shared, SharedMachine, sleep, step
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 DAY = 86400
 
 
@@ -41,35 +41,35 @@ def cluster():
 def shared(request, cluster, tmp_path):
     node = (cluster.followers()[0] if request.param == "follower" else cluster.leader()).node
     if request.param != "client":
-        yield Shared(node, timeout=ANSWER)
+        yield Shared(node, timeout=WAIT_TIMEOUT)
         return
     address = f"unix://{tmp_path}/s"
     with Endpoint(node, address), RaftClient(address) as client:
-        yield Shared(client, timeout=ANSWER)
+        yield Shared(client, timeout=WAIT_TIMEOUT)
 
 
 @pytest.fixture
 def alone():
     with Cluster(1, make_fsm=SharedMachine) as cluster:
-        yield Shared(cluster.leader().node, timeout=ANSWER)
+        yield Shared(cluster.leader().node, timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("start", ["2001-02-03 04:05:06.000007", "2040-01-01 12:00"])
 def test_entries_carry_exactly_the_frozen_time_and_then_the_real_time_again(start):
     with Cluster(1, make_fsm=Dated) as cluster:
         node = cluster.leader().node
-        term, real = node.current_term(), node.apply(b"").result(ANSWER)
+        term, real = node.current_term(), node.apply(b"").result(WAIT_TIMEOUT)
         with freeze_time(start, tz_offset=2) as clock:
-            assert node.apply(b"").result(ANSWER) == nanoseconds(start)
+            assert node.apply(b"").result(WAIT_TIMEOUT) == nanoseconds(start)
             clock.tick(DAY)
-            assert node.call(b"", ANSWER) == nanoseconds(start) + DAY * 10**9
-        assert 0 < node.apply(b"").result(ANSWER) - real < 60 * 10**9
+            assert node.call(b"", WAIT_TIMEOUT) == nanoseconds(start) + DAY * 10**9
+        assert 0 < node.apply(b"").result(WAIT_TIMEOUT) - real < 60 * 10**9
         assert node.current_term() == term
 
 
 def test_freezegun_can_be_told_to_leave_the_library_alone(cluster):
     with freeze_time("2040-01-01", ignore=["raft"]):
-        assert cluster.leader().node.call(b"", ANSWER) < nanoseconds("2039-01-01")
+        assert cluster.leader().node.call(b"", WAIT_TIMEOUT) < nanoseconds("2039-01-01")
 
 
 @pytest.mark.slow
@@ -82,7 +82,7 @@ def test_a_ttl_expires_when_the_clock_passes_it_and_not_before(shared, cluster, 
         assert offers.get("tea") == 3
         clock.tick(DAY)
         assert offers.get("tea") is None
-        assert not cluster.leader().node.compare_replicas(ANSWER).different
+        assert not cluster.leader().node.compare_replicas(WAIT_TIMEOUT).different
 
 
 def test_a_write_sees_that_the_clock_has_moved(shared):
@@ -148,9 +148,11 @@ def test_a_short_sleep_passes_in_real_time_and_a_long_one_by_the_clock(alone):
 
     with freeze_time("2040-01-01") as clock, alone.work():
         run = trial.start()
-        wait_for(lambda: len((info := run.look()).steps) == 2 and info.state == "waiting", ANSWER)
+        wait_for(
+            lambda: len((info := run.look()).steps) == 2 and info.state == "waiting", WAIT_TIMEOUT
+        )
         clock.tick(timedelta(days=30))
-        assert run.result(ANSWER) == datetime(2040, 1, 1, tzinfo=UTC)
+        assert run.result(WAIT_TIMEOUT) == datetime(2040, 1, 1, tzinfo=UTC)
 
 
 def test_a_schedule_fires_when_the_clock_reaches_its_time(alone):
@@ -161,6 +163,6 @@ def test_a_schedule_fires_when_the_clock_reaches_its_time(alone):
         fired.put(due)
 
     with freeze_time("2001-01-01 12:00") as clock, alone.work():
-        wait_for(lambda: any("schedules" in name for name in alone.sizes()["keys"]), ANSWER)
+        wait_for(lambda: any("schedules" in name for name in alone.sizes()["keys"]), WAIT_TIMEOUT)
         clock.tick(DAY)
-        assert fired.get(timeout=ANSWER) == datetime(2001, 1, 2, tzinfo=UTC)
+        assert fired.get(timeout=WAIT_TIMEOUT) == datetime(2001, 1, 2, tzinfo=UTC)

@@ -39,7 +39,7 @@ from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.cluster.helpers import setting
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def cluster():
 @pytest.fixture
 def shared():
     with Cluster(1, make_fsm=SharedMachine) as cluster:
-        shared = Shared(cluster.leader().node, timeout=ANSWER)
+        shared = Shared(cluster.leader().node, timeout=WAIT_TIMEOUT)
         yield shared
         shared.close()
 
@@ -74,7 +74,7 @@ def act(acts):
 
 def finish(shared, function, *args):
     with shared.work(2):
-        return function.start(*args).result(ANSWER)
+        return function.start(*args).result(WAIT_TIMEOUT)
 
 
 def failure(shared, function):
@@ -84,7 +84,7 @@ def failure(shared, function):
 
 
 def until_it(run, why):
-    until(lambda: why in run.look().why, ANSWER)
+    until(lambda: why in run.look().why, WAIT_TIMEOUT)
 
 
 class Order:
@@ -120,7 +120,7 @@ def test_a_run_that_a_restore_has_forgotten_gets_its_old_keys_by_its_id(
 
     for order in ("17", "17", "18"):
         with shared.work():
-            sell.using(id=order).start().result(ANSWER)
+            sell.using(id=order).start().result(WAIT_TIMEOUT)
         restore_backup(shared._parts.node, tmp_path / "backup")
 
     assert acts[:2] == acts[2:4]
@@ -142,7 +142,7 @@ def test_a_run_that_has_failed_stays_and_goes_on_when_it_is_repeated(shared, act
 
     with shared.work():
         assert run.repeat()
-        assert run.result(ANSWER) == "b"
+        assert run.result(WAIT_TIMEOUT) == "b"
     assert (len(acts), run.repeat()) == (1, False)
 
 
@@ -191,7 +191,7 @@ def test_an_answer_may_come_before_or_after_the_question_and_the_first_counts(sh
     with shared.work():
         until_it(run, "waits for answer late")
         run.answer("late")
-        assert run.result(ANSWER) == [1, True]
+        assert run.result(WAIT_TIMEOUT) == [1, True]
     assert not run.answer("another")
 
 
@@ -210,10 +210,10 @@ def test_each_wait_for_one_answer_has_its_own_time(shared, acts, act):
 
     with shared.work():
         run = remind.start()
-        until(lambda: len(acts) == 2, ANSWER)
+        until(lambda: len(acts) == 2, WAIT_TIMEOUT)
         until_it(run, "waits for answer paid")
         run.answer("paid")
-        run.result(ANSWER)
+        run.result(WAIT_TIMEOUT)
     assert [each.name for each in run.look().steps][-2:] == ["3 wait_for paid", "4 act"]
 
 
@@ -226,7 +226,7 @@ def test_sleep_and_delay_are_never_too_short_and_take_no_thread(shared):
     began = time.monotonic()
     with shared.work(1):
         for run in [nap.using(delay=0.1).start() for _ in range(20)]:
-            run.result(ANSWER)
+            run.result(WAIT_TIMEOUT)
             assert (run.look().since - run.look().started).total_seconds() >= 0.3
     assert time.monotonic() - began < 20 * 0.2
 
@@ -249,7 +249,7 @@ def test_children_start_once_and_their_parent_waits_without_a_thread(shared):
         return [*found, type(caught.value.__cause__).__name__]
 
     with shared.work(1):
-        assert parent.start().result(ANSWER) == [6, 3, "ZeroDivisionError"]
+        assert parent.start().result(WAIT_TIMEOUT) == [6, 3, "ZeroDivisionError"]
     assert len(shared.runs("child")) == 4
 
 
@@ -274,10 +274,10 @@ def test_an_id_is_known_after_the_result_is_gone(shared, acts, act):
     sell = shared.durable(lambda: step(act), name="sell", keep=0.01)
     with shared.work():
         sell.using(id=1).start()
-        until(lambda: acts and not shared.runs(), ANSWER)
+        until(lambda: acts and not shared.runs(), WAIT_TIMEOUT)
 
         with pytest.raises(RunNotFoundError, match="`keep`"):
-            sell.using(id=1).start().result(ANSWER)
+            sell.using(id=1).start().result(WAIT_TIMEOUT)
     assert len(acts) == 1
 
 
@@ -291,11 +291,11 @@ def test_priority_comes_first_and_most_holds_for_all_hosts(cluster):
         time.sleep(0.01)
         busy.release()
 
-    hosts = [Shared(member.node, timeout=ANSWER) for member in cluster.members.values()]
+    hosts = [Shared(member.node, timeout=WAIT_TIMEOUT) for member in cluster.members.values()]
     function, *_ = [host.durable(report, most=1, tries=1) for host in hosts]
     runs = [function.using(priority=number % 2).start(number) for number in range(6)]
     with hosts[0].work(), hosts[1].work(), hosts[2].work():
-        [run.result(ANSWER) for run in runs]
+        [run.result(WAIT_TIMEOUT) for run in runs]
 
     assert order == [1, 3, 5, 0, 2, 4]
 
@@ -311,7 +311,7 @@ class Gate:
 
     def slow(self):
         self.has_begun.set()
-        assert self.is_open.wait(ANSWER)
+        assert self.is_open.wait(WAIT_TIMEOUT)
 
 
 def test_after_cancel_no_step_begins(shared, acts, act):
@@ -319,7 +319,7 @@ def test_after_cancel_no_step_begins(shared, acts, act):
     sell = shared.durable(lambda: [step(gate.slow), step(act)], name="sell")
     with shared.work():
         run = sell.start()
-        assert gate.has_begun.wait(ANSWER)
+        assert gate.has_begun.wait(WAIT_TIMEOUT)
         assert run.cancel()
         gate.is_open.set()
 
@@ -332,7 +332,7 @@ def test_a_stop_waits_for_the_step_and_uses_no_try(shared, acts, act):
     gate = Gate()
     sell = shared.durable(lambda: [step(gate.slow), step(act)], name="sell", tries=1)
     worker, run = shared.work(), sell.start()
-    assert gate.has_begun.wait(ANSWER)
+    assert gate.has_begun.wait(WAIT_TIMEOUT)
 
     assert not worker.stop(0.05)
     gate.is_open.set()
@@ -340,7 +340,7 @@ def test_a_stop_waits_for_the_step_and_uses_no_try(shared, acts, act):
 
     assert (acts, run.look().state, len(run.look().steps)) == ([], "ready", 1)
     with shared.work():
-        assert run.result(ANSWER) == [None, None]
+        assert run.result(WAIT_TIMEOUT) == [None, None]
 
 
 def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
@@ -351,13 +351,13 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
     gate = Gate()
     sell = shared.durable(lambda: [gate.slow(), step(act)], name="sell")
     worker, run = shared.work(1), sell.start()
-    assert gate.has_begun.wait(ANSWER)
+    assert gate.has_begun.wait(WAIT_TIMEOUT)
     shared._parts.apply_run_command(RemoveWorker(worker._worker_id))
     time.sleep(0.3)
 
     gate.is_open.set()
 
-    run.result(ANSWER)
+    run.result(WAIT_TIMEOUT)
     worker.stop()
     assert len(acts) == 1
 
@@ -375,12 +375,15 @@ def patient_cluster():
 def test_the_runs_of_a_silent_host_go_to_others(patient_cluster):
     cluster = patient_cluster
     gate, lost = Gate(), cluster.followers()[0]
-    there, here = Shared(lost.node, timeout=1.0), Shared(cluster.leader().node, timeout=ANSWER)
+    there, here = (
+        Shared(lost.node, timeout=1.0),
+        Shared(cluster.leader().node, timeout=WAIT_TIMEOUT),
+    )
     there.durable(gate.slow, name="sell")
     sell = here.durable(lambda: "done", name="sell")
     there.work(1)
     run = sell.start()
-    assert gate.has_begun.wait(ANSWER)
+    assert gate.has_begun.wait(WAIT_TIMEOUT)
 
     cluster.disconnect(lost)
 
@@ -399,7 +402,7 @@ def test_a_function_that_kills_its_workers_ends(shared):
         shared._parts.apply_run_command(RemoveWorker(number))
 
     with shared.work(), pytest.raises(RunFailedError, match="ended during attempt 2 of 2"):
-        run.result(ANSWER)
+        run.result(WAIT_TIMEOUT)
 
 
 def refuse_reads(monkeypatch, node, count):
@@ -493,8 +496,8 @@ def test_a_run_waits_for_its_code_and_keeps_its_keys_in_new_code(shared, acts, a
         until_it(run, "waits for other code: step '1 act' of the run is 'reserve' in this code")
         with pytest.raises(InvalidConfigError, match="no step 2: it has '1 act'"):
             run.repeat(after=2)
-        until(lambda: run.repeat(after=0), ANSWER)
-        assert run.result(ANSWER) == [None, None, True]
+        until(lambda: run.repeat(after=0), WAIT_TIMEOUT)
+        assert run.result(WAIT_TIMEOUT) == [None, None, True]
 
     assert [key.partition("-")[2] for key in acts] == ["act-1", "reserve-1", "act-1"]
 
@@ -522,11 +525,11 @@ def test_each_due_time_has_one_run_which_gets_it_with_its_zone(shared):
     times = []
     shared.durable(lambda due: times.append(due), name="tick", every=3600, zone="Asia/Tokyo")
     with freeze_time("2040-01-01 00:30") as clock, shared.work(), shared.work():
-        until(lambda: any("schedules" in name for name in shared.sizes()["keys"]), ANSWER)
+        until(lambda: any("schedules" in name for name in shared.sizes()["keys"]), WAIT_TIMEOUT)
         for count in (1, 2):
             clock.tick(3600)
             # A jump while the run executes would expire its lease, and repeat it.
-            until(lambda count=count: len(shared.runs(state="done")) == count, ANSWER)
+            until(lambda count=count: len(shared.runs(state="done")) == count, WAIT_TIMEOUT)
 
     assert [each.isoformat() for each in times] == [
         "2040-01-01T10:00:00+09:00",

@@ -19,7 +19,7 @@ from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow
 from raft.shared.jobs import _periods_since
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def clock():
 @pytest.fixture
 def shared() -> Iterator[Shared]:
     with Cluster(1, make_fsm=SharedMachine) as cluster:
-        yield Shared(cluster.leader().node, timeout=ANSWER)
+        yield Shared(cluster.leader().node, timeout=WAIT_TIMEOUT)
 
 
 # ---- queues ----
@@ -73,7 +73,7 @@ def test_an_item_comes_back_after_an_exception_and_after_its_lease(shared: Share
     other = mails.take(wait=0)
     assert other.value == "b"  # one that fails keeps no other waiting
     other.done()
-    slow = mails.take(wait=ANSWER)
+    slow = mails.take(wait=WAIT_TIMEOUT)
     assert (slow.value, slow.tries) == ("a", 3)
     clock.tick(600)
     with mails.take(wait=0) as again:
@@ -87,7 +87,7 @@ def test_a_waiting_consumer_gets_a_new_item_promptly(shared: Shared) -> None:
     threading.Timer(0.2, mails.put, ("a",)).start()
 
     began = time.monotonic()
-    with mails.take(wait=ANSWER) as mail:
+    with mails.take(wait=WAIT_TIMEOUT) as mail:
         assert mail.value == "a"
     assert time.monotonic() - began < 5.0
 
@@ -216,18 +216,18 @@ def test_one_process_has_the_loop_and_another_takes_over(shared: Shared) -> None
     runners: list[object] = []
     for number in range(3):
         job(number)
-    wait_for(lambda: running, ANSWER, "the first")
+    wait_for(lambda: running, WAIT_TIMEOUT, "the first")
     first = running[0]
 
-    assert runners[first].stop(ANSWER)  # type: ignore[attr-defined]
+    assert runners[first].stop(WAIT_TIMEOUT)  # type: ignore[attr-defined]
 
-    wait_for(lambda: running and running[0] != first, ANSWER, "the next")
+    wait_for(lambda: running and running[0] != first, WAIT_TIMEOUT, "the next")
     for runner in runners:
         runner._stopping.set()  # type: ignore[attr-defined]
-    wait_for(lambda: not running, ANSWER, "the end")
+    wait_for(lambda: not running, WAIT_TIMEOUT, "the end")
     assert max(most) == 1
     for runner in runners:
-        assert runner.stop(ANSWER)  # type: ignore[attr-defined]
+        assert runner.stop(WAIT_TIMEOUT)  # type: ignore[attr-defined]
 
 
 @pytest.mark.slow
@@ -246,9 +246,9 @@ def test_each_due_time_is_begun_once(shared: Shared, clock) -> None:
         clock.tick(0.1)
         return len(begun) >= 5
 
-    wait_for(has_begun_five, ANSWER, "five due times")
+    wait_for(has_begun_five, WAIT_TIMEOUT, "five due times")
     for runner in runners:
-        assert runner.stop(ANSWER)
+        assert runner.stop(WAIT_TIMEOUT)
 
     assert max(Counter(begun).values()) == 1
     assert runners[0].last() in ("done", "failed")
@@ -267,12 +267,12 @@ def test_with_retry_a_run_whose_process_has_ended_is_done_again(shared: Shared) 
         begun.append(1)
         if len(begun) == 1:  # its process is gone, as far as the others can see
             shared._parts.apply(DeleteKeys("lock/job each", None, None))
-            wait_for(lambda: len(begun) == 2, ANSWER, "the second try")
+            wait_for(lambda: len(begun) == 2, WAIT_TIMEOUT, "the second try")
 
     runners = [shared.run_on_one("each", job, every=2.0, retry=True) for _ in range(2)]
-    wait_for(lambda: len(begun) == 2, ANSWER, "the second try")
+    wait_for(lambda: len(begun) == 2, WAIT_TIMEOUT, "the second try")
     for runner in runners:
-        assert runner.stop(ANSWER)
+        assert runner.stop(WAIT_TIMEOUT)
 
     assert runners[0].last() == "done"
 
@@ -288,15 +288,15 @@ def test_stop_waits_until_the_run_is_noted(shared: Shared) -> None:
         def call(self, command: bytes, timeout: float | None = 10.0) -> Any:
             if b"done" in command:
                 is_noting.set()
-                assert may_note.wait(ANSWER)
+                assert may_note.wait(WAIT_TIMEOUT)
             return node.call(command, timeout)
 
-    runner = Shared(Slow(), timeout=ANSWER).run_on_one("each", lambda _: None, every=0.1)
-    assert is_noting.wait(ANSWER)
+    runner = Shared(Slow(), timeout=WAIT_TIMEOUT).run_on_one("each", lambda _: None, every=0.1)
+    assert is_noting.wait(WAIT_TIMEOUT)
 
     assert not runner.stop(0)
     may_note.set()
-    assert runner.stop(ANSWER)
+    assert runner.stop(WAIT_TIMEOUT)
     assert runner.last() == "done"
 
 
@@ -321,18 +321,18 @@ def test_a_run_does_not_begin_when_its_turn_is_over(shared: Shared) -> None:
                 renewals.append(answer)
             if b"running" in command:
                 shared._parts.apply(DeleteKeys("lock/job each", None, None))
-                wait_for(is_lost, ANSWER, "its end")
+                wait_for(is_lost, WAIT_TIMEOUT, "its end")
                 is_claimed.set()
-                assert is_stopping.wait(ANSWER)
+                assert is_stopping.wait(WAIT_TIMEOUT)
             return answer
 
     is_claimed, is_stopping = threading.Event(), threading.Event()
-    slow = Shared(Slow(), timeout=ANSWER)
+    slow = Shared(Slow(), timeout=WAIT_TIMEOUT)
     runner = slow.run_on_one("each", lambda _: begun.append(1), every=0.1, ttl=1.0)
-    assert is_claimed.wait(ANSWER)
+    assert is_claimed.wait(WAIT_TIMEOUT)
     runner._stopping.set()
     is_stopping.set()
-    assert runner.stop(ANSWER)
+    assert runner.stop(WAIT_TIMEOUT)
 
     assert begun == []
 
@@ -350,21 +350,21 @@ def test_querying_the_last_run_does_not_acquire_the_job_lock(shared: Shared) -> 
     runner._stopping.set()
     changes = shared._parts.query("watch", "lock/job each", "", version)[2]
     assert len(changes) == 1  # it was left by this test
-    assert runner.stop(ANSWER)
+    assert runner.stop(WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
 def test_a_runner_ends_when_its_connection_is_closed(tmp_path) -> None:
     address = f"unix://{tmp_path}/s"
     with Cluster(1, make_fsm=SharedMachine) as cluster, Endpoint(cluster.leader().node, address):
-        shared = Shared(address, timeout=ANSWER)
+        shared = Shared(address, timeout=WAIT_TIMEOUT)
         runner = shared.run_on_one("job", lambda turn: None, every=0.1)
         try:
-            wait_for(runner.last, ANSWER)
+            wait_for(runner.last, WAIT_TIMEOUT)
 
             shared.close()
 
-            wait_for(lambda: not runner._thread.is_alive(), ANSWER)
+            wait_for(lambda: not runner._thread.is_alive(), WAIT_TIMEOUT)
         finally:
             runner.stop()
 
@@ -373,7 +373,7 @@ def test_a_job_can_stop_itself(shared: Shared) -> None:
     has_runner, seen = threading.Event(), []
 
     def job(turn: Turn) -> None:
-        has_runner.wait(ANSWER)
+        has_runner.wait(WAIT_TIMEOUT)
         try:
             seen.append((runner.stop(), turn.is_over()))
         except RuntimeError as error:

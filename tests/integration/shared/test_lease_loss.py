@@ -12,7 +12,7 @@ from raft.shared import LockLostError, Shared, SharedMachine
 from raft.shared.fsm.commands import DeleteKeys, ReleaseLeases
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 ACQUIRE, RENEW, RELEASE, DELAY = b"take", b"keep", b"leave", b"delay"  # wire names
 
 
@@ -24,7 +24,7 @@ class FaultyNode:
 
     def call(self, command, timeout):
         def send():
-            return self._node.call(command, ANSWER)
+            return self._node.call(command, WAIT_TIMEOUT)
 
         return self._fault(send) if self._name in command else send()
 
@@ -60,18 +60,18 @@ def test_on_lost_precedes_the_next_owner_although_renewals_hang(node, resumed):
 
     with suppress(LockLostError), lock("a"), lock("b"):
         for name in "ab":
-            with Shared(node).lock(name, wait=ANSWER):
+            with Shared(node).lock(name, wait=WAIT_TIMEOUT):
                 assert name in lost
 
 
 @pytest.mark.slow
 def test_a_renewal_that_is_answered_late_does_not_revive_the_lock(node):
     lost = threading.Event()
-    late = FaultyNode(node, RENEW, lambda send: (send(), lost.wait(ANSWER))[0])
+    late = FaultyNode(node, RENEW, lambda send: (send(), lost.wait(WAIT_TIMEOUT))[0])
 
     with suppress(LockLostError), Shared(late).lock("a", ttl=1, on_lost=lost.set) as held:
         end = held.until
-        assert lost.wait(ANSWER)
+        assert lost.wait(WAIT_TIMEOUT)
         wait_for(lambda: "raft-shared-renew" not in [each.name for each in threading.enumerate()])
         assert held.until in (end, 0.0)
 
@@ -87,7 +87,7 @@ def test_a_failed_renewal_is_retried_soon(node):
 
     with Shared(FaultyNode(node, RENEW, fail_twice)).lock("a", ttl=2) as held:
         end = held.until
-        wait_for(lambda: held.until > end or not held.is_held(), ANSWER)
+        wait_for(lambda: held.until > end or not held.is_held(), WAIT_TIMEOUT)
         held.check()
 
 
@@ -98,7 +98,7 @@ def test_a_semaphore_of_size_one_reports_its_loss_once(node):
     with suppress(LockLostError), semaphore:
         for part in ("semaphore/a", "lock/a"):
             Shared(node)._parts.apply(DeleteKeys(part, None, None))
-        wait_for(lambda: losses, ANSWER)
+        wait_for(lambda: losses, WAIT_TIMEOUT)
         wait_for(lambda: "raft-shared-lock" not in [each.name for each in threading.enumerate()])
 
     assert losses == [1]
@@ -119,15 +119,15 @@ def test_a_job_that_waits_wakes_when_its_lease_ends(node, resumed, monkeypatch):
 
         now = [THREADS.elapsed()]
         monkeypatch.setattr(turn.stopping, "wait", record)
-        turn.wait(ANSWER)
+        turn.wait(WAIT_TIMEOUT)
         monkeypatch.undo()
         turn.stopping.set()
         finished.set()
 
     runner = shared.run_on_one("poller", job, ttl=1)
 
-    assert finished.wait(ANSWER)
-    assert runner.stop(ANSWER)
+    assert finished.wait(WAIT_TIMEOUT)
+    assert runner.stop(WAIT_TIMEOUT)
     assert max(ends, default=0.0) <= 1e-6  # no sleep extends beyond the lease
 
 
@@ -139,11 +139,15 @@ def test_an_item_whose_reply_arrives_late_is_not_given_to_two_workers(node):
 
     def stall(send):
         reply = send()
-        taken.extend([other.take(ANSWER), other.take(ANSWER)])  # the second after the expiry
+        taken.extend(
+            [other.take(WAIT_TIMEOUT), other.take(WAIT_TIMEOUT)]
+        )  # the second after the expiry
         other.put("c")
         return reply
 
-    work = Shared(FaultyNode(node, ACQUIRE, once(stall))).queue("mails", lease=0.5).take(ANSWER)
+    work = (
+        Shared(FaultyNode(node, ACQUIRE, once(stall))).queue("mails", lease=0.5).take(WAIT_TIMEOUT)
+    )
 
     assert sorted(each.value for each in taken) == ["a", "b"]
     assert work.value == "c"
@@ -170,19 +174,19 @@ def test_an_expired_item_that_is_put_back_with_a_delay_is_not_deleted(node, expi
         return row[2]
 
     def after_expiry(send):
-        wait_for(lambda: ttl() is None, ANSWER)
+        wait_for(lambda: ttl() is None, WAIT_TIMEOUT)
         return send()
 
     mails = Shared(FaultyNode(node, RENEW, once(after_expiry))).queue("mails", lease=0.3)
     mails.put("a")
-    work = mails.take(ANSWER)
+    work = mails.take(WAIT_TIMEOUT)
     if expires == "before the request":
-        wait_for(lambda: not work.is_held(), ANSWER)
+        wait_for(lambda: not work.is_held(), WAIT_TIMEOUT)
 
     work.put_back(600)
 
     assert ttl() is None
-    assert mails.take(ANSWER).value == "a"
+    assert mails.take(WAIT_TIMEOUT).value == "a"
 
 
 def test_a_delay_that_times_out_and_is_applied_after_the_lease_has_ended_has_no_effect(node):
@@ -196,12 +200,12 @@ def test_a_delay_that_times_out_and_is_applied_after_the_lease_has_ended_has_no_
     assert parts.has_version_4()
     mails = Shared(FaultyNode(node, DELAY, stall)).queue("mails", lease=600)
     mails.put("a")
-    work = mails.take(ANSWER)
+    work = mails.take(WAIT_TIMEOUT)
     work.put_back(0.001)
     parts.apply(ReleaseLeases(work._lease._owner, "queue/mails"))  # as its expiry would
 
     assert [send() for send in stalled] == [False]
-    assert mails.take(ANSWER).value == "a"
+    assert mails.take(WAIT_TIMEOUT).value == "a"
 
 
 @pytest.mark.slow
@@ -210,7 +214,7 @@ def test_a_timeout_ends_a_block_although_its_release_hangs(node, resumed, part):
     is_released = []
 
     def hang(send):
-        resumed.wait(ANSWER)
+        resumed.wait(WAIT_TIMEOUT)
         is_released.append(True)
         return send()
 
@@ -228,7 +232,7 @@ def test_a_timeout_ends_a_block_although_its_release_hangs(node, resumed, part):
 
     assert not is_released
     resumed.set()
-    with other.lock("a", wait=ANSWER), other.queue("a").take(ANSWER):
+    with other.lock("a", wait=WAIT_TIMEOUT), other.queue("a").take(WAIT_TIMEOUT):
         assert is_released
 
 

@@ -14,13 +14,13 @@ from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine, lo
 from raft.shared.client.lease import HeldLease
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture
 def shared() -> Iterator[Shared]:
     with Cluster(1, make_fsm=SharedMachine) as cluster:
-        yield Shared(cluster.leader().node, timeout=ANSWER)
+        yield Shared(cluster.leader().node, timeout=WAIT_TIMEOUT)
 
 
 def has_waiter(shared: Shared) -> bool:
@@ -110,7 +110,7 @@ def test_a_handover_that_never_happens_is_reported(shared, monkeypatch):
             stack.enter_context(shared.lock("export"))
 
 
-@pytest.mark.timeout(ANSWER)
+@pytest.mark.timeout(WAIT_TIMEOUT)
 def test_a_certain_self_deadlock_is_reported_at_once(shared, monkeypatch):
     monkeypatch.setattr(locks, "_HANDOVER_TIMEOUT", 3600.0)
     lock = shared.lock("export")
@@ -126,7 +126,7 @@ def test_a_certain_self_deadlock_is_reported_at_once(shared, monkeypatch):
 def test_a_new_thread_is_not_mistaken_for_an_owner_that_has_ended(shared):
     lock = shared.lock("export")
     with ThreadPoolExecutor(1) as owner:
-        release = owner.submit(by_call, lock).result(ANSWER)
+        release = owner.submit(by_call, lock).result(WAIT_TIMEOUT)
 
     def enter():
         with lock:
@@ -134,9 +134,11 @@ def test_a_new_thread_is_not_mistaken_for_an_owner_that_has_ended(shared):
 
     with ThreadPoolExecutor(1) as successor:  # usually gets the thread id of the owner
         entered = successor.submit(enter)
-        wait_for(lambda: has_waiter(shared) or entered.done(), ANSWER, "the successor to wait")
+        wait_for(
+            lambda: has_waiter(shared) or entered.done(), WAIT_TIMEOUT, "the successor to wait"
+        )
         release()
-        assert entered.result(ANSWER)
+        assert entered.result(WAIT_TIMEOUT)
 
 
 def test_an_early_release_does_not_hide_the_exception_of_the_block(shared):
@@ -212,11 +214,11 @@ def test_a_thread_that_hands_over_every_slot_waits_without_a_limit(shared, monke
     monkeypatch.setattr(locks, "_HANDOVER_TIMEOUT", 0.001)
     semaphore = shared.semaphore("jobs", 2)
     with ThreadPoolExecutor(1) as dispatcher:
-        first, second = (dispatcher.submit(take, semaphore).result(ANSWER) for _ in range(2))
+        first, second = (dispatcher.submit(take, semaphore).result(WAIT_TIMEOUT) for _ in range(2))
         third = dispatcher.submit(take, semaphore)
-        wait_for(lambda: has_waiter(shared) or third.done(), ANSWER, "the dispatcher to wait")
+        wait_for(lambda: has_waiter(shared) or third.done(), WAIT_TIMEOUT, "the dispatcher to wait")
         first()
-        third.result(ANSWER)()
+        third.result(WAIT_TIMEOUT)()
         second()
 
 
@@ -253,7 +255,7 @@ def test_work_started_in_a_block_gets_the_token_of_that_block(shared):
 
 
 def test_work_started_under_a_lost_lock_does_not_pass_for_the_next_owner(shared):
-    lock = shared.lock("report", wait=ANSWER)
+    lock = shared.lock("report", wait=WAIT_TIMEOUT)
 
     async def next_owner(is_inside):
         async with lock:

@@ -10,7 +10,7 @@ from raft.shared import Shared, SharedMachine, step
 from raft.shared.durable.worker.workers import Worker
 from raft.shared.fsm.commands import ClaimRun
 from raft.testing.cluster import wait_for
-from tests.integration.cli.hosts import PATIENCE, Ledger, hosts  # noqa: F401 - a fixture
+from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger, hosts  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
 
@@ -26,19 +26,19 @@ class Site:
 
     def start_worker(self, name):
         client = self._stack.enter_context(RaftClient(self.hosts.socket(name)))
-        self.shared = self._stack.enter_context(closing(Shared(client, timeout=PATIENCE)))
+        self.shared = self._stack.enter_context(closing(Shared(client, timeout=WAIT_TIMEOUT)))
         self.payout = self.shared.durable(lambda: step(self._pay), name="payout", tries=1)
         self.worker = self._stack.enter_context(self.shared.work(1))
         self._stack.callback(self.may_end.set)
 
     def _pay(self):
         self.has_begun.set()
-        return self.may_end.wait(3 * PATIENCE)
+        return self.may_end.wait(3 * WAIT_TIMEOUT)
 
     def begin_step(self, name):
         self.start_worker(name)
         self.run = self.payout.start()
-        assert self.has_begun.wait(PATIENCE)
+        assert self.has_begun.wait(WAIT_TIMEOUT)
 
     def leader(self):
         return self.hosts.nodes[self.hosts.leader()]
@@ -49,11 +49,11 @@ class Site:
             return any(i.id == name and (i.last_contact or 0) > 3 * SILENCE for i in peers)
 
         self.hosts.write()
-        wait_for(is_missed, PATIENCE)
+        wait_for(is_missed, WAIT_TIMEOUT)
 
     def assert_run_succeeds(self):
         self.may_end.set()
-        assert self.run.result(PATIENCE) is True
+        assert self.run.result(WAIT_TIMEOUT) is True
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_a_restart_costs_no_run_even_if_the_leader_changes(site, role, unit_rele
 
     site.hosts.stop(name)
     site.wait_until_missed(name)
-    wait_for(lambda: not site.leader().leadership_transfer().exception(PATIENCE), PATIENCE)
+    wait_for(lambda: not site.leader().leadership_transfer().exception(WAIT_TIMEOUT), WAIT_TIMEOUT)
     site.wait_until_missed(name)
     site.hosts.start(name)
 
@@ -118,7 +118,7 @@ def test_a_host_that_is_lost_after_a_restart_loses_its_runs_early(site):
 
     site.hosts.crash("n1")
 
-    with closing(Shared(site.hosts.nodes["n2"], timeout=PATIENCE)) as shared:
+    with closing(Shared(site.hosts.nodes["n2"], timeout=WAIT_TIMEOUT)) as shared:
         try:
             site.wait_until_missed("n1")
             assert shared._parts.query_runs("workers", "payout") == []
@@ -141,15 +141,15 @@ def test_a_heartbeat_keeps_a_run_whose_claim_is_answered_late(site, monkeypatch)
         result = apply(command, **options)
         if isinstance(command, ClaimRun) and isinstance(result, list):
             is_claimed.set()
-            is_back.wait(PATIENCE)
+            is_back.wait(WAIT_TIMEOUT)
         return result
 
     monkeypatch.setattr(site.shared._parts, "apply_run_command", answer_late)
     site.run = site.payout.start()
-    assert is_claimed.wait(PATIENCE)
+    assert is_claimed.wait(WAIT_TIMEOUT)
 
     site.shared.dict("clock").set("tick", 1, ttl=3 * SILENCE)  # several heartbeats become due
-    wait_for(lambda: site.shared.dict("clock").get("tick") is None, PATIENCE)
+    wait_for(lambda: site.shared.dict("clock").get("tick") is None, WAIT_TIMEOUT)
     is_back.set()
 
     site.assert_run_succeeds()

@@ -17,7 +17,7 @@ from raft.testing.cluster import Cluster, wait_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs a pidfd")
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 # Executes each line of its input, and answers with an empty line.
 HOLDER = """
 import ctypes, os, sys
@@ -58,7 +58,7 @@ class Site:
         with pytest.raises(TimeoutError):
             self.mails.take(0)
         self.holder.kill()
-        assert self.mails.take(ANSWER).value == "a"
+        assert self.mails.take(WAIT_TIMEOUT).value == "a"
 
 
 @pytest.fixture
@@ -99,7 +99,9 @@ def test_a_lease_from_an_earlier_session_is_released(holding):
 def test_an_idle_holder_reconnects_so_that_a_restarted_node_sees_its_exit(holding):
     holding.endpoint.close()
     holding.open_endpoint()
-    wait_for(lambda: any(each.sessions for each in list(holding.endpoint.io_loop.clients)), ANSWER)
+    wait_for(
+        lambda: any(each.sessions for each in list(holding.endpoint.io_loop.clients)), WAIT_TIMEOUT
+    )
 
     holding.assert_kill_releases_the_item()
 
@@ -109,7 +111,7 @@ def test_an_exit_long_after_the_client_was_closed_is_reported(holding, monkeypat
     monkeypatch.setattr(departures, "_PROCESS_EXIT_GRACE", 0.01)
     monkeypatch.setattr(holding.member.fsm.fsm, "absence", lambda _: grace_is_over.set())
     holding.execute("client.close()")
-    assert grace_is_over.wait(ANSWER)
+    assert grace_is_over.wait(WAIT_TIMEOUT)
 
     holding.assert_kill_releases_the_item()
 
@@ -127,7 +129,7 @@ def test_the_exit_of_a_forked_child_releases_only_its_own_leases(holding):
     holding.mails.put("b")
     holding.execute(f"pid = os.fork(); pid or (exec({TAKE!r}), os._exit(0)); os.waitpid(pid, 0)")
 
-    assert holding.mails.take(ANSWER).value == "b"
+    assert holding.mails.take(WAIT_TIMEOUT).value == "b"
     holding.assert_kill_releases_the_item()
 
 

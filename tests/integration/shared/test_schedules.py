@@ -20,7 +20,7 @@ from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.shared.replay_driver import Driver
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 BERLIN = ZoneInfo("Europe/Berlin")
 
 
@@ -166,7 +166,7 @@ def node():
 
 @pytest.fixture
 def shared(node):
-    shared = Shared(node, timeout=ANSWER)
+    shared = Shared(node, timeout=WAIT_TIMEOUT)
     yield shared
     shared.close()
 
@@ -187,7 +187,7 @@ def test_a_run_gets_the_priority_and_keeps_an_option(shared):
     seen = queue.Queue()
     shared.durable(lambda dry_run=False: seen.put(dry_run), name="f", every=0.1, priority=3)
     with shared.work(1):
-        assert seen.get(timeout=ANSWER) is False
+        assert seen.get(timeout=WAIT_TIMEOUT) is False
 
     assert {run.priority for run in runs(shared)} == {3}
 
@@ -196,7 +196,7 @@ def test_a_run_gets_the_priority_and_keeps_an_option(shared):
 def test_runs_overlap_if_the_function_allows_it(shared, options):
     shared.durable(lambda: wait_for("go"), name="f", every=0.1, **options)
     with shared.work(1):
-        until(lambda: sum(bool(run.began) for run in runs(shared)) > 1, ANSWER)
+        until(lambda: sum(bool(run.began) for run in runs(shared)) > 1, WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("has_version_4", [True, False])
@@ -209,12 +209,12 @@ def test_a_run_begins_only_after_the_previous_one_has_ended(shared, monkeypatch,
     )
     shared.durable(lambda: wait_for("go"), name="f", every=0.1)
     with shared.work(1):
-        until(lambda: any(run.why == "waits for answer go" for run in runs(shared)), ANSWER)
+        until(lambda: any(run.why == "waits for answer go" for run in runs(shared)), WAIT_TIMEOUT)
         (first,) = (run for run in runs(shared) if run.began)
-        while checks.get(timeout=ANSWER) < first.since.timestamp() + 0.3:
+        while checks.get(timeout=WAIT_TIMEOUT) < first.since.timestamp() + 0.3:
             pass
         shared.run(first.number).answer("go")
-        until(lambda: sum(bool(run.began) for run in runs(shared)) == 2, ANSWER)
+        until(lambda: sum(bool(run.began) for run in runs(shared)) == 2, WAIT_TIMEOUT)
 
     (second,) = (run for run in runs(shared) if run.began and run.number != first.number)
     assert second.began >= shared.run(first.number).look().since
@@ -228,9 +228,9 @@ def test_a_worker_stores_its_schedule_once_version_4_is_available(shared, monkey
     with monkeypatch.context() as old:
         old.setattr(SharedConnection, "has_version_4", lambda *_, **__: False)
         with shared.work(1):
-            until(lambda: is_reported(shared), ANSWER)
+            until(lambda: is_reported(shared), WAIT_TIMEOUT)
             old.undo()
-            until(lambda: stored(shared), ANSWER)
+            until(lambda: stored(shared), WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -246,14 +246,14 @@ def test_a_worker_without_the_schedule_removes_it_so_nothing_is_made_up(shared):
 
     with freeze_time("2040-01-01") as clock:
         with deploy(every=3600):
-            until(lambda: stored(shared), ANSWER)
+            until(lambda: stored(shared), WAIT_TIMEOUT)
         with deploy():
-            until(lambda: not stored(shared), ANSWER)
+            until(lambda: not stored(shared), WAIT_TIMEOUT)
         clock.tick(5 * 3600)
         with deploy(every=3600):
-            until(lambda: stored(shared), ANSWER)
+            until(lambda: stored(shared), WAIT_TIMEOUT)
             clock.tick(3600)
-            assert hours.get(timeout=ANSWER) == 6
+            assert hours.get(timeout=WAIT_TIMEOUT) == 6
 
 
 @pytest.mark.parametrize(

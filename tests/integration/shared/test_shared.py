@@ -31,7 +31,7 @@ from raft.shared import (
 from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture
 def hosts(cluster: Cluster) -> list[Shared]:
     """What a process on each host uses."""
-    return [Shared(member.node, timeout=ANSWER) for member in cluster.members.values()]
+    return [Shared(member.node, timeout=WAIT_TIMEOUT) for member in cluster.members.values()]
 
 
 # ---- dicts ----
@@ -107,7 +107,7 @@ def test_a_key_with_a_ttl_expires_in_an_idle_cluster(hosts: list[Shared]) -> Non
     assert entry is not None
     assert 90 < (entry.expires_in or 0) <= 100
 
-    wait_for(lambda: hosts[1].dict("codes").get("a") is None, ANSWER, "its end")
+    wait_for(lambda: hosts[1].dict("codes").get("a") is None, WAIT_TIMEOUT, "its end")
 
     with freeze_time() as clock:
         assert codes.touch("b", 30)
@@ -134,7 +134,7 @@ def test_a_watcher_and_a_copy_follow_all_hosts(hosts: list[Shared]) -> None:
         ("dark", None, "deleted"),
         ("d2", None, "set"),
     ]
-    wait_for(lambda: copy == {"other": 1, "d2": None}, ANSWER, "the copy")
+    wait_for(lambda: copy == {"other": 1, "d2": None}, WAIT_TIMEOUT, "the copy")
 
 
 def test_a_copy_is_copied_and_pickled_as_a_plain_dict(hosts):
@@ -251,12 +251,12 @@ def test_a_lock_is_renewed_and_one_that_was_lost_says_so(hosts: list[Shared]) ->
     lock = hosts[0].lock("long", ttl=1.0, on_lost=lost.set)
     lock.__enter__()
     first_end = lock.until
-    wait_for(lambda: lock.until > first_end + 1.0, ANSWER, "renewals beyond the first second")
+    wait_for(lambda: lock.until > first_end + 1.0, WAIT_TIMEOUT, "renewals beyond the first second")
     lock.check()
 
     hosts[0]._parts.apply(DeleteKeys("lock/long", None, None))  # as if its time had passed
 
-    assert lost.wait(ANSWER)
+    assert lost.wait(WAIT_TIMEOUT)
     assert not lock.is_held()
     with pytest.raises(LockLostError, match="was not renewed for 1 s"):
         lock.__exit__(None, None, None)
@@ -264,9 +264,11 @@ def test_a_lock_is_renewed_and_one_that_was_lost_says_so(hosts: list[Shared]) ->
 
 def test_status_tells_what_the_parts_hold(cluster: Cluster, tmp_path: Path) -> None:
     node = cluster.leader().node
-    Shared(node, timeout=ANSWER).dict("prices").update({str(number): 0 for number in range(30)})
+    Shared(node, timeout=WAIT_TIMEOUT).dict("prices").update(
+        {str(number): 0 for number in range(30)}
+    )
     for number in range(9):
-        Shared(node, timeout=ANSWER).counter(f"c{number}").add()
+        Shared(node, timeout=WAIT_TIMEOUT).counter(f"c{number}").add()
 
     address = f"unix://{tmp_path}/socket"
     with Endpoint(node, address), RaftClient(address) as client:
@@ -281,7 +283,7 @@ def test_status_tells_what_the_parts_hold(cluster: Cluster, tmp_path: Path) -> N
 def test_a_host_may_have_many_processes_that_write(cluster: Cluster, tmp_path: Path) -> None:
     address = f"unix://{tmp_path}/socket"
     with Endpoint(cluster.leader().node, address):
-        processes = [Shared(address, timeout=ANSWER) for _ in range(100)]
+        processes = [Shared(address, timeout=WAIT_TIMEOUT) for _ in range(100)]
         for _ in range(2):
             for process in processes:
                 process.counter("all").add()

@@ -14,7 +14,7 @@ from raft.shared.fsm.queries import KEY_QUERIES
 from raft.shared.fsm.watches import Horizon
 from raft.testing.cluster import Cluster, wait_for
 
-ANSWER = 20.0  # seconds
+WAIT_TIMEOUT = 20.0  # seconds
 HISTORY = 4  # the number of changes that the node retains, and also of older deletions
 
 
@@ -28,7 +28,7 @@ def node(monkeypatch):
 
 @pytest.fixture
 def shared(node):
-    return Shared(node, timeout=ANSWER)
+    return Shared(node, timeout=WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def overflow_deletions(source):
 
 def save(node):
     snapshot = node.snapshot()
-    snapshot.result(ANSWER)
+    snapshot.result(WAIT_TIMEOUT)
     meta, reader = snapshot.open()
     with reader:
         return meta, io.BytesIO(reader.read())
@@ -110,7 +110,7 @@ def test_a_watch_from_before_a_snapshot_expires_and_can_read_again(node, flags, 
     load_snapshot(node)
 
     with Endpoint(node, address := f"unix://{tmp_path}/s"):
-        remote = Shared(address, timeout=ANSWER)
+        remote = Shared(address, timeout=WAIT_TIMEOUT)
         try:
             with pytest.raises(WatchExpiredError):
                 next(remote.dict("flags").watch(since=since))
@@ -147,7 +147,7 @@ def test_a_running_watch_and_a_copy_outlast_a_snapshot(node, flags, request, sta
     load_snapshot(node)
 
     assert take(changes, 3) == [("dark", "deleted"), ("sale", "deleted"), ("end", "merged")]
-    wait_for(lambda: local == {"end": 1}, ANSWER, "the copy")
+    wait_for(lambda: local == {"end": 1}, WAIT_TIMEOUT, "the copy")
 
 
 def test_an_old_node_that_lacks_the_changes_expires_the_watch(shared, flags, old_node):
@@ -173,12 +173,12 @@ def test_the_version_of_an_old_key_counts_from_its_read(
 ):
     if is_old:
         request.getfixturevalue("old_node")
-        monkeypatch.setattr("raft.shared.client.watcher._LEGACY_READ_GRACE", ANSWER)
+        monkeypatch.setattr("raft.shared.client.watcher._LEGACY_READ_GRACE", WAIT_TIMEOUT)
     flags.set("sale", True)
     overflow_history(Shared(node))
     with monkeypatch.context() as patch:
         # The watch may expire if the node's response takes longer than the time since the restore.
-        patch.setattr(watches, "Horizon", lambda version, at: Horizon(version, at - ANSWER))
+        patch.setattr(watches, "Horizon", lambda version, at: Horizon(version, at - WAIT_TIMEOUT))
         load_snapshot(node)
 
     assert take(flags.watch(since=read(flags).version), 1) == [("sale", "merged")]
@@ -251,7 +251,7 @@ def test_a_copy_that_was_forked_during_an_update_drops_deleted_keys(flags):
 
     local._restart_after_fork()
 
-    wait_for(lambda: local == {}, ANSWER, "the deletion")
+    wait_for(lambda: local == {}, WAIT_TIMEOUT, "the deletion")
 
 
 def test_the_read_inside_change_does_not_hide_a_deletion(node, flags):

@@ -10,13 +10,13 @@ from raft.shared import Shared, SharedMachine
 from raft.shared.durable.worker import scheduler
 from raft.testing.cluster import Cluster
 
-ANSWER = 10.0  # seconds
+WAIT_TIMEOUT = 10.0  # seconds
 
 
 @pytest.fixture
 def shared():
     with Cluster(1, make_fsm=SharedMachine) as cluster:
-        yield Shared(cluster.leader().node, timeout=ANSWER)
+        yield Shared(cluster.leader().node, timeout=WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -34,14 +34,14 @@ def test_a_tick_before_the_workers_first_look_starts_a_run(shared, hours, monkey
     ticked, follow = threading.Event(), scheduler.Scheduler.run
 
     def follow_after_the_tick(*arguments):
-        ticked.wait(ANSWER)
+        ticked.wait(WAIT_TIMEOUT)
         follow(*arguments)
 
     monkeypatch.setattr(scheduler.Scheduler, "run", follow_after_the_tick)
     with freeze_time("2040-01-01") as clock, shared.work():
         clock.tick(3600)
         ticked.set()
-        assert hours.get(timeout=ANSWER) == 1
+        assert hours.get(timeout=WAIT_TIMEOUT) == 1
 
 
 def test_a_tick_is_noticed_without_the_usual_pause(shared, hours, monkeypatch):
@@ -49,5 +49,5 @@ def test_a_tick_is_noticed_without_the_usual_pause(shared, hours, monkeypatch):
     with freeze_time("2040-01-01") as clock, shared.work():
         for hour in (1, 2, 3):
             clock.tick(3600)
-            assert hours.get(timeout=ANSWER) == hour
-            shared.runs()[0].result(ANSWER)  # a tick during the run would expire its lease
+            assert hours.get(timeout=WAIT_TIMEOUT) == hour
+            shared.runs()[0].result(WAIT_TIMEOUT)  # a tick during the run would expire its lease

@@ -22,15 +22,15 @@ from raft.errors import (
 )
 from raft.testing.transport_contract import InBackground, raised_by
 from raft.transport.connection import ERROR_FRAME, MAX_FRAME, Greeting
-from tests.unit.transport.tools import PATIENCE, REQUEST, bare, connected, identity
+from tests.unit.transport.tools import REQUEST, WAIT_TIMEOUT, bare, connected, identity
 
 
 def handshake(dialing, dialed, wanted="b", versions=(2, 2), dialed_versions=(2, 2)):
     """What the two sides raise when they greet each other, None for nothing."""
     with connected() as (ours, theirs):
-        other = InBackground(lambda: theirs.server_handshake(dialed, PATIENCE, dialed_versions))
+        other = InBackground(lambda: theirs.server_handshake(dialed, WAIT_TIMEOUT, dialed_versions))
         try:
-            error = ours.client_handshake(dialing, wanted, PATIENCE, versions)
+            error = ours.client_handshake(dialing, wanted, WAIT_TIMEOUT, versions)
         except Exception as exc:  # noqa: BLE001 - the tests look at it
             error = exc
         return error, other.outcome(), ours.version, theirs.version
@@ -38,8 +38,8 @@ def handshake(dialing, dialed, wanted="b", versions=(2, 2), dialed_versions=(2, 
 
 def test_two_sides_learn_who_the_other_is():
     with connected() as (ours, theirs):
-        other = InBackground(lambda: theirs.server_handshake(identity("b", "c1"), PATIENCE))
-        ours.client_handshake(identity("a", "c1"), "b", PATIENCE)
+        other = InBackground(lambda: theirs.server_handshake(identity("b", "c1"), WAIT_TIMEOUT))
+        ours.client_handshake(identity("a", "c1"), "b", WAIT_TIMEOUT)
         other.outcome()
 
         assert (ours.peer.server_id, ours.peer.cluster_id) == ("b", "c1")
@@ -81,10 +81,10 @@ def test_the_dialed_side_refuses_to_be_taken_for_another():
 def test_the_dialing_side_does_not_trust_the_dialed_one_to_refuse():
     with connected() as (ours, theirs):
         mine = Greeting(1, 1, None, "x", "a").encode()
-        theirs.stream.send(mine, PATIENCE)
+        theirs.stream.send(mine, WAIT_TIMEOUT)
 
         with pytest.raises(WrongServerError, match="server x answers"):
-            ours.client_handshake(identity("a"), "b", PATIENCE)
+            ours.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize(("wanted", "actual"), [("", "b"), ("b", "")])
@@ -120,7 +120,7 @@ def test_a_peer_that_hangs_up_in_the_handshake_counts_as_unreachable():
         sock.close()
 
         with pytest.raises(TransportError) as caught:
-            ours.client_handshake(identity("a"), "b", PATIENCE)
+            ours.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
 
     assert isinstance(caught.value, PeerUnreachableError | ConnectionLostError)
 
@@ -130,7 +130,7 @@ def test_the_error_of_a_closed_handshake_says_that_the_peer_may_have_stopped():
         sock.shutdown(socket.SHUT_WR)
 
         with pytest.raises(PeerUnreachableError, match="it has just stopped"):
-            ours.client_handshake(identity("a"), "b", PATIENCE)
+            ours.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
 
 
 def greeting_of(payload, crc=None, length=None):
@@ -157,13 +157,13 @@ def test_a_malformed_handshake_is_rejected(data):
         sock.sendall(data)
 
         with pytest.raises(ProtocolError):
-            ours.server_handshake(identity("b"), PATIENCE)
+            ours.server_handshake(identity("b"), WAIT_TIMEOUT)
 
 
 def test_a_greeting_of_a_later_version_may_say_more():
     with bare() as (ours, sock):
         sock.sendall(greeting_of(dumps([1, 7, None, "a", "b", "", "", "more", 5])))
-        ours.server_handshake(identity("b"), PATIENCE)
+        ours.server_handshake(identity("b"), WAIT_TIMEOUT)
 
         assert ours.peer.highest == 7
 
@@ -175,31 +175,31 @@ def test_a_greeting_of_a_later_version_may_say_more():
 def test_frames_of_any_size_arrive_whole(size):
     payload = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
     with connected() as (ours, theirs):
-        sending = InBackground(lambda: [ours.send(0, payload, PATIENCE) for _ in range(3)])
+        sending = InBackground(lambda: [ours.send(0, payload, WAIT_TIMEOUT) for _ in range(3)])
 
-        assert [theirs.receive(PATIENCE) for _ in range(3)] == [(0, payload)] * 3
+        assert [theirs.receive(WAIT_TIMEOUT) for _ in range(3)] == [(0, payload)] * 3
         sending.outcome()
 
 
 def test_a_message_comes_out_as_it_went_in():
     with connected() as (ours, theirs):
-        ours.send_message(REQUEST, PATIENCE)
+        ours.send_message(REQUEST, WAIT_TIMEOUT)
 
-        assert decode_message(*theirs.receive(PATIENCE)) == REQUEST
+        assert decode_message(*theirs.receive(WAIT_TIMEOUT)) == REQUEST
 
 
 def test_receiving_can_go_on_after_a_timeout_in_the_middle_of_a_frame():
     with connected() as (ours, theirs), bare() as (spy, sock):
-        spy.send(7, b"payload", PATIENCE)
+        spy.send(7, b"payload", WAIT_TIMEOUT)
         frame = sock.recv(100)
 
         for byte in frame[:-1]:
-            ours.stream.send(bytes([byte]), PATIENCE)
+            ours.stream.send(bytes([byte]), WAIT_TIMEOUT)
             with pytest.raises(RPCTimeoutError):
                 theirs.receive(0)
-        ours.stream.send(frame[-1:], PATIENCE)
+        ours.stream.send(frame[-1:], WAIT_TIMEOUT)
 
-        assert theirs.receive(PATIENCE) == (7, b"payload")
+        assert theirs.receive(WAIT_TIMEOUT) == (7, b"payload")
 
 
 @pytest.mark.parametrize("timeout", [30 * 86_400.0, 1e9, math.inf])
@@ -207,22 +207,22 @@ def test_a_wait_may_be_longer_than_the_system_waits_at_once(timeout):
     """As long as any duration of `Config`: a month for `disk_stall_timeout` halted the leader."""
     with connected() as (ours, theirs):
         frame = InBackground(lambda: ours.receive(timeout))
-        theirs.send(7, b"late", PATIENCE)
+        theirs.send(7, b"late", WAIT_TIMEOUT)
         assert frame.outcome() == (7, b"late")
 
-        theirs.send(7, b"later", PATIENCE)
+        theirs.send(7, b"later", WAIT_TIMEOUT)
         assert ours.stream.wait_readable(timeout)
 
 
 def test_a_damaged_frame_is_no_frame():
     with bare() as (ours, sock), bare() as (spy, tap):
-        spy.send(7, b"payload", PATIENCE)
+        spy.send(7, b"payload", WAIT_TIMEOUT)
         frame = bytearray(tap.recv(100))
 
         for at in range(4, len(frame)):  # all but the length: that one is judged by what follows
             frame[at] ^= 0x10
             sock.sendall(frame)
-            error = raised_by(lambda: ours.receive(PATIENCE))
+            error = raised_by(lambda: ours.receive(WAIT_TIMEOUT))
             ours._start = ours._end = 0
             frame[at] ^= 0x10
             assert isinstance(error, ProtocolError), at
@@ -243,7 +243,7 @@ def test_a_frame_too_long_is_refused_by_its_announcement(code, length):
         sock.sendall(struct.pack(">IBI", length, code, 0))
 
         with pytest.raises(ProtocolError, match="announced"):
-            ours.receive(PATIENCE)
+            ours.receive(WAIT_TIMEOUT)
 
 
 def test_memory_follows_what_came_and_not_what_was_announced():
@@ -263,7 +263,7 @@ def test_memory_follows_what_came_and_not_what_was_announced():
 
 def test_a_large_message_is_not_even_sent():
     with connected() as (ours, _), pytest.raises(TransportError, match="too large"):
-        ours.send(7, bytes(MAX_FRAME + 1), PATIENCE)
+        ours.send(7, bytes(MAX_FRAME + 1), WAIT_TIMEOUT)
 
 
 def test_the_end_within_a_frame_is_a_lost_connection():
@@ -272,15 +272,15 @@ def test_the_end_within_a_frame_is_a_lost_connection():
         sock.close()
 
         with pytest.raises(ConnectionLostError):
-            ours.receive(PATIENCE)
+            ours.receive(WAIT_TIMEOUT)
 
 
 def test_an_error_frame_is_raised():
     with connected() as (ours, theirs):
-        theirs.send_error(ValueError("no such luck"), PATIENCE)
+        theirs.send_error(ValueError("no such luck"), WAIT_TIMEOUT)
 
         with pytest.raises(RemoteError, match="no such luck"):
-            ours.receive_response_frame(PATIENCE)
+            ours.receive_response_frame(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize(
@@ -288,18 +288,18 @@ def test_an_error_frame_is_raised():
 )
 def test_errors_that_a_caller_acts_on_keep_their_type(error):
     with connected() as (ours, theirs):
-        theirs.send_error(error, PATIENCE)
+        theirs.send_error(error, WAIT_TIMEOUT)
 
         with pytest.raises(type(error)):
-            ours.receive_response_frame(PATIENCE)
+            ours.receive_response_frame(WAIT_TIMEOUT)
 
 
 def test_a_malformed_error_frame_is_no_frame():
     with connected() as (ours, theirs):
-        theirs.send(ERROR_FRAME, dumps("oops"), PATIENCE)
+        theirs.send(ERROR_FRAME, dumps("oops"), WAIT_TIMEOUT)
 
         with pytest.raises(ProtocolError):
-            ours.receive_response_frame(PATIENCE)
+            ours.receive_response_frame(WAIT_TIMEOUT)
 
 
 # ---- streams ----

@@ -15,7 +15,7 @@ from raft.transport.hashicorp import HashicorpConnection, _IncomingSnapshot
 from raft.transport.hashicorp_codec import encode_request, encode_response
 from raft.transport.stream import SocketStream
 from raft.types import Log
-from tests.unit.transport.tools import HEARTBEAT, PATIENCE, RESPONSE, identity
+from tests.unit.transport.tools import HEARTBEAT, RESPONSE, WAIT_TIMEOUT, identity
 
 
 @contextmanager
@@ -37,14 +37,14 @@ def test_the_memory_of_a_large_message_is_given_back():
         )
         sender.start()
 
-        assert len(ours.receive_request(PATIENCE).entries[0].data) == 5 << 20
+        assert len(ours.receive_request(WAIT_TIMEOUT).entries[0].data) == 5 << 20
         assert ours.memory_usage() > 5 << 20
         unpacker = ours._unpacker
         sender.join()
-        first = ours.receive_request(PATIENCE)
+        first = ours.receive_request(WAIT_TIMEOUT)
         peer.sendall(encode_request(HEARTBEAT))
 
-        assert first == ours.receive_request(PATIENCE) == HEARTBEAT
+        assert first == ours.receive_request(WAIT_TIMEOUT) == HEARTBEAT
         assert ours.memory_usage() < 1000
         assert ours._unpacker is not unpacker
 
@@ -54,7 +54,7 @@ def test_a_snapshot_comes_whole_in_pieces(unpacker, monkeypatch):
     """Also where msgpack has no C part, as on PyPy: that gives no bytes before all are there."""
     monkeypatch.setattr("raft.transport.hashicorp.Unpacker", unpacker)
     with bare() as (ours, peer):
-        incoming = _IncomingSnapshot(ours, 250_000, PATIENCE)
+        incoming = _IncomingSnapshot(ours, 250_000, WAIT_TIMEOUT)
         sender = threading.Thread(target=peer.sendall, args=[bytes(range(250)) * 1000])
         sender.start()
 
@@ -89,13 +89,13 @@ def test_an_error_that_is_a_number_takes_no_memory():
         peer.sendall(b"\xce\xff\xff\xff\xff\xc0")  # four billion, of which `bytes` would make zeros
 
         with pytest.raises(ProtocolError, match="an error that is not a string"):
-            ours.receive_response(AppendEntriesResponse, PATIENCE)
+            ours.receive_response(AppendEntriesResponse, WAIT_TIMEOUT)
 
 
 def test_an_answer_of_another_server_does_not_count():
     with bare() as (ours, peer):
-        ours.client_handshake(identity("a"), "c", PATIENCE)
+        ours.client_handshake(identity("a"), "c", WAIT_TIMEOUT)
         peer.sendall(encode_response(RESPONSE))
 
         with pytest.raises(WrongServerError, match="server b answers at peer:1, where c was"):
-            ours.receive_response(AppendEntriesResponse, PATIENCE)
+            ours.receive_response(AppendEntriesResponse, WAIT_TIMEOUT)

@@ -19,12 +19,12 @@ from raft.interfaces import WithClose, WithDelivery, WithIdentity, WithPeers, Wi
 from raft.messages import InstallSnapshotRequest, InstallSnapshotResponse, RPCHeader
 from raft.testing.transport_contract import Answering, InBackground, answer_with, raised_by
 from raft.transport import InmemTransport
-from tests.unit.transport.tools import HEARTBEAT, PATIENCE, REQUEST, RESPONSE
+from tests.unit.transport.tools import HEARTBEAT, REQUEST, RESPONSE, WAIT_TIMEOUT
 
 
 @pytest.fixture
 def pair():
-    a, b = InmemTransport("a:1", PATIENCE), InmemTransport("b:1", PATIENCE)
+    a, b = InmemTransport("a:1", WAIT_TIMEOUT), InmemTransport("b:1", WAIT_TIMEOUT)
     a.connect("b:1", b)
     b.connect("a:1", a)
     yield a, b
@@ -88,7 +88,7 @@ def test_disconnecting_closes_pipelines_to_there(pair):
     assert isinstance(waiting.outcome(), PipelineShutdownError)
     with Answering(b, answer_with(RESPONSE)):
         kept.append_entries(REQUEST)
-        assert kept.receive(PATIENCE) == RESPONSE
+        assert kept.receive(WAIT_TIMEOUT) == RESPONSE
 
 
 def test_requests_are_handed_over_by_reference(pair):
@@ -107,7 +107,7 @@ def test_a_full_queue_times_out():
     a.connect("b", b)
 
     with Answering(b, answer_with(RESPONSE)):
-        answered = a.append_entries("b", "b", REQUEST, PATIENCE)
+        answered = a.append_entries("b", "b", REQUEST, WAIT_TIMEOUT)
     first = raised_by(lambda: a.append_entries("b", "b", REQUEST))
     second = raised_by(lambda: a.append_entries("b", "b", REQUEST))
 
@@ -172,7 +172,7 @@ def test_progress_of_a_snapshot_renews_its_time_limit(pair):
     steps = queue.Queue()
 
     def install(rpc):
-        while steps.get(timeout=PATIENCE):
+        while steps.get(timeout=WAIT_TIMEOUT):
             rpc.reader.read(1)
         rpc.respond(InstallSnapshotResponse(RPCHeader("b"), 1, True))
 
@@ -197,7 +197,7 @@ def test_a_snapshot_that_stalls_times_out_and_is_not_read_any_more(pair):
 
     with Answering(b, kept.put):
         error = raised_by(lambda: a.install_snapshot("b", "b:1", request, io.BytesIO(), 0.02))
-        late = raised_by(lambda: kept.get(timeout=PATIENCE).reader.read(1))
+        late = raised_by(lambda: kept.get(timeout=WAIT_TIMEOUT).reader.read(1))
 
     assert isinstance(error, RPCTimeoutError)
     assert isinstance(late, TransportError)

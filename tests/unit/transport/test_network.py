@@ -45,9 +45,9 @@ from raft.transport.listener import MAX_LOGS_PER_HOST
 from tests.unit.transport.tools import (
     HEARTBEAT,
     INSTALLED,
-    PATIENCE,
     REQUEST,
     RESPONSE,
+    WAIT_TIMEOUT,
     FakePeer,
     address_without_listener,
     answer,
@@ -73,7 +73,7 @@ def make():
     made = []
 
     def transport(server_id, cluster_id=None, bind="127.0.0.1:0", *, serves=False, **options):
-        one = TCPTransport(bind, **{"timeout": PATIENCE, **options})
+        one = TCPTransport(bind, **{"timeout": WAIT_TIMEOUT, **options})
         one.identify(server_id, cluster_id if callable(cluster_id) else lambda: cluster_id)
         if serves:
             one.deliver_to(answer_with(RESPONSE))
@@ -122,7 +122,7 @@ def test_a_deferred_function_is_called_after_the_response_or_its_failure(make, h
     answered, called = threading.Event(), threading.Event()
 
     def handle(rpc):
-        rpc.defer(lambda: (not has_response or answered.wait(PATIENCE)) and called.set())
+        rpc.defer(lambda: (not has_response or answered.wait(WAIT_TIMEOUT)) and called.set())
         rpc.respond(RESPONSE if has_response else None)
 
     b.deliver_to(handle)
@@ -130,7 +130,7 @@ def test_a_deferred_function_is_called_after_the_response_or_its_failure(make, h
         a.append_entries("b", b.local_addr(), REQUEST)
         answered.set()
 
-    assert called.wait(PATIENCE)
+    assert called.wait(WAIT_TIMEOUT)
 
 
 def test_a_request_that_was_refused_leaves_nothing_in_memory(make):
@@ -169,7 +169,7 @@ def calls_at_once(a, b, meanwhile=lambda: None, count=5):
     calls = [
         InBackground(lambda: a.append_entries("b", b.local_addr(), REQUEST)) for _ in range(count)
     ]
-    rpcs = [kept.get(timeout=PATIENCE) for _ in calls]
+    rpcs = [kept.get(timeout=WAIT_TIMEOUT) for _ in calls]
     meanwhile()
     for rpc in rpcs:
         rpc.respond(RESPONSE)
@@ -251,7 +251,7 @@ def test_streams_closed_while_in_use_end_with_their_answer(make, monkeypatch, wh
     answers = calls_at_once(a, b, (a if whose == "dialing" else b).close_streams)
 
     assert answers == [RESPONSE] * 5
-    assert len({ended.get(timeout=PATIENCE) for _ in range(5)}) == 5
+    assert len({ended.get(timeout=WAIT_TIMEOUT) for _ in range(5)}) == 5
 
 
 def test_a_restarted_peer_costs_no_call(make):
@@ -270,7 +270,7 @@ def test_a_restarted_peer_costs_no_call(make):
 def test_a_kept_connection_that_breaks_on_use_is_replaced(make):
     def break_off(link):
         answer(link)
-        link.receive(PATIENCE)
+        link.receive(WAIT_TIMEOUT)
 
     with FakePeer(break_off, answer) as peer:
         a = make("a")
@@ -281,8 +281,8 @@ def test_a_kept_connection_that_breaks_on_use_is_replaced(make):
 
 def test_a_fresh_connection_that_breaks_is_an_error(make):
     def break_off(link):
-        link.server_handshake(identity("b"), PATIENCE)
-        link.receive(PATIENCE)
+        link.server_handshake(identity("b"), WAIT_TIMEOUT)
+        link.receive(WAIT_TIMEOUT)
 
     with FakePeer(break_off) as peer, pytest.raises(ConnectionLostError):
         make("a").append_entries("b", peer.address, REQUEST)
@@ -401,9 +401,9 @@ def test_the_receiver_learns_the_senders_cluster_as_soon_as_it_has_one(make):
 
 def test_a_peer_of_a_later_version_is_talked_to_in_a_common_one(make):
     def later(link):
-        link.server_handshake(identity("b"), PATIENCE, (1, 9))
-        link.receive(PATIENCE)
-        link.send_message(RESPONSE, PATIENCE)
+        link.server_handshake(identity("b"), WAIT_TIMEOUT, (1, 9))
+        link.receive(WAIT_TIMEOUT)
+        link.send_message(RESPONSE, WAIT_TIMEOUT)
 
     with FakePeer(later) as peer:
         assert make("a").append_entries("b", peer.address, REQUEST) == RESPONSE
@@ -411,7 +411,7 @@ def test_a_peer_of_a_later_version_is_talked_to_in_a_common_one(make):
 
 def test_a_peer_without_a_common_version_is_named(make, caplog):
     def too_late(link):
-        raised_by(lambda: link.server_handshake(identity("b"), PATIENCE, (5, 9)))
+        raised_by(lambda: link.server_handshake(identity("b"), WAIT_TIMEOUT, (5, 9)))
 
     with FakePeer(too_late) as peer, pytest.raises(UnsupportedProtocolError, match="5 to 9"):
         make("a").append_entries("b", peer.address, REQUEST)
@@ -420,7 +420,7 @@ def test_a_peer_without_a_common_version_is_named(make, caplog):
     b.consumer()
     link = connection(dial(b))
     with pytest.raises(UnsupportedProtocolError, match="1 to 2"):
-        link.client_handshake(identity("a"), "b", PATIENCE, (5, 9))
+        link.client_handshake(identity("a"), "b", WAIT_TIMEOUT, (5, 9))
     link.close()
     b.close()
     assert len(complaints(caplog)) == 1
@@ -428,8 +428,8 @@ def test_a_peer_without_a_common_version_is_named(make, caplog):
 
 def test_a_peer_of_another_protocol_is_named(make):
     def speak_otherwise(link):
-        link.stream.send(b"HTTP/1.1 400 Bad Request\r\n\r\n", PATIENCE)
-        link.await_input(PATIENCE)
+        link.stream.send(b"HTTP/1.1 400 Bad Request\r\n\r\n", WAIT_TIMEOUT)
+        link.await_input(WAIT_TIMEOUT)
 
     with FakePeer(speak_otherwise) as peer, pytest.raises(TransportError, match="does not speak"):
         make("a").append_entries("b", peer.address, REQUEST)
@@ -467,9 +467,9 @@ def test_garbage_ends_that_one_connection_with_one_line(pair, caplog, data):
 def greet(sock):
     """Keep the protocol up to the first frame; the socket remains usable."""
     link = connection(socket.socket(fileno=os.dup(sock.fileno())))
-    link.client_handshake(identity("a"), "b", PATIENCE)
+    link.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
     link.close()
-    sock.settimeout(PATIENCE)
+    sock.settimeout(WAIT_TIMEOUT)
 
 
 def test_an_answer_is_never_large():
@@ -477,10 +477,10 @@ def test_an_answer_is_never_large():
     sockets = socket.socketpair()
     sockets[1].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200_000)  # macOS buffers 8 KiB
     ours, theirs = map(connection, sockets)
-    theirs.send(64, bytes(64 * 1024 + 1), PATIENCE)
+    theirs.send(64, bytes(64 * 1024 + 1), WAIT_TIMEOUT)
 
     with pytest.raises(ProtocolError, match="announced a frame"):
-        ours.receive_response_frame(PATIENCE)
+        ours.receive_response_frame(WAIT_TIMEOUT)
 
     ours.close()
     theirs.close()
@@ -490,9 +490,9 @@ def test_a_message_that_is_no_request_ends_the_connection(pair, caplog):
     _, b = pair
     with dial(b) as sock:
         link = connection(sock)
-        link.client_handshake(identity("a"), "b", PATIENCE)
-        link.send_message(RESPONSE, PATIENCE)
-        assert link.await_input(PATIENCE) is False
+        link.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
+        link.send_message(RESPONSE, WAIT_TIMEOUT)
+        assert link.await_input(WAIT_TIMEOUT) is False
         link.close()
     b.close()
 
@@ -690,7 +690,7 @@ def test_a_caller_that_gave_up_does_not_hold_a_thread(make, monkeypatch):
     monkeypatch.setattr(b._listener, "unregister", telling(ended, b._listener.unregister))
 
     raised_by(lambda: a.append_entries("b", b.local_addr(), REQUEST, 0.05))
-    assert ended.wait(PATIENCE)
+    assert ended.wait(WAIT_TIMEOUT)
 
     b.deliver_to(answer_with(RESPONSE))
     assert a.append_entries("b", b.local_addr(), REQUEST) == RESPONSE
@@ -774,12 +774,12 @@ def test_failures_to_accept_are_paused_after(caplog, failure):
         if len(pauses) < 12:
             raise failure("too many open files")
         enough.set()
-        layer.is_closed.wait(PATIENCE)
+        layer.is_closed.wait(WAIT_TIMEOUT)
 
     layer = FailingLayer(accept)
     transport = NetworkTransport(layer, runtime=Recording())
     transport.consumer()
-    assert enough.wait(PATIENCE)
+    assert enough.wait(WAIT_TIMEOUT)
     transport.close()
 
     assert pauses[:10] == [0.005, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.0, 1.0]
@@ -799,7 +799,7 @@ def test_closing_ends_the_pause_after_a_failure(monkeypatch):
 
     transport = NetworkTransport(FailingLayer(accept))
     transport.consumer()
-    assert failed.wait(PATIENCE)
+    assert failed.wait(WAIT_TIMEOUT)
 
     transport.close()
 
@@ -841,7 +841,7 @@ def pipelined(pipeline, count, meanwhile=lambda: None):
             outcomes.append(exc)
     for _ in range(count - len(outcomes)):
         try:
-            outcomes.append(pipeline.receive(PATIENCE))
+            outcomes.append(pipeline.receive(WAIT_TIMEOUT))
         except TransportError as exc:
             outcomes.append(exc)
     return outcomes
@@ -920,15 +920,15 @@ def test_a_closed_pipeline_says_so(make):
 
 def test_an_answer_nobody_asked_for_ends_a_pipeline(make):
     def overeager(link):
-        link.server_handshake(identity("b"), PATIENCE)
-        link.send_message(RESPONSE, PATIENCE)
-        link.await_input(PATIENCE)
+        link.server_handshake(identity("b"), WAIT_TIMEOUT)
+        link.send_message(RESPONSE, WAIT_TIMEOUT)
+        link.await_input(WAIT_TIMEOUT)
 
     with FakePeer(overeager) as peer:
         pipeline = make("a").append_entries_pipeline("b", peer.address)
 
         with pytest.raises(TransportError, match="more responses than requests"):
-            pipeline.receive(PATIENCE)
+            pipeline.receive(WAIT_TIMEOUT)
 
 
 def test_heartbeats_pass_a_request_that_is_not_answered(make):
@@ -938,7 +938,7 @@ def test_heartbeats_pass_a_request_that_is_not_answered(make):
     b.deliver_to(lambda _: arrived.set())
     pipeline = a.append_entries_pipeline("b", b.local_addr())
     pipeline.append_entries(REQUEST)
-    assert arrived.wait(PATIENCE)
+    assert arrived.wait(WAIT_TIMEOUT)
 
     assert a.append_entries("b", b.local_addr(), HEARTBEAT) == RESPONSE
     pipeline.close()
@@ -953,15 +953,15 @@ def test_a_receiver_that_works_long_shows_signs_of_life(make, monkeypatch):
     kept = queue.Queue()
     b.deliver_to(kept.put)
     link = connection(dial(b))
-    link.client_handshake(identity("a"), "b", PATIENCE)
-    link.send_message(snapshot(0), PATIENCE)
-    link.send(130, b"", PATIENCE)
-    rpc = kept.get(timeout=PATIENCE)
+    link.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
+    link.send_message(snapshot(0), WAIT_TIMEOUT)
+    link.send(130, b"", WAIT_TIMEOUT)
+    rpc = kept.get(timeout=WAIT_TIMEOUT)
     assert rpc.reader.read(1) == b""
 
-    assert [link.receive(PATIENCE)[0] for _ in range(5)] == [KEEPALIVE_FRAME] * 5
+    assert [link.receive(WAIT_TIMEOUT)[0] for _ in range(5)] == [KEEPALIVE_FRAME] * 5
     rpc.respond(INSTALLED)
-    while (frame := link.receive(PATIENCE))[0] == KEEPALIVE_FRAME:
+    while (frame := link.receive(WAIT_TIMEOUT))[0] == KEEPALIVE_FRAME:
         pass
     assert decode_message(*frame) == INSTALLED
     link.close()
@@ -973,7 +973,7 @@ def test_a_sender_that_stalls_fails_on_both_sides(make):
 
     class Stalling(Zeros):
         def read(self, size=-1, /):
-            go_on.wait(PATIENCE)
+            go_on.wait(WAIT_TIMEOUT)
             return super().read(size)
 
     def install(rpc):
@@ -985,7 +985,7 @@ def test_a_sender_that_stalls_fails_on_both_sides(make):
         call = InBackground(
             lambda: a.install_snapshot("b", b.local_addr(), snapshot(10), Stalling(10))
         )
-        fault = failed.get(timeout=PATIENCE)
+        fault = failed.get(timeout=WAIT_TIMEOUT)
         go_on.set()
 
         assert isinstance(fault, RPCTimeoutError)
@@ -1000,7 +1000,7 @@ def test_closing_ends_a_snapshot_on_its_way(make):
         call = InBackground(
             lambda: a.install_snapshot("b", b.local_addr(), snapshot(LARGE), Zeros(LARGE), 60.0)
         )
-        assert arrived.wait(PATIENCE)
+        assert arrived.wait(WAIT_TIMEOUT)
         a.close()
 
         assert isinstance(call.outcome(), TransportShutdownError)
@@ -1010,10 +1010,10 @@ def test_a_snapshot_at_fault_is_logged_by_the_receiver(make, caplog):
     b = make("b")
     with Answering(b, lambda rpc: rpc.reader.read()):
         link = connection(dial(b))
-        link.client_handshake(identity("a"), "b", PATIENCE)
-        link.send_message(snapshot(10), PATIENCE)
-        link.send(129, b"12345678901", PATIENCE)
-        error = raised_by(lambda: link.receive_response_frame(PATIENCE))
+        link.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
+        link.send_message(snapshot(10), WAIT_TIMEOUT)
+        link.send(129, b"12345678901", WAIT_TIMEOUT)
+        error = raised_by(lambda: link.receive_response_frame(WAIT_TIMEOUT))
         link.close()
     b.close()
 
@@ -1029,7 +1029,7 @@ def test_a_request_not_answered_is_let_go_on_closing(make):
     kept = queue.Queue()
     b.deliver_to(kept.put)
     call = InBackground(lambda: a.append_entries("b", b.local_addr(), REQUEST, 60.0))
-    rpc = kept.get(timeout=PATIENCE)
+    rpc = kept.get(timeout=WAIT_TIMEOUT)
 
     b.close()
     rpc.respond(RESPONSE)
@@ -1100,7 +1100,7 @@ def test_a_forked_child_lets_go_and_says_so(pair):
     assert os.waitstatus_to_exitcode(status) == 0
     assert a.append_entries("b", address, REQUEST) == RESPONSE
     pipeline.append_entries(REQUEST)
-    assert pipeline.receive(PATIENCE) == RESPONSE
+    assert pipeline.receive(WAIT_TIMEOUT) == RESPONSE
     pipeline.close()
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from raft.runtime import THREADS
 from raft.transport.pool import ConnectionPool
-from tests.unit.transport.tools import PATIENCE, connected
+from tests.unit.transport.tools import WAIT_TIMEOUT, connected
 
 TARGET = ("b", "b:1")
 
@@ -41,7 +41,7 @@ def test_no_more_than_the_size_are_kept(pool):
             pool.release(TARGET, each, 0)
 
         assert len(pool._idle.get(TARGET, ())) == 2
-        assert far.await_input(PATIENCE) is False
+        assert far.await_input(WAIT_TIMEOUT) is False
 
 
 def test_a_connection_that_the_peer_closed_is_not_taken(pool):
@@ -81,7 +81,7 @@ def test_a_healthy_connection_can_be_acquired_during_a_sweep(pool, monkeypatch):
         monkeypatch.setattr(one, "has_input", acquire_meanwhile)
         pool.close_stale()
 
-        assert acquired[0].result(PATIENCE) is one
+        assert acquired[0].result(WAIT_TIMEOUT) is one
 
 
 def test_a_sweep_leaves_a_connection_alone_that_was_acquired_meanwhile(pool, monkeypatch):
@@ -94,19 +94,19 @@ def test_a_sweep_leaves_a_connection_alone_that_was_acquired_meanwhile(pool, mon
         def acquire_meanwhile():
             monkeypatch.setattr(stale, "close", close)
             assert pool.acquire(TARGET, None) is busy
-            far.send(7, b"response", PATIENCE)
+            far.send(7, b"response", WAIT_TIMEOUT)
             close()
 
         monkeypatch.setattr(stale, "close", acquire_meanwhile)
         pool.close_stale()
 
-        assert busy.receive(PATIENCE) == (7, b"response")
+        assert busy.receive(WAIT_TIMEOUT) == (7, b"response")
 
 
 def test_a_connection_on_which_the_peer_speaks_out_of_turn_is_not_taken(pool):
     with connected() as (one, far):
         pool.release(TARGET, one, 0)
-        far.send(7, b"psst", PATIENCE)
+        far.send(7, b"psst", WAIT_TIMEOUT)
 
         assert pool.acquire(TARGET, None) is None
 
@@ -124,7 +124,7 @@ def test_clearing_closes_what_is_kept_and_keeping_goes_on(pool):
         pool.clear()
         pool.release(TARGET, two, pool.generation)
 
-        assert far.await_input(PATIENCE) is False
+        assert far.await_input(WAIT_TIMEOUT) is False
         assert pool.acquire(TARGET, None) is two
 
 
@@ -134,7 +134,7 @@ def test_a_connection_in_use_during_clear_is_closed_on_release(pool):
         pool.clear()
         pool.release(TARGET, one, generation)
 
-        assert far.await_input(PATIENCE) is False
+        assert far.await_input(WAIT_TIMEOUT) is False
         assert pool.acquire(TARGET, None) is None
 
 
@@ -144,7 +144,7 @@ def test_a_closed_pool_keeps_nothing(pool):
     with connected() as (one, far):
         pool.release(TARGET, one, 0)
 
-        assert far.await_input(PATIENCE) is False
+        assert far.await_input(WAIT_TIMEOUT) is False
         assert pool.acquire(TARGET, None) is None
 
 

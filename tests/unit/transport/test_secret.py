@@ -16,7 +16,7 @@ from raft.runtime import THREADS
 from raft.testing.transport_contract import InBackground, raised_by
 from raft.transport import TCPTransport
 from raft.transport.secret import SecretStream
-from tests.unit.transport.tools import PATIENCE, REQUEST, RESPONSE
+from tests.unit.transport.tools import REQUEST, RESPONSE, WAIT_TIMEOUT
 
 OLD, NEW = b"the secret of before".ljust(32), b"the secret from now on".ljust(32)
 TEXT = b"3f" * 16
@@ -28,7 +28,7 @@ def make():
     made = []
 
     def make(server_id, secret):
-        transport = TCPTransport("127.0.0.1:0", timeout=PATIENCE, secret=secret)
+        transport = TCPTransport("127.0.0.1:0", timeout=WAIT_TIMEOUT, secret=secret)
         transport.identify(server_id, lambda: "cluster")
         transport.deliver_to(lambda rpc: rpc.respond(RESPONSE))
         made.append(transport)
@@ -114,11 +114,11 @@ class Wire:
         self.ends = []
         for inbound in (False, True):
             near, far = socket.socketpair()
-            far.settimeout(PATIENCE)
+            far.settimeout(WAIT_TIMEOUT)
             self.sockets.append(far)
             end = SecretStream(near, "peer", THREADS, lambda _: None, (OLD,), inbound=inbound)
             self.ends.append(end)
-        securing = [InBackground(lambda e=end: e.secure(PATIENCE)) for end in self.ends]
+        securing = [InBackground(lambda e=end: e.secure(WAIT_TIMEOUT)) for end in self.ends]
         dialing, dialed = self.sockets
         dialed.sendall(dialing.recv(4096))
         dialing.sendall(dialed.recv(4096))
@@ -130,14 +130,14 @@ class Wire:
 
     def sent(self, data):
         """What the dialing end makes of some data."""
-        self.ends[0].send(data, PATIENCE)
+        self.ends[0].send(data, WAIT_TIMEOUT)
         return self.sockets[0].recv(65536)
 
     def arrives(self, raw, end=1):
         """What an end reads of raw bytes."""
         self.sockets[end].sendall(raw)
         buffer = bytearray(100)
-        return bytes(buffer[: self.ends[end].receive_into(memoryview(buffer), PATIENCE)])
+        return bytes(buffer[: self.ends[end].receive_into(memoryview(buffer), WAIT_TIMEOUT)])
 
 
 @pytest.fixture
@@ -189,7 +189,7 @@ def test_a_peer_that_ends_in_the_handshake_is_named():
     stream = SecretStream(near, "peer:1", THREADS, lambda _: None, (OLD,), inbound=True)
     far.close()
 
-    error = raised_by(lambda: stream.secure(PATIENCE))
+    error = raised_by(lambda: stream.secure(WAIT_TIMEOUT))
 
     assert isinstance(error, ConnectionLostError | ProtocolError | PeerUnreachableError)
     assert "peer:1" in str(error)

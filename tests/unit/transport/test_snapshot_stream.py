@@ -20,14 +20,14 @@ from raft.testing.transport_contract import InBackground, Zeros, raised_by
 from raft.transport import snapshot_stream
 from raft.transport.connection import CHUNK_FRAME, END_FRAME, KEEPALIVE_FRAME
 from raft.transport.snapshot_stream import SnapshotStream, send_snapshot
-from tests.unit.transport.tools import INSTALLED, PATIENCE, connected
+from tests.unit.transport.tools import INSTALLED, WAIT_TIMEOUT, connected
 
 
 def request(size):
     return InstallSnapshotRequest(RPCHeader("a"), 3, 9, 2, size=size)
 
 
-def sending(connection, size, reader, timeout=PATIENCE):
+def sending(connection, size, reader, timeout=WAIT_TIMEOUT):
     return InBackground(lambda: send_snapshot(connection, request(size), reader, timeout, THREADS))
 
 
@@ -35,7 +35,7 @@ def received(connection, size, *, frames):
     """What a receiver reads when these frames come."""
     near, far = connection
     for code, payload in frames:
-        far.send(code, payload, PATIENCE)
+        far.send(code, payload, WAIT_TIMEOUT)
     return SnapshotStream(near, size, 0.05)
 
 
@@ -45,11 +45,11 @@ def test_a_snapshot_can_be_read_in_chunks_of_any_size(size, piece):
     data = hashlib.shake_128(b"snapshot").digest(size)
     with connected() as (ours, theirs):
         call = sending(ours, size, io.BytesIO(data))
-        theirs.receive(PATIENCE)
-        stream = SnapshotStream(theirs, size, PATIENCE)
+        theirs.receive(WAIT_TIMEOUT)
+        stream = SnapshotStream(theirs, size, WAIT_TIMEOUT)
 
         pieces = list(iter(lambda: stream.read(piece), b""))
-        theirs.send_message(INSTALLED, PATIENCE)
+        theirs.send_message(INSTALLED, WAIT_TIMEOUT)
 
         assert b"".join(pieces) == data
         assert all(len(p) == piece for p in pieces[:-1])
@@ -96,7 +96,7 @@ def test_a_sender_that_dies_is_noticed():
         far.close()
 
         assert isinstance(
-            raised_by(lambda: SnapshotStream(near, 10, PATIENCE).read(5)), ConnectionLostError
+            raised_by(lambda: SnapshotStream(near, 10, WAIT_TIMEOUT).read(5)), ConnectionLostError
         )
 
 
@@ -119,11 +119,11 @@ def test_an_early_answer_ends_the_sending():
     reader = Zeros(size)
     with connected() as (ours, theirs):
         call = sending(ours, size, reader)
-        theirs.receive(PATIENCE)
-        theirs.send_message(INSTALLED, PATIENCE)
+        theirs.receive(WAIT_TIMEOUT)
+        theirs.send_message(INSTALLED, WAIT_TIMEOUT)
         waste = memoryview(bytearray(1024 * 1024))
         draining = InBackground(
-            lambda: all(iter(lambda: theirs.stream.receive_into(waste, PATIENCE), 0))
+            lambda: all(iter(lambda: theirs.stream.receive_into(waste, WAIT_TIMEOUT), 0))
         )
 
         assert call.outcome()[0] == 66
@@ -157,8 +157,8 @@ def test_signs_of_life_keep_the_sender_waiting(monkeypatch):
         for _ in range(4):
             with pytest.raises(queue.Empty):
                 call.outcome(0.4)
-            theirs.send(KEEPALIVE_FRAME, b"", PATIENCE)
-        theirs.send_message(INSTALLED, PATIENCE)
+            theirs.send(KEEPALIVE_FRAME, b"", WAIT_TIMEOUT)
+        theirs.send_message(INSTALLED, WAIT_TIMEOUT)
 
         assert call.outcome()[0] == 66
 
@@ -177,7 +177,7 @@ def test_signs_of_life_do_not_keep_it_waiting_for_ever(monkeypatch):
 
         def show_life():
             while not stop:
-                theirs.send(KEEPALIVE_FRAME, b"", PATIENCE)
+                theirs.send(KEEPALIVE_FRAME, b"", WAIT_TIMEOUT)
 
         life = InBackground(show_life)
         error = call.outcome()
@@ -195,10 +195,10 @@ def test_neither_side_holds_more_than_a_few_chunks():
         tracemalloc.start()
         try:
             call = sending(ours, size, Zeros(size))
-            theirs.receive(PATIENCE)
-            stream = SnapshotStream(theirs, size, PATIENCE)
+            theirs.receive(WAIT_TIMEOUT)
+            stream = SnapshotStream(theirs, size, WAIT_TIMEOUT)
             count = sum(map(len, iter(lambda: stream.read(256 * 1024), b"")))
-            theirs.send_message(INSTALLED, PATIENCE)
+            theirs.send_message(INSTALLED, WAIT_TIMEOUT)
             call.outcome()
             _, peak = tracemalloc.get_traced_memory()
         finally:

@@ -15,8 +15,8 @@ from raft.transport import TCPStreamLayer, TCPTransport, dialing
 from raft.transport.listening import join_address, listen, listen_on_each, split_address
 from tests.names import NameServer, needs_ipv6
 from tests.unit.transport.tools import (
-    PATIENCE,
     REQUEST,
+    WAIT_TIMEOUT,
     address_without_listener,
     open_descriptors,
     telling,
@@ -149,7 +149,7 @@ def test_an_address_that_is_protected_is_not_warned_of(caplog, bind, options):
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_the_ipv6_wildcard_accepts_both_families(bind, host):
     with listen(bind) as listening:
-        socket.create_connection((host, listening.getsockname()[1]), PATIENCE).close()
+        socket.create_connection((host, listening.getsockname()[1]), WAIT_TIMEOUT).close()
 
 
 @needs_ipv6
@@ -169,15 +169,15 @@ def test_a_name_of_both_families_is_bound_as_the_port_asks(monkeypatch):
 
 def test_nobody_listening_is_unreachable(layer):
     with address_without_listener() as address:
-        error = raised_by(lambda: layer.dial(address, PATIENCE))
+        error = raised_by(lambda: layer.dial(address, WAIT_TIMEOUT))
 
     assert isinstance(error, PeerUnreachableError)
     assert str(error).startswith(f"failed to connect to peer: {address}")
 
 
 def test_sockets_send_at_once_and_probe_the_silent(layer):
-    near = layer.dial(layer.local_addr(), PATIENCE)
-    far = layer.accept(PATIENCE)
+    near = layer.dial(layer.local_addr(), WAIT_TIMEOUT)
+    far = layer.accept(WAIT_TIMEOUT)
 
     for stream in (near, far):
         assert stream.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
@@ -189,8 +189,8 @@ def test_accepting_gives_up_when_nobody_comes(layer):
 
 
 def test_closing_the_layer_closes_every_stream(layer):
-    near = layer.dial(layer.local_addr(), PATIENCE)
-    far = layer.accept(PATIENCE)
+    near = layer.dial(layer.local_addr(), WAIT_TIMEOUT)
+    far = layer.accept(WAIT_TIMEOUT)
     waiting = InBackground(lambda: far.wait_readable(60.0))
     accepting = InBackground(lambda: layer.accept(60.0))
 
@@ -214,7 +214,7 @@ def test_closing_the_layer_gives_up_dialing(monkeypatch):
     begun = threading.Event()
     monkeypatch.setattr(layer, "_register_socket", telling(begun, layer._register_socket))
     waiting = InBackground(lambda: layer.dial(address, 60.0))
-    assert begun.wait(PATIENCE)
+    assert begun.wait(WAIT_TIMEOUT)
 
     layer.close()
 
@@ -227,7 +227,7 @@ def test_a_closed_layer_does_not_dial(layer):
     layer.close()
 
     with pytest.raises(PeerUnreachableError):
-        layer.dial(address, PATIENCE)
+        layer.dial(address, WAIT_TIMEOUT)
 
 
 # ---- names ----
@@ -248,8 +248,8 @@ def test_names_are_resolved_anew_at_each_dial(layer, monkeypatch):
         return ask(next(hosts), port, 0)
 
     monkeypatch.setattr(dialing, "_getaddrinfo", answer)
-    layer.dial(f"moving.example:{port}", PATIENCE)
-    layer.dial(f"moving.example:{port}", PATIENCE)
+    layer.dial(f"moving.example:{port}", WAIT_TIMEOUT)
+    layer.dial(f"moving.example:{port}", WAIT_TIMEOUT)
 
     assert len(asked) == 2
 
@@ -258,26 +258,26 @@ def test_names_are_resolved_anew_at_each_dial(layer, monkeypatch):
 def test_the_last_address_of_a_name_outlasts_a_lookup_that(layer, monkeypatch, hangs):
     names, address = NameServer(monkeypatch), layer.local_addr().replace("127.0.0.1", "a.test")
     names.records["a.test"] = ["127.0.0.1"]
-    layer.dial(address, PATIENCE)
+    layer.dial(address, WAIT_TIMEOUT)
     names.records.clear()
 
     with names.hanging() if hangs else nullcontext():
-        assert layer.dial(address, PATIENCE).peer == address
+        assert layer.dial(address, WAIT_TIMEOUT).peer == address
 
 
 def test_a_protocol_without_a_handshake_forgets_a_deleted_name(layer, monkeypatch):
     hashicorp = pytest.importorskip("raft.transport.hashicorp")
-    monkeypatch.setattr(dialing, "_SLOW_LOOKUP", PATIENCE)
+    monkeypatch.setattr(dialing, "_SLOW_LOOKUP", WAIT_TIMEOUT)
     names, address = NameServer(monkeypatch), layer.local_addr().replace("127.0.0.1", "a.test")
     names.records["a.test"] = ["127.0.0.1"]
     with closing(hashicorp.HashicorpTransport("127.0.0.1:0")) as transport:
-        transport._layer.dial(address, PATIENCE)
+        transport._layer.dial(address, WAIT_TIMEOUT)
         names.records.clear()
-        transport._layer.dial(address, PATIENCE)
+        transport._layer.dial(address, WAIT_TIMEOUT)
         names.error = socket.EAI_NONAME
 
         with pytest.raises(PeerUnreachableError):
-            transport._layer.dial(address, PATIENCE)
+            transport._layer.dial(address, WAIT_TIMEOUT)
 
 
 def test_a_tracked_peer_is_resolved_again_without_being_dialed(layer, monkeypatch):
@@ -293,7 +293,7 @@ def test_a_tracked_peer_is_resolved_again_without_being_dialed(layer, monkeypatc
     assert known_address() == []
     for address in ("127.0.0.1", "127.0.0.2"):
         names.records["a.test"] = [address]
-        wait_for(lambda address=address: known_address() == [address], PATIENCE)
+        wait_for(lambda address=address: known_address() == [address], WAIT_TIMEOUT)
 
 
 def test_every_address_of_a_name_is_tried(layer, monkeypatch):
@@ -308,7 +308,7 @@ def test_every_address_of_a_name_is_tried(layer, monkeypatch):
     monkeypatch.setattr(dialing, "_getaddrinfo", answer)
 
     with address_without_listener() as dead:
-        assert layer.dial(f"two.example:{port}", PATIENCE).peer == f"two.example:{port}"
+        assert layer.dial(f"two.example:{port}", WAIT_TIMEOUT).peer == f"two.example:{port}"
 
 
 def test_a_resolver_that_hangs_does_not_hold_up_the_caller(layer, monkeypatch):
@@ -319,7 +319,7 @@ def test_a_resolver_that_hangs_does_not_hold_up_the_caller(layer, monkeypatch):
         if flags:
             raise socket.gaierror("a name")
         asked.append(host)
-        hang.wait(PATIENCE)
+        hang.wait(WAIT_TIMEOUT)
         return []
 
     monkeypatch.setattr(dialing, "_getaddrinfo", answer)
@@ -340,7 +340,7 @@ def test_a_name_without_address_is_unreachable(layer, monkeypatch):
     monkeypatch.setattr(dialing, "_getaddrinfo", answer)
 
     with pytest.raises(PeerUnreachableError, match="no such name"):
-        layer.dial("nowhere.example:1", PATIENCE)
+        layer.dial("nowhere.example:1", WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("address", ["nonsense", "a..b:1", "x" * 300 + ":1"])

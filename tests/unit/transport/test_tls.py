@@ -39,9 +39,9 @@ from tests.unit.transport.certificates import Authority
 from tests.unit.transport.tools import (
     HEARTBEAT,
     INSTALLED,
-    PATIENCE,
     REQUEST,
     RESPONSE,
+    WAIT_TIMEOUT,
     complaints,
     dial,
     is_closed_by_peer,
@@ -69,7 +69,7 @@ def make(authority):
     def transport(server_id, ssl_context=None, kind=TLSTransport, **options):
         if kind is TLSTransport:
             options["ssl_context"] = ssl_context or authority.contexts(server_id)
-        one = kind("127.0.0.1:0", **{"timeout": PATIENCE, **options})
+        one = kind("127.0.0.1:0", **{"timeout": WAIT_TIMEOUT, **options})
         # An attacker does without its own `identify`, which refuses another server's certificate.
         NetworkTransport.identify(one, server_id, lambda: "cluster")
         made.append(one)
@@ -308,7 +308,7 @@ def test_a_stranger_is_told_nothing(make, authority):
         calling = InBackground(lambda: make("a").append_entries("b", address, REQUEST))
         sock, _ = listener.accept()
         with authority.contexts("x").server.wrap_socket(sock, server_side=True) as stranger:
-            stranger.settimeout(PATIENCE)
+            stranger.settimeout(WAIT_TIMEOUT)
 
             assert stranger.recv(1) == b""
 
@@ -545,7 +545,7 @@ def test_a_snapshot_arrives_whole_and_heartbeats_pass_it(make):
     sending = InBackground(
         lambda: a.install_snapshot("b", b.local_addr(), request, Zeros(size), 60.0)
     )
-    rpc = snapshots.get(timeout=PATIENCE)
+    rpc = snapshots.get(timeout=WAIT_TIMEOUT)
 
     received = 0
     while received < size:
@@ -635,7 +635,7 @@ def test_a_server_that_was_revoked_gets_no_more_by_a_pipeline_that_was_open(make
     a, b = make("a"), serving(make("b"), inbox)
     pipeline = a.append_entries_pipeline("b", b.local_addr())
     pipeline.append_entries(replace(REQUEST, header=RPCHeader("a", "a:1")))
-    assert pipeline.receive(PATIENCE) == RESPONSE
+    assert pipeline.receive(WAIT_TIMEOUT) == RESPONSE
 
     a.close_streams()
 
@@ -654,7 +654,7 @@ def test_nobody_can_ask_for_a_slow_key_exchange(make, authority, inbox, group, i
         input=b"",
         capture_output=True,
         check=False,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
     )
 
     assert (b"Server certificate" in said.stdout) is is_taken
@@ -674,7 +674,7 @@ def test_the_key_exchange_is_post_quantum_if_both_sides_can(make, authority, inb
         context.set_ecdh_curve(offered)  # as earlier releases do
 
     with (
-        socket.create_connection(split_address(b.local_addr()), PATIENCE) as sock,
+        socket.create_connection(split_address(b.local_addr()), WAIT_TIMEOUT) as sock,
         context.wrap_socket(sock) as secured,
     ):
         assert secured.group() == group
@@ -694,7 +694,7 @@ def test_a_peer_sending_too_many_key_updates_is_disconnected(make, authority, in
         stderr=subprocess.DEVNULL,
         bufsize=0,
     ) as client:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while client.poll() is None and time.monotonic() < deadline:
             with suppress(BrokenPipeError):
                 client.stdin.write(b"K\n")  # it takes one demand from all that it reads at once
@@ -737,7 +737,7 @@ def test_new_certificates_count_from_the_next_connection_on(make, authority, str
     b.reload(stranger.contexts("b"))
 
     pipeline.append_entries(REQUEST)  # what is open goes on
-    assert pipeline.receive(PATIENCE) == RESPONSE
+    assert pipeline.receive(WAIT_TIMEOUT) == RESPONSE
     pipeline.close()
     with pytest.raises(TransportError):
         call(late, b)

@@ -13,7 +13,7 @@ from raft.transport.secret import SecretStream
 from raft.transport.stream import SocketStream
 from raft.transport.tls import TLSStream
 from tests.unit.transport.certificates import Authority
-from tests.unit.transport.tools import PATIENCE
+from tests.unit.transport.tools import WAIT_TIMEOUT
 
 SECRET = bytes(range(32))
 
@@ -33,8 +33,8 @@ def streams(request, tmp_path):
     for sock, make, inbound in zip(socket.socketpair(), made, (False, True), strict=True):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)  # records leave in pieces
         ends.append(make(sock, "peer", THREADS, lambda _: None, inbound=inbound))
-    other = InBackground(lambda: ends[1].secure(PATIENCE))
-    assert ends[0].secure(PATIENCE) == proven
+    other = InBackground(lambda: ends[1].secure(WAIT_TIMEOUT))
+    assert ends[0].secure(WAIT_TIMEOUT) == proven
     assert other.outcome() == proven
     yield ends
     for end in ends:
@@ -45,7 +45,7 @@ def receive(stream, count):
     data = bytearray(count)
     at = 0
     while at < count:
-        at += stream.receive_into(memoryview(data)[at:], PATIENCE)
+        at += stream.receive_into(memoryview(data)[at:], WAIT_TIMEOUT)
     return bytes(data)
 
 
@@ -55,7 +55,7 @@ def test_both_ends_send_and_receive_at_once(streams):
     whole = [block * 100 for block in blocks]
 
     sending = [
-        InBackground(lambda s=s, w=w: s.send(w, PATIENCE))
+        InBackground(lambda s=s, w=w: s.send(w, WAIT_TIMEOUT))
         for s, w in zip(streams, whole, strict=True)
     ]
     receiving = [
@@ -71,9 +71,9 @@ def test_wait_readable_loses_no_data(streams):
     near, far = streams
     assert near.wait_readable(0.01) is False
 
-    far.send(b"hello", PATIENCE)
+    far.send(b"hello", WAIT_TIMEOUT)
 
-    assert near.wait_readable(PATIENCE)
+    assert near.wait_readable(WAIT_TIMEOUT)
     assert near.wait_readable(0)
     assert receive(near, 5) == b"hello"
     assert near.wait_readable(0) is False
@@ -81,13 +81,13 @@ def test_wait_readable_loses_no_data(streams):
 
 def test_the_end_is_seen_and_the_other_way_stays_open(streams):
     near, far = streams
-    far.send(b"bye", PATIENCE)
+    far.send(b"bye", WAIT_TIMEOUT)
     far.end_sending()
 
     assert receive(near, 3) == b"bye"
-    assert near.wait_readable(PATIENCE)
-    assert near.receive_into(memoryview(bytearray(1)), PATIENCE) == 0
-    near.send(b"and you", PATIENCE)
+    assert near.wait_readable(WAIT_TIMEOUT)
+    assert near.receive_into(memoryview(bytearray(1)), WAIT_TIMEOUT) == 0
+    near.send(b"and you", WAIT_TIMEOUT)
     assert receive(far, 7) == b"and you"
 
 
@@ -109,7 +109,7 @@ def test_bytes_changed_on_the_way_end_the_connection(streams):
     record = b"\x17\x03\x03\x00\x20" if isinstance(near, TLSStream) else b"\x00\x00\x00\x20"
     far.sock.send(record + bytes(64))
 
-    error = raised_by(lambda: near.receive_into(memoryview(bytearray(1)), PATIENCE))
+    error = raised_by(lambda: near.receive_into(memoryview(bytearray(1)), WAIT_TIMEOUT))
 
     assert isinstance(error, ConnectionLostError)
     reasons = ("bad record mac", "record layer failure", "modified in transit")

@@ -17,7 +17,7 @@ from raft.transport.connection import Connection
 from raft.transport.delivery import Identity
 from raft.transport.stream import SocketStream
 
-PATIENCE = 8.0
+WAIT_TIMEOUT = 8.0
 REQUEST = AppendEntriesRequest(RPCHeader("a", "a:1"), 3, 1, 1)
 HEARTBEAT = AppendEntriesRequest(RPCHeader("a", "a:1"), 3)
 INSTALLED = InstallSnapshotResponse(RPCHeader("b"), 3, True)
@@ -50,7 +50,7 @@ def connected():
 def bare():
     """Yield a `Connection` and the raw socket at its other end."""
     left, right = socket.socketpair()
-    right.settimeout(PATIENCE)
+    right.settimeout(WAIT_TIMEOUT)
     ours = connection(left)
     try:
         yield ours, right
@@ -62,8 +62,8 @@ def bare():
 def dial(transport):
     """Return a raw socket that is connected to a listening transport."""
     host, _, port = transport.local_addr().rpartition(":")
-    sock = socket.create_connection((host, int(port)), PATIENCE)
-    sock.settimeout(PATIENCE)
+    sock = socket.create_connection((host, int(port)), WAIT_TIMEOUT)
+    sock.settimeout(WAIT_TIMEOUT)
     return sock
 
 
@@ -95,13 +95,13 @@ class FakePeer:
         self._thread = threading.Thread(target=self._run, name="fake peer", daemon=True)
 
     def __enter__(self):
-        self._listener.settimeout(PATIENCE)
+        self._listener.settimeout(WAIT_TIMEOUT)
         self._thread.start()
         return self
 
     def __exit__(self, *_):
         self._listener.close()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT)
         assert not self._thread.is_alive()
 
     def _run(self):
@@ -119,10 +119,10 @@ class FakePeer:
 
 def answer(link, times=1):
     """Complete the handshake and respond to `times` requests. A script for `FakePeer`."""
-    link.server_handshake(identity("b"), PATIENCE)
+    link.server_handshake(identity("b"), WAIT_TIMEOUT)
     for _ in range(times):
-        link.receive(PATIENCE)
-        link.send_message(RESPONSE, PATIENCE)
+        link.receive(WAIT_TIMEOUT)
+        link.send_message(RESPONSE, WAIT_TIMEOUT)
 
 
 def transport_threads():
