@@ -62,7 +62,8 @@ def test_a_server_that_uses_another_configuration_than_its_latest_is_found():
         found = [
             cluster.network.witness.configuration_error(follower.id, index) for index in (0, 1, 2)
         ]
-        for members.latest_index in (2, 9):
+        for index in (2, 9):
+            members.latest_index = index
             found.append(cluster.network.witness.configuration_error(follower.id, 0))
         follower.node._core.state.set_commit_index(9)  # by the others, before its disk failed
         found.append(cluster.network.witness.configuration_error(follower.id, 0))

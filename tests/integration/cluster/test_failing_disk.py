@@ -42,7 +42,7 @@ def has_stepped_down(member: Member) -> Callable[[], bool]:
 
 
 @pytest.mark.slow
-def test_a_leader_whose_write_fails_leaves_and_another_goes_on() -> None:
+def test_a_leader_steps_down_after_a_failed_write() -> None:
     with Cluster(0) as cluster:
         first, store = wilful_leader(cluster)
         store.fails = store.probes_fail = True
@@ -62,7 +62,7 @@ def test_a_leader_whose_write_fails_leaves_and_another_goes_on() -> None:
 
 @pytest.mark.slow
 @pytest.mark.real_time
-def test_a_leader_whose_write_stalls_leaves_and_another_goes_on() -> None:
+def test_a_leader_steps_down_after_a_stalled_write() -> None:
     with Cluster(0, configure=setting(disk_stall_timeout=0.3 * SCALE)) as cluster:
         first, store = wilful_leader(cluster)
         store.free.clear()

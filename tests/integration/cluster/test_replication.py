@@ -85,7 +85,7 @@ def test_a_full_queue_times_out(timeout: float) -> None:
         assert member.fsm.commands() == [b"x" * 600]
 
 
-def test_a_leader_that_was_refuses_at_once_although_its_fsm_still_holds_the_bytes() -> None:
+def test_a_deposed_leader_raises_not_leader_even_if_its_queue_is_full() -> None:
     """Another server can take the command; this one has no room until its FSM goes on."""
     door = threading.Event()
 
@@ -166,7 +166,7 @@ def test_a_follower_behind_the_log_gets_a_snapshot_and_then_entries() -> None:
         assert behind.fsm.restores == 1
 
 
-def test_writes_go_on_while_a_follower_comes_and_goes() -> None:
+def test_writes_commit_while_a_follower_leaves_and_returns() -> None:
     """REP-01: it misses a hundred commands, by twenties."""
     with Cluster(3) as cluster:
         leader: Member = cluster.leader()

@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -36,7 +37,14 @@ def site(monkeypatch):
             open_home()
             wait_for(lambda: node_of(client) == home.id, WAIT_TIMEOUT)
 
-        yield SimpleNamespace(**locals())
+        yield SimpleNamespace(
+            cluster=cluster,
+            client=client,
+            home=home,
+            away=away,
+            open_home=open_home,
+            go_home=go_home,
+        )
 
 
 def test_a_write_in_flight_gets_its_result_and_a_lock_is_kept(site, monkeypatch):
@@ -75,7 +83,7 @@ def test_a_timeout_does_not_count_as_having_caught_up(site, monkeypatch):
             site.client.query(b"abc", 0.05, is_consistent=False)
 
 
-def test_that_query_works_without_a_leader(site):
+def test_a_stale_query_after_a_return_needs_no_leader(site):
     site.go_home()
     site.cluster.disconnect(site.home)
 
@@ -89,9 +97,9 @@ def test_a_client_stays_if_the_first_node_could_not_serve_it(site, monkeypatch, 
     else:
         monkeypatch.setattr(site.home.node, "is_ready", lambda: False)
     site.open_home()
-    probes = []
-    monkeypatch.setattr(site.away.node, "is_ready", lambda: not probes.append(1))
+    is_ready = mock.Mock(return_value=True)
+    monkeypatch.setattr(site.away.node, "is_ready", is_ready)
 
-    wait_for(lambda: len(probes) > 20, WAIT_TIMEOUT)
+    wait_for(lambda: is_ready.call_count > 20, WAIT_TIMEOUT)
 
     assert node_of(site.client) == site.away.id

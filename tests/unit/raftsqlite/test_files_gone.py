@@ -87,7 +87,7 @@ def test_a_store_whose_files_come_back_goes_on(store, path):
     assert store.get(b"k") == b"v"
 
 
-def test_closing_takes_nothing_from_who_has_the_names_now(store, path):
+def test_close_keeps_the_files_of_a_new_store_at_the_same_path(store, path):
     shutil.rmtree(path.parent)
     with SQLiteStore(path) as other:
         other.store_logs(entries(1, 9))

@@ -77,7 +77,7 @@ def test_votes_are_asked_of_all_other_voters_with_the_end_of_the_own_log():
     assert requests(node, RequestVoteRequest) == [("n2", expected), ("n3", expected)]
 
 
-def test_the_own_vote_is_in_the_record_of_the_new_term_before_any_request_leaves():
+def test_term_and_own_vote_are_durable_before_any_vote_request_is_sent():
     """PAP-07, atomic vote record; section 5.2"""
     node = node_with()
     door = node.runtime.event()
@@ -103,7 +103,7 @@ def test_a_vote_of_the_same_server_counts_once():
     assert node.core.state.role is RaftState.CANDIDATE
 
 
-def test_a_round_that_nobody_wins_in_time_is_followed_by_the_next_in_a_new_term():
+def test_an_election_that_times_out_is_repeated_in_a_new_term():
     """PAP-08: section 5.2"""
     node = node_with()
 
@@ -253,7 +253,7 @@ def test_votes_that_were_split_are_followed_by_a_round_that_elects():
     assert (node.core.state.role, node.core.state.term) == (RaftState.LEADER, TERM + 2)
 
 
-def test_a_follower_whose_timer_fired_too_early_comes_back_and_disturbs_nobody():
+def test_a_follower_that_timed_out_too_early_follows_again_without_disrupting_the_leader():
     """ETC-37: heartbeats were late; the others know the leader and refuse the pre-vote."""
     node = node_with(pre_vote=True)
     late = Asked(AppendEntriesRequest(header("n2"), TERM))
@@ -455,7 +455,7 @@ def test_a_lost_round_says_what_became_of_each_request(caplog):
     assert str(node.core.elections.last_lost_round) == why
 
 
-def test_lost_rounds_are_told_once_in_ten_seconds(caplog):
+def test_lost_elections_are_logged_once_in_ten_seconds(caplog):
     node = node_with()
 
     node.play(Candidate, *[DEADLINE] * 5, Pause(10.0), DEADLINE)

@@ -15,7 +15,7 @@ STALL = 1.0
 FIVE = servers("n1", "n2", "n3", "n4", "n5")
 
 
-def test_a_leader_whose_entries_get_nowhere_gives_up_and_says_why(caplog):
+def test_a_leader_that_cannot_commit_steps_down_and_says_why(caplog):
     """Heartbeats are answered, so the lease would never end."""
     harness = LeaderHarness(commit_stall_timeout=STALL)
     future = harness.node.apply(b"x")
@@ -30,7 +30,7 @@ def test_a_leader_whose_entries_get_nowhere_gives_up_and_says_why(caplog):
     assert "does not get to n2, n3" in caplog.text
 
 
-def test_a_leader_that_has_nothing_to_commit_goes_on():
+def test_a_leader_that_has_nothing_to_commit_does_not_step_down():
     harness = LeaderHarness(commit_stall_timeout=STALL, storing=["n2"])
     harness.storing.clear()
 

@@ -213,7 +213,7 @@ def test_entries_carry_the_term_of_this_leadership_and_a_checksum():
 # ---- disk failure handling and stepping down (sent entries are immutable) ----
 
 
-def test_a_failed_write_ends_the_leadership_and_its_callers_are_told_unknown():
+def test_a_failed_write_makes_the_leader_step_down_with_unknown_outcomes():
     """Covers disk failure handling: sent entries are immutable, because peers may have them."""
     harness = LeaderHarness()
     harness.node.store.before_write = failing
@@ -363,7 +363,7 @@ def test_pending_futures_fail_when_leadership_ends():
     assert isinstance(verify.error(0), NotLeaderError)
 
 
-def test_the_end_of_a_leadership_is_told_and_ends_replication():
+def test_stepping_down_is_announced_and_stops_replication():
     """All of a leader's state is one object for one term."""
     harness = LeaderHarness()
     harness.core.leader_ch.get(block=False)
@@ -841,7 +841,7 @@ def test_a_leader_that_was_removed_tells_the_others_before_it_stops(monkeypatch)
 
 
 @pytest.mark.parametrize(("kind", "shutdown"), [(REMOVE, True), (REMOVE, False), (DEMOTE, True)])
-def test_a_leader_that_is_no_member_any_more_shuts_down_if_it_is_told_to(kind, shutdown):
+def test_a_removed_leader_shuts_down_if_it_is_configured_to(kind, shutdown):
     """MEM-05: or else it is a follower, and refuses commands."""
     harness = LeaderHarness(storing=["n2", "n3"], shutdown_on_remove=shutdown)
     asked = []
@@ -921,7 +921,7 @@ def test_a_new_leader_has_a_heartbeat_timeout_to_be_heard():
 
 
 @pytest.mark.slow
-def test_a_leader_with_a_quorum_goes_on():
+def test_a_leader_with_a_quorum_does_not_step_down():
     """ETC-30"""
     harness = LeaderHarness(servers("n1", "n2", "n3", "n4", "n5"))
     harness.beating = {"n2", "n3"}
@@ -949,7 +949,7 @@ def test_a_process_that_did_not_run_gives_its_peers_one_lease_to_be_heard(are_he
 # ---- what breaks in the middle ----
 
 
-def test_a_batch_that_breaks_the_node_leaves_no_caller_behind(monkeypatch):
+def test_a_batch_that_halts_the_node_completes_every_future(monkeypatch):
     harness = LeaderHarness()
     applies = [
         Apply(LogType.COMMAND, b"%d" % n, b"", ApplyFuture(harness.node.host)) for n in (1, 2)
@@ -976,7 +976,7 @@ def test_a_batch_that_breaks_the_node_leaves_no_caller_behind(monkeypatch):
         (replace(header("n2"), protocol_version=2), TERM + 1),
     ],
 )
-def test_a_request_of_no_honest_server_deposes_nobody(sender, term):
+def test_an_invalid_request_does_not_depose_the_leader(sender, term):
     harness = LeaderHarness()
 
     asked = harness.node.deliver(AppendEntriesRequest(sender, term))

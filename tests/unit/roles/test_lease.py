@@ -106,7 +106,7 @@ def test_a_confirmation_counts_for_what_was_asked_before_its_round_only():
     assert (first.done(), second.done()) == (True, False)
 
 
-def test_a_late_confirmation_of_an_older_round_takes_nothing_back():
+def test_a_late_confirmation_of_an_older_round_does_not_undo_a_newer_one():
     verifications = Verifications()
     future = request(verifications)
     verifications.confirm("n2", 1)

@@ -52,7 +52,7 @@ def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
         Peer("n2", "n2:1", ServerSuffrage.NONVOTER, counts=False, priority=5),
     ],
 )
-def test_nobody_else_leads_who_is_no_better_or_not_well(core, other):
+def test_leadership_is_not_transferred_to_an_unhealthy_or_no_better_voter(core, other):
     core.leadership = FakeLeadership((other,))
 
     assert handed_over_after(core, PriorityHandover(core), 100.0) is None

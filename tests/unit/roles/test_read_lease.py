@@ -33,7 +33,7 @@ def promised(configuration=None, promising=("n2", "n3"), **more):
     return harness
 
 
-def test_a_read_by_the_lease_asks_nobody():
+def test_a_lease_read_sends_no_heartbeat():
     harness = promised()
     sent = len(harness.transport.calls)
 
@@ -42,7 +42,7 @@ def test_a_read_by_the_lease_asks_nobody():
     assert not harness.read().done()
 
 
-def test_a_read_asks_if_nobody_has_promised_anything():
+def test_a_read_without_a_lease_needs_a_round_of_heartbeats():
     harness = LeaderHarness(storing=["n2", "n3"])
     sent = len(harness.transport.calls)
 

@@ -50,7 +50,7 @@ def test_it_does_not_lead_beside_a_cluster_that_starts_later_nor_after_a_restart
 
 
 @pytest.mark.parametrize("silence", [OFF, None])
-def test_it_waits_ten_election_timeouts_for_who_is_not_there_and_says_so(silence):
+def test_a_sole_voter_waits_ten_election_timeouts_for_absent_servers_and_says_so(silence):
     node = alone({"n2": knows(0), "n3": silence})
     node.start(Candidate)
 

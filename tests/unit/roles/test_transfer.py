@@ -273,7 +273,7 @@ def test_a_late_answer_does_not_touch_the_next_transfer():
     assert not third.done()
 
 
-def test_leadership_lost_before_the_target_was_asked_is_told():
+def test_a_transfer_fails_if_the_leader_steps_down_before_timeout_now():
     """XFR-18, ETC-87: nothing is sent any more, and nobody waits for ever."""
     harness = ready()
     harness.storing.clear()

@@ -11,7 +11,7 @@ BUGS = (
         "Leader.abandon",
         "self.inflight.fail_all(lost)",
         "self.inflight.fail_all(self.core.not_leader_error())",
-        caught_by="tests/unit/roles/test_leader.py::test_a_failed_write_ends_the_leadership_and_its_callers_are_told_unknown",
+        caught_by="tests/unit/roles/test_leader.py::test_a_failed_write_makes_the_leader_step_down_with_unknown_outcomes",
     ),
     bug(
         "command aborted by a restore is called not applied",

@@ -28,7 +28,7 @@ BUGS = (
         "CommitStallDetector.on_tick",
         "        if self._stalled_seconds < core.config.commit_stall_timeout:",
         "        if True:",
-        caught_by="tests/unit/roles/test_commit_stall.py::test_a_leader_whose_entries_get_nowhere_gives_up_and_says_why",
+        caught_by="tests/unit/roles/test_commit_stall.py::test_a_leader_that_cannot_commit_steps_down_and_says_why",
     ),
     bug(
         "heartbeats count as progress",

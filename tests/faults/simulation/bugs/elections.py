@@ -45,7 +45,7 @@ BUGS = (
         "Candidate._start_election",
         "core.save_hard_state(HardState(term, core.local_id, core.header.address))",
         "core.save_hard_state(HardState(term))",
-        caught_by="tests/unit/roles/test_candidate.py::test_the_own_vote_is_in_the_record_of_the_new_term_before_any_request_leaves",
+        caught_by="tests/unit/roles/test_candidate.py::test_term_and_own_vote_are_durable_before_any_vote_request_is_sent",
     ),
     bug(
         "second vote of a term",
