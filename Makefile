@@ -222,6 +222,7 @@ $(VENV)/.created:
 	@touch $@
 
 $(VENV)/.installed-demo: $(VENV)/.created setup.cfg pyproject.toml
+	@echo "installing packages; this can take minutes"
 	$(PIP) --editable '.[demo,bench]'
 	@touch $@
 

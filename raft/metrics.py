@@ -197,7 +197,8 @@ METRICS: Mapping[str, Metric] = {
     "raft.net.rpcRespond": _timer(
         "time spent waiting for the node's response to a request", "rpcType"
     ),
-    # The remaining metrics do not exist in hashicorp/raft.
+    # The remaining metrics do not exist in hashicorp/raft. The manual lists them under "Health
+    # metrics", so put a timing or a count of messages above this line.
     "raft.role": _gauge("the node's role: 0 follower, 1 candidate, 2 leader, 3 shut down"),
     "raft.halted": _counter("times that an error halted this node"),
     "raft.takesWrites": _gauge("1 on the leader while the cluster takes writes, otherwise 0"),

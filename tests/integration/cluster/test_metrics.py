@@ -132,8 +132,9 @@ def test_every_metric_is_emitted_with_its_kind_and_labels(tmp_path, monkeypatch)
         members = cluster.members.values()
         cluster.wait_for(lambda: all(busy in seen(sink_of(member)) for member in members))
         apply_count(cluster.leader(), 1)
-        assert wanted - found() == set()
-        assert found() - wanted <= legacy(WITH_LEGACY_NAMES, cluster.members)
+        assert wanted - found() == set(), "list it in ELSEWHERE if a healthy cluster may lack it"
+        unlisted = found() - expected(METRICS) - legacy(WITH_LEGACY_NAMES, cluster.members)
+        assert unlisted == set(), "add it to METRICS, with this kind and these labels"
         assert legacy(WITH_LEGACY_NAMES, ["n4"]) <= found()
 
         ages = [
