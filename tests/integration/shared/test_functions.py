@@ -407,14 +407,14 @@ def test_a_function_that_kills_its_workers_ends(shared):
 
 def refuse_reads(monkeypatch, node, count):
     """Fail the next `count` consistent reads, as a node does until a restore is committed."""
-    read_barrier, refusals = node.read_barrier, iter(range(count))
+    start_read, refusals = node._start_read, iter(range(count))
 
     def refuse_or_read(*args, **named):
         if next(refusals, None) is not None:
             raise RestoreInProgressError("the snapshot restored on this node is not committed yet")
-        return read_barrier(*args, **named)
+        return start_read(*args, **named)
 
-    monkeypatch.setattr(node, "read_barrier", refuse_or_read)
+    monkeypatch.setattr(node, "_start_read", refuse_or_read)
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])
