@@ -104,6 +104,14 @@ class Host:
         self.ready_at = time.monotonic()
         return self.ready_at - begun
 
+    def peak_megabytes(self) -> float:
+        """Return the most memory that the node has used since its start, or NaN without /proc."""
+        with suppress(OSError), open(f"/proc/{self._node.pid}/status", encoding="utf-8") as status:
+            for line in status:
+                if line.startswith("VmHWM:"):
+                    return int(line.split()[1]) * 1024 / 1e6
+        return math.nan
+
     def _ping(self) -> bool:
         ping = [sys.executable, "-m", "raft", "ping"]
         return self._processes.spawn(f"{self.name}-ping", ping, self._variables).wait(TIMEOUT) == 0
@@ -256,7 +264,8 @@ class Cluster:
             self.clients.await_responses()
         print(
             f"{self.checkout}: deployed {release}; restarts: {', '.join(times)};"
-            f" longest request {self.longest_request(release):.1f} s",
+            f" longest request {self.longest_request(release):.1f} s;"
+            f" peak memory of a node {max(host.peak_megabytes() for host in hosts):.0f} MB",
             flush=True,
         )
 
