@@ -13,8 +13,6 @@ DIRECTIVE = re.compile(r"^\.\. (?:auto(?:class|function|exception)|py:data):: (r
 
 def is_documented(name, reference):
     value = getattr(raft, name)
-    if f".. automodule:: {getattr(value, '__module__', '')}\n" in reference:
-        return bool(value.__doc__)
     paths = [path for path in DIRECTIVE.findall(reference) if path.endswith(f".{name}")]
     return any(resolve_name(path) is value for path in paths)
 
@@ -23,6 +21,15 @@ def test_each_exported_name_is_in_the_api_reference():
     missing = [name for name in raft.__all__ if not is_documented(name, REFERENCE)]
 
     assert missing == [], "add them to a page in docs/site"
+
+
+def test_an_exported_name_is_shown_as_people_import_it():
+    def is_exported(path):
+        return getattr(raft, path.rpartition(".")[2], None) is resolve_name(path)
+
+    paths = DIRECTIVE.findall(REFERENCE)
+
+    assert [path for path in paths if path.count(".") > 1 and is_exported(path)] == []
 
 
 def test_a_missing_name_is_noticed():
