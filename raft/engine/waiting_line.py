@@ -79,14 +79,20 @@ class WaitingLine(Generic[T]):
         now, usual = self._now(), self.usual_timeout
         is_due = self._shedding_since + _RETRY_TIMEOUTS * usual < now < self._shedding_until
         if is_due and seconds_to_serve < usual:
-            self._shedding_until, self._retried_at, self.is_too_long = now, now, False
+            self._shedding_until = now
+        if self._retried_at < self._shedding_until <= now:  # also if shedding has ended by itself
+            self._retried_at, self.is_too_long = self._shedding_until, False
 
     def take(self, may_start: Callable[[Waiting[T]], bool] | None = None) -> Waiting[T] | None:
         """Remove and return the request whose turn it is, unless `may_start` refuses it."""
         try:
             line, end = self._find_next()
-            if may_start is not None and not may_start(line[end]):
-                return None
+            while may_start is not None and not may_start(line[end]):
+                if line is self._passed_over or line[0].arrived_at >= self._retried_at:
+                    return None
+                # Shedding has made this one late. It must not make the newer ones late too.
+                self._passed_over.append(line.popleft())
+                line, end = self._find_next()
             waiting = line.pop() if end else line.popleft()
         except IndexError:  # the line is empty, perhaps because another thread has just drained it
             self.is_too_long = False
