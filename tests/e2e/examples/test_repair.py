@@ -34,7 +34,7 @@ def test_the_example_is_the_only_script_of_the_manual():
     manual = "".join(page.read_text() for page in ROOT.glob("docs/*.md"))
 
     assert f"# repair.py\n{code}```" in manual
-    assert manual.count("with raft.open_stores(") == 1
+    assert manual.count("raft.bootstrap_cluster(") == 1  # the tutorial shows only a recovery
 
 
 @pytest.mark.parametrize("steps", [TWO_LOST, f"{TWO_LOST}, repair n1 recover n1"])

@@ -16,6 +16,7 @@ import pytest
 
 from examples.ports import free_address
 from raft.client import RaftClient
+from raft.status.findings import NONVOTER_ADVICE
 from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
 
@@ -141,7 +142,7 @@ def test_a_backup_brings_back_the_state(services: dict[str, Host]) -> None:
 def test_a_server_without_a_cluster_says_what_it_waits_for(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(_APP)
     first, second = free_address(), free_address()
-    adding = f"`raft add n2 {second}` on the host of a member."
+    adding = f"`raft add n2 {second}` on the host of a member. {NONVOTER_ADVICE}"
     for name, reason, advice in (
         ("n1", f"n2 at {second}, which does not answer: ", "start its service."),
         ("n2", "n1 to form the cluster, or for ", adding),

@@ -9,7 +9,7 @@ CALM = Measurement(latency=0.02, backlog=0, entries=1.0, messages=4.0)
 
 
 def slow_down_network(cluster):
-    cluster.network.slowness = 15.0
+    cluster.network.slowness = 30.0
 
 
 def keep_appending(cluster):

@@ -163,13 +163,16 @@ def test_a_cluster_on_threads_and_a_simulation_run(project: Project) -> None:
         def commands(chance):
             return b"%d" % chance.randrange(10)
 
+        def view(journal):  # a pickle also depends on which items are the same object
+            return list(journal.commands)
+
         def test_cluster():
             with Cluster(3) as cluster:
                 cluster.leader().node.apply(b"x").result(30)
                 assert cluster.assert_same_state() == [b"x"]
 
         def test_simulation():
-            simulate(Journal, commands, seeds=[1], seconds=2)
+            simulate(Journal, commands, view=view, seeds=[1], seconds=2)
         """,
     )
     assert "2 passed" in project.python(*_PYTEST, RAFT_TEST_SCALE="5")
