@@ -136,7 +136,7 @@ def test_a_command_gets_its_turn_between_slow_queries(start):
     wait_for(lambda: len(runner.queries._waiting) == 4 and runner.pending(), WAIT_TIMEOUT)
     call = host.pool.submit(host.client.call, b"write", WAIT_TIMEOUT)
     wait_for(lambda: runner.pending() == 2, WAIT_TIMEOUT)
-    runner.seconds_per_entry = 1.0  # so that the next batch has one entry
+    host.node._core.config.max_append_bytes = 1  # so that the next batch has one entry
 
     host.machine.gate.set()
 
