@@ -8,7 +8,7 @@ import os
 import weakref
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import closing, suppress
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_answer
 from raft.errors import RaftError, ResultTimeoutError, copy_error
@@ -102,7 +102,7 @@ class Watch(Generic[T]):
         calls raise at once until that changes. Pass `math.inf` to keep serving through an outage.
         All callers get the same object, so do not change it.
         """
-        if isinstance(max_age, str):
+        if isinstance(cast(object, max_age), str):
             raise TypeError(f"max_age must be seconds. For a key, write `get()[{max_age!r}]`")
         poller, subject, found = self._poller(), self._subject, self._cached
         result = poller.results.get(subject)
