@@ -109,7 +109,7 @@ class Watch(Generic[T]):
         # A test must see its own writes.
         if result is not None and poller.test_node is None:
             age = self._now() - result.sent_at
-            # The first call reads anew, unless it accepts any age.
+            # The first call asks the node, unless it accepts any age.
             if age < max_age and (found or max_age == math.inf):
                 if found and found.has(result):
                     return found.value

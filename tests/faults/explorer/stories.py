@@ -25,7 +25,7 @@ _SLOW_DISK = 20.0  # times the usual duration of a write
 
 
 class Scene(NamedTuple):
-    """What a story allows beyond partitions and power cuts."""
+    """The faults that a story allows beyond partitions and power cuts."""
 
     fragile: SimServer | None = None  # a host whose last entry or configuration may be corrupted
     may_stall: bool = False  # True if some faults rightly leave the cluster without a leader
