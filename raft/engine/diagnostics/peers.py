@@ -109,7 +109,7 @@ def _describe_failing_peer(core: Core, peer: Peer, reports: PeerReports) -> Find
     if is_silent:
         return replace(found, kind=Kind.UNREACHABLE)
     if reports.of(peer.id).error is WrongServerError:
-        steps = [f"If {peer.id} is gone for good, run `raft remove {peer.id}`."]
+        steps = [f"If {peer.id} is permanently lost, run `raft remove {peer.id}`."]
     steps = steps or [f"Run `raft doctor` on the host of {peer.id}."]
     return replace(found, steps=steps, text=str(found))
 

@@ -352,7 +352,7 @@ def test_a_deleted_host_whose_address_has_passed_to_another_is_removed(hosts):
     hosts.members["n5"] = hosts.members.pop("n4")
     hosts.start("n5")
 
-    message(hosts, hosts.leader(), "If n4 is gone for good").run("remove")
+    message(hosts, hosts.leader(), "If n4 is permanently lost").run("remove")
 
     hosts.succeed(hosts.leader(), f"raft add n5 {hosts.members['n5']} --nonvoter")
     hosts.assert_healthy()
