@@ -83,9 +83,12 @@ class Hosts:
         self.release = ""  # RAFT_RELEASE for the next start or command
         self._running = {}
 
+    def choose_members(self, count):
+        self.members = {f"n{number}": free_address() for number in range(1, count + 1)}
+
     def form(self, count=3):
         """Start a new cluster, and write to it."""
-        self.members = {f"n{number}": free_address() for number in range(1, count + 1)}
+        self.choose_members(count)
         self.start(*self.members)
         # Each server takes a snapshot when a release opens. That one must neither meet a test's
         # fault nor contain the first write, which tests expect a restart to replay.
