@@ -20,7 +20,7 @@ def test_every_page_is_listed_with_its_title():
 
     assert "stores" in find_pages()
     for topic, path in find_pages().items():
-        assert re.search(rf"^  {topic} +\w", listed, re.MULTILINE), path
+        assert re.search(rf"^  {topic}(\.md)? +\w", listed, re.MULTILINE), path
 
 
 def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_guides_first():
@@ -30,7 +30,7 @@ def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_guides_fir
 
     assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
     assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
-    assert re.findall(r"^  (\S+) ", listed, re.MULTILINE) == [*order, "references"]
+    assert re.findall(r"^  ([\w-]+)(?:\.md)? ", listed, re.MULTILINE) == [*order, "references"]
     assert listed.splitlines()[2:4] == ["Start here:", "  tutorial          Tutorial"]
 
 
@@ -89,6 +89,24 @@ def test_a_command_that_is_a_page_too_shows_both(capsys):
     text = capsys.readouterr().out
     assert text.startswith("usage: raft shared ")
     assert (ROOT / "docs/shared.md").read_text() in text
+
+
+@pytest.mark.parametrize(
+    ("name", "unrelated"),
+    [("watch", "## A live page"), ("compare", "When should I use something else?")],
+)
+def test_a_command_shows_no_page_that_only_shares_its_name(name, unrelated, capsys):
+    assert main(["help", name]) == 0
+
+    assert unrelated not in capsys.readouterr().out
+
+
+def test_the_help_of_watch_leads_to_the_page_of_that_name(capsys):
+    assert main(["help", "watch"]) == 0
+    assert capsys.readouterr().out.rstrip().endswith("raft help watch.md")
+
+    assert main(["help", "watch.md"]) == 0
+    assert (ROOT / "docs/watch.md").read_text() in capsys.readouterr().out
 
 
 def test_a_command_has_help_without_the_manual(capsys, monkeypatch):
@@ -177,7 +195,7 @@ def test_the_pages_of_earlier_releases_are_still_pages():
         ("transports", "### The life of a certificate", "# Monitoring"),
         ("upgrading", "### Changing the wrapper", "## Changes since 0.1.0"),
         ("web", "[operating] ## The web page", "## Changing settings"),
-        ("compare", "[limits] ## When should I use something else?", "## Systems"),
+        ("faq", "[limits] ## When should I use something else?", "## Systems"),
     ],
 )
 def test_a_merged_page_is_shown_with_its_subsections(topic, present, absent, capsys):
