@@ -3,6 +3,8 @@
 On the shared connection, a call from the interpreter's main thread passes through two other
 threads, and that is how a single-threaded web worker makes every call. The direct line carries one
 request at a time, so a signal handler that raises costs only the line, and no other caller notices.
+
+Lines do not count as clients. They may use a quarter of the descriptors that a node reserves.
 """
 
 from __future__ import annotations

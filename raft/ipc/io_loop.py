@@ -3,7 +3,7 @@
 A single thread lets concurrent requests and responses be batched. With a thread per client, a
 thousand clients would starve the node's own threads of the GIL. While the loop is idle, a thread
 that completes a client's only request sends the response itself, which is faster than waking the
-loop.
+loop. The loop must never block, so slow requests get their own thread.
 """
 
 from __future__ import annotations

@@ -37,7 +37,8 @@ _MIN_POLL_INTERVAL, _MAX_POLL_INTERVAL = 0.01, 0.05
 _NEGLIGIBLE_WAIT = 0.05  # seconds; no rule holds a call behind so short a backlog
 _USABLE_TIME = 0.9  # of a call's remaining time; the rest covers errors of the estimate
 _USABLE_TIME_WHEN_SHEDDING = 0.5
-# The seconds of work that calls may then put into the log, and the same while nothing commits.
+# The seconds of work that calls may then put into the log, and the same while nothing commits. A
+# short backlog makes the cluster quick again as soon as the peak ends.
 _MAX_BACKLOG_WHEN_SHEDDING, _MAX_UNCOMMITTED_WHEN_SHEDDING = 0.25, 2.0
 _MAX_BACKLOG_PER_TTL = 0.4  # a lock must outlast the waits of two renewals
 # A node waits for a voter whose backlog exceeds its own by seconds in this range, but keeps working

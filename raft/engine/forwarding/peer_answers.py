@@ -2,7 +2,7 @@
 
 Commands are forwarded and committed as usual, so a peer's session table soon has their results. The
 busy node only reads, and whichever answer comes first counts. The peer passes a read barrier first,
-so its answers are linearizable.
+so its answers are linearizable. After the snapshot, the node asks only while its backlog shrinks.
 
 The messages and answers are those of `relay.py`, with the `sequence` 0, which earlier versions
 refuse. A relay's channel would not do, because only the leader serves it, and that may be busy.

@@ -3,6 +3,10 @@
 Heartbeats are small and use their own connection, so they may get through when entries do not.
 Causes include an MTU black hole, a proxy that limits message size, and a peer that fails on every
 entry. Such a leader would otherwise keep its lease forever while no request completes.
+
+Progress is a higher commit index, or a voter receiving more bytes up to the next entry. After it
+steps down, the node still votes and follows, but does not campaign for four election timeouts. That
+pause doubles, up to `Config.commit_stall_timeout`, until something commits.
 """
 
 from __future__ import annotations

@@ -119,7 +119,8 @@ class ClockJumpHandover:
     cannot expire TTLs early. If the timestamps end up far from the wall clock, only a new term can
     realign them.
 
-    A sole voter has no successor, so it calls `vote_for_next_term` instead.
+    A sole voter has no successor, so it calls `vote_for_next_term` instead. It enters that term
+    without stepping down, so its commands and reads continue.
     """
 
     def __init__(

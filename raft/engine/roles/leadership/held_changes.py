@@ -11,7 +11,12 @@ id, or of another cluster, answers there. The response also matters in these cas
   would give its place to a second server with its id. A silent address proves nothing: as in Go, a
   program may announce the move first, and then restart the member there.
 
-Nothing is appended for a held change, so it can always fail without an effect.
+While a member still answers heartbeats, an answer at its new address must report the same
+incarnation and advertised address. A removed server that still runs there with its log counts as
+silence. A move to a silent address relies only on heartbeats that were sent after the request.
+
+Nothing is appended for a held change, so it can always fail without an effect. Later changes wait
+only for the first attempt to reach the server.
 
 A voter that is down cannot be asked, and waiting for it would block programs that add all servers
 at every start. Such a change succeeds, and this leader repeats it if the voter returns wiped.
