@@ -50,8 +50,7 @@ PROGRAMS = {
         "testing.md": ["Cluster(3)"],
     },
     "e2e/processes/test_service_guide.py": {
-        "servers.md": ["# shop.py", "# web.py", "# views.py"],
-        "state-machines.md": ["# tasks.py"],
+        "servers.md": ["# shop.py", "# web.py", "# views.py", "# tasks.py"],
         "porting.md": ["# node.py"],
     },
     "e2e/processes/test_web_guides.py": {"asyncio.md": ["# api.py"]},

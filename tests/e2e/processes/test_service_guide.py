@@ -95,7 +95,7 @@ def test_a_celery_task_that_runs_twice_counts_once(hosts: list[str], tmp_path: P
 @pytest.fixture
 def guide(tmp_path: Path, unit_release: str) -> str:
     """Save the programs of the guide, with a free address on loopback, and return its text."""
-    pages = "servers.md", "porting.md", "state-machines.md", "metrics.md"
+    pages = "servers.md", "porting.md", "metrics.md"
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
     text = text.replace("10.0.0.1:7000", free_address())
     for name, content in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
