@@ -12,7 +12,7 @@ from unittest import SkipTest
 
 from raft.types import Configuration, Log, Server, ServerSuffrage
 
-PATIENCE = 8.0  # seconds to wait for an expected event before failing the test
+WAIT_TIMEOUT = 8.0  # seconds to wait for an expected event before failing the test
 
 CONFIGURATION = Configuration(
     [Server("a", "a:1"), Server("b", "b:1"), Server("c", "c:1", ServerSuffrage.NONVOTER)]
@@ -87,6 +87,6 @@ class InBackground:
         except Exception as exc:  # noqa: BLE001 - the test inspects the exception
             self._outcome.put(exc)
 
-    def outcome(self, timeout: float = PATIENCE) -> Any:
+    def outcome(self, timeout: float = WAIT_TIMEOUT) -> Any:
         """Wait for and return the call's result or exception. Raises `queue.Empty` on timeout."""
         return self._outcome.get(timeout=timeout)

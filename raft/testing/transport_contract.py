@@ -53,7 +53,7 @@ from raft.messages import (
     TimeoutNowResponse,
 )
 from raft.runtime import QueueEmpty
-from raft.testing.contract_base import PATIENCE, InBackground
+from raft.testing.contract_base import WAIT_TIMEOUT, InBackground
 from raft.types import Configuration, Log, LogType, Server
 
 Pair: TypeAlias = tuple[Any, Any]
@@ -95,7 +95,7 @@ class Answering:
 
     def __exit__(self, *_: object) -> None:
         self._done.set()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT)
         assert not self._thread.is_alive()
 
     def _run(self) -> None:
@@ -230,7 +230,7 @@ class CallContract:
         with Answering(b, kept.put):
             raised_by(lambda: a.append_entries("b", b.local_addr(), APPEND, BRIEF))
 
-        kept.get(timeout=PATIENCE).respond(APPENDED)
+        kept.get(timeout=WAIT_TIMEOUT).respond(APPENDED)
 
         with Answering(b, answer_with(AppendEntriesResponse(B, 77))):
             assert a.append_entries("b", b.local_addr(), APPEND).term == 77
@@ -301,7 +301,7 @@ class PipelineContract:
             pipeline = a.append_entries_pipeline("b", b.local_addr())
             for term in range(1, 11):
                 pipeline.append_entries(AppendEntriesRequest(A, term, 1, 1))
-            terms = [pipeline.receive(PATIENCE).term for _ in range(10)]
+            terms = [pipeline.receive(WAIT_TIMEOUT).term for _ in range(10)]
             pipeline.close()
 
         assert terms == list(range(1, 11))
@@ -315,8 +315,8 @@ class PipelineContract:
             for term in (1, 2, 3):
                 pipeline.append_entries(AppendEntriesRequest(A, term, 1, 1))
             for _ in range(3):
-                _echo_term(kept.get(timeout=PATIENCE))
-            terms = [pipeline.receive(PATIENCE).term for _ in range(3)]
+                _echo_term(kept.get(timeout=WAIT_TIMEOUT))
+            terms = [pipeline.receive(WAIT_TIMEOUT).term for _ in range(3)]
 
         pipeline.close()
         assert terms == [1, 2, 3]
@@ -329,7 +329,7 @@ class PipelineContract:
         pipeline.append_entries(AppendEntriesRequest(A, 1, 1, 1))
         early = raised_by(lambda: pipeline.receive(0.01))
         with Answering(b, _echo_term):
-            late = pipeline.receive(PATIENCE)
+            late = pipeline.receive(WAIT_TIMEOUT)
 
         pipeline.close()
         assert isinstance(early, RPCTimeoutError)
@@ -343,8 +343,8 @@ class PipelineContract:
             pipeline = a.append_entries_pipeline("b", b.local_addr())
             pipeline.append_entries(APPEND)
             pipeline.append_entries(APPEND)
-            error = raised_by(lambda: pipeline.receive(PATIENCE))
-            answer = pipeline.receive(PATIENCE)
+            error = raised_by(lambda: pipeline.receive(WAIT_TIMEOUT))
+            answer = pipeline.receive(WAIT_TIMEOUT)
 
         pipeline.close()
         assert isinstance(error, RemoteError)
@@ -452,7 +452,7 @@ class SnapshotContract:
             error = raised_by(
                 lambda: a.install_snapshot("b", b.local_addr(), SNAPSHOT, io.BytesIO(data))
             )
-            assert failed.wait(PATIENCE)
+            assert failed.wait(WAIT_TIMEOUT)
         return peer.faults, error
 
 
@@ -467,7 +467,7 @@ class ClosingContract:
 
         with Answering(b, lambda _: arrived.set()):
             call = InBackground(lambda: a.append_entries("b", b.local_addr(), APPEND, 60.0))
-            assert arrived.wait(PATIENCE)
+            assert arrived.wait(WAIT_TIMEOUT)
             a.close()
             error = call.outcome()
 
@@ -495,7 +495,7 @@ class ClosingContract:
 
         with Answering(b, lambda _: arrived.set()):
             call = InBackground(lambda: a.append_entries("b", address, APPEND, 60.0))
-            assert arrived.wait(PATIENCE)
+            assert arrived.wait(WAIT_TIMEOUT)
             b.close()
             error = call.outcome()
 

@@ -125,13 +125,13 @@ def file(tmp_path):
 @pytest.mark.parametrize("read", [read_peers_json, read_config_json])
 @pytest.mark.parametrize("text", ["null", "[]"])
 def test_a_file_without_voters_is_refused(file, read, text):
-    """PEE-01"""
+    """Covers PEE-01 of tests/scenarios.md."""
     with pytest.raises(InvalidConfigurationError, match=r"peers\.json: need at least one voter"):
         read(file(text))
 
 
 def test_a_list_of_addresses_makes_voters(file):
-    """PEE-02"""
+    """Covers PEE-02 of tests/scenarios.md."""
     addresses = ["127.0.0.1:123", "127.0.0.2:123", "127.0.0.3:123"]
     path = file(str(addresses).replace("'", '"'))
 
@@ -142,7 +142,7 @@ def test_a_list_of_addresses_makes_voters(file):
 
 
 def test_a_list_of_servers_says_who_has_no_vote(file):
-    """PEE-03"""
+    """Covers PEE-03 of tests/scenarios.md."""
     path = file(
         """[
             {"id": "a", "address": "127.0.0.1:123", "non_voter": false},

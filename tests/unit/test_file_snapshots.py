@@ -38,7 +38,7 @@ def names(tmp_path):
 
 
 def test_create_makes_missing_directories_anew(tmp_path):
-    """SST-04"""
+    """Covers SST-04 of tests/scenarios.md."""
     parent = tmp_path / "parent"
     store = FileSnapshotStore(parent / "node", retain=3)
     shutil.rmtree(parent)
@@ -50,7 +50,7 @@ def test_create_makes_missing_directories_anew(tmp_path):
 
 
 def test_only_the_newest_snapshots_are_retained(tmp_path):
-    """SST-07"""
+    """Covers SST-07 of tests/scenarios.md."""
     store = FileSnapshotStore(tmp_path, retain=2)
 
     for index in range(10, 15):
@@ -61,7 +61,7 @@ def test_only_the_newest_snapshots_are_retained(tmp_path):
 
 
 def test_a_directory_without_permission_is_refused():
-    """SST-08"""
+    """Covers SST-08 of tests/scenarios.md."""
     directory = tempfile.mkdtemp()  # not below tmp_path, which other users may not enter at all
     os.chmod(directory, 0)
     child = os.fork()
@@ -90,7 +90,7 @@ def test_a_directory_that_is_a_file_is_refused(tmp_path):
 
 
 def test_opening_makes_missing_directories(tmp_path):
-    """SST-09"""
+    """Covers SST-09 of tests/scenarios.md."""
     store = FileSnapshotStore(tmp_path / "not" / "there" / "yet")
 
     assert store.list() == []

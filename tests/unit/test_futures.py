@@ -68,7 +68,7 @@ def test_the_main_thread_is_not_relied_on_to_wake_the_next_waiter():
 
 
 def test_success_can_be_asked_for_twice():
-    """LIF-08"""
+    """Covers LIF-08 of tests/scenarios.md."""
     future = Future()
 
     future.respond(None)
@@ -78,7 +78,7 @@ def test_success_can_be_asked_for_twice():
 
 
 def test_an_error_is_the_same_object_each_time():
-    """LIF-09"""
+    """Covers LIF-09 of tests/scenarios.md."""
     future = Future()
 
     future.fail(NotLeaderError())
@@ -105,7 +105,7 @@ def test_each_caller_gets_an_exception_of_its_own():
 
 
 def test_a_waiter_gets_the_error_of_another_thread():
-    """LIF-10"""
+    """Covers LIF-10 of tests/scenarios.md."""
     future, error = Future(), OSError()
     waits = threading.Event()
 

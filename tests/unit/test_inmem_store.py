@@ -9,13 +9,13 @@ from raft.testing.contracts import entries
 
 
 def test_the_oldest_entry_of_an_empty_store_is_an_error():
-    """LOG-03"""
+    """Covers LOG-03 of tests/scenarios.md."""
     with pytest.raises(LogNotFoundError):
         oldest_log(InmemStore())
 
 
 def test_the_oldest_entry_is_the_one_of_the_lowest_index():
-    """LOG-04"""
+    """Covers LOG-04 of tests/scenarios.md."""
     store = InmemStore()
     store.store_logs(entries(1234, 1236))
 

@@ -37,7 +37,7 @@ class PlainStore:
 
 
 def test_writes_and_reads_go_through():
-    """LOG-01"""
+    """Covers LOG-01 of tests/scenarios.md."""
     below = InmemStore()
     below.store_logs(entries(1, 32))
     cache = LogCache(16, below)

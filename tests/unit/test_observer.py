@@ -214,7 +214,7 @@ def test_after_closing_nothing_is_observed(runtime, events):
 
 
 def test_a_reader_gets_the_latest_value(runtime):
-    """UTL-08"""
+    """Covers UTL-08 of tests/scenarios.md."""
     channel = LatestValue(runtime)
 
     channel.put(False)

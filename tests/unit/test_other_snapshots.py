@@ -10,7 +10,7 @@ from raft.testing.contracts import CONFIGURATION, begin_snapshot, take_snapshot
 
 @pytest.mark.parametrize("make", [FileSnapshotStore, InmemSnapshotStore, DiscardSnapshotStore])
 def test_store_and_sink_offer_their_contracts(make, tmp_path):
-    """SST-01, SST-02, SST-03"""
+    """Covers SST-01, SST-02 and SST-03 of tests/scenarios.md."""
     store: SnapshotStore = make(tmp_path) if make is FileSnapshotStore else make()
     sink: SnapshotSink = store.create(1, 10, 3, CONFIGURATION, 2)
 

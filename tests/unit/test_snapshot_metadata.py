@@ -29,7 +29,7 @@ def test_metadata_is_read_and_written_as_the_original_does(path):
 
 @pytest.mark.parametrize("case", CONFIGURATIONS, ids=lambda case: case["name"])
 def test_the_list_of_peers_has_the_originals_bytes(case):
-    """CON-13"""
+    """Covers CON-13 of tests/scenarios.md."""
     servers = [
         Server(server["ID"], server["Address"], ServerSuffrage(server["Suffrage"]))
         for server in case["configuration"]["Servers"] or []

@@ -43,7 +43,7 @@ def test_a_clone_is_equal_and_neither_can_be_edited():
     ("server_id", "has_vote"), [("id0", False), ("id1", True), ("id2", False), ("id9", False)]
 )
 def test_only_voters_have_a_vote(server_id, has_vote):
-    """CON-03"""
+    """Covers CON-03 of tests/scenarios.md."""
     assert SAMPLE.has_vote(server_id) is has_vote
 
 
@@ -69,7 +69,7 @@ def test_a_configuration_that_cannot_work_is_named_by_its_fault(members, fault):
 
 
 def test_a_voter_and_a_nonvoter_make_a_configuration():
-    """CON-06"""
+    """Covers CON-06 of tests/scenarios.md."""
     check_configuration(Configuration(SAMPLE.servers[:2]))
 
 

@@ -27,7 +27,7 @@ from raft.testing.cluster import wait_for
 
 CLIENTS = 8
 WAIT_TIMEOUT = 30.0  # seconds
-NODE_PATIENCE = 9.9  # seconds: by then `RaftClient.call` gives up, and never sooner
+CALL_TIMEOUT = 9.9  # seconds: by then `RaftClient.call` gives up, and never sooner
 WEB = "gunicorn --bind={http} --workers=2 --threads=4 examples.flask_app.app:app"
 
 
@@ -36,7 +36,7 @@ class Load:
     """What clients saw."""
 
     waits: list[tuple[float, float]] = field(default_factory=list)  # when it ended, how long
-    refused: int = 0  # after `NODE_PATIENCE`: a node was down for longer than a request waits
+    refused: int = 0  # after `CALL_TIMEOUT`: a node was down for longer than a request waits
     failures: Counter[str] = field(default_factory=Counter)  # answers that a client should not get
     tries_elsewhere: int = 0  # a web server was down
     phases: dict[str, tuple[float, float]] = field(default_factory=dict)
@@ -89,7 +89,7 @@ def client(load: Load, hosts: list[Host], first: int, is_over: threading.Event) 
             if status == 200:
                 break
             # 504 where the node was killed with the request in it: the key lets it count once.
-            if status in (503, 504) and time.monotonic() - asked >= NODE_PATIENCE:
+            if status in (503, 504) and time.monotonic() - asked >= CALL_TIMEOUT:
                 load.refused += 1
             else:
                 load.failures[f"{status} {text.strip()}"] += 1

@@ -70,7 +70,7 @@ SHARES = {
 }  # of the images that are still wanted
 ENOUGH = 10  # faults shown
 _MOST_DRAWN = 12  # images drawn at a point in one round
-_PATIENCE = 4  # rounds without a new image before a point is left alone
+_MAX_IDLE_ROUNDS = 4  # rounds without a new image before a point is left alone
 
 
 @dataclass(slots=True)
@@ -95,7 +95,7 @@ class _Point:
 
     def is_promising(self) -> bool:
         """Tell whether there may be images that were not seen here."""
-        return self.rounds - self.fruitful <= _PATIENCE
+        return self.rounds - self.fruitful <= _MAX_IDLE_ROUNDS
 
     def note(self, key: bytes) -> None:
         """Take note of an image."""

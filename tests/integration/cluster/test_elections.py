@@ -124,7 +124,7 @@ def test_a_non_voter_with_a_higher_term_does_not_break_the_cluster() -> None:
 
 
 def test_address_and_id_of_the_leader_are_known_to_all() -> None:
-    """ELE-02, ELE-17"""
+    """Covers ELE-02 and ELE-17 of tests/scenarios.md."""
     with Cluster(3) as cluster:
         leader = cluster.leader()
         apply_count(leader, 5)

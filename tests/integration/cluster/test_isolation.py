@@ -56,7 +56,7 @@ def test_a_candidate_with_a_short_log_loses_and_is_freed_by_an_election() -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("is_heard", [True, False], ids=["heard by one", "heard by nobody"])
 def test_with_pre_votes_a_candidate_disturbs_neither_leader_nor_term(is_heard: bool) -> None:
-    """ETC-11, PRE-07"""
+    """Covers ETC-11 and PRE-07 of tests/scenarios.md."""
     with Cluster(3) as cluster:
         leader, (other, candidate) = cluster.leader(), cluster.followers()
         term = leader.node.current_term()
@@ -94,7 +94,7 @@ def test_a_server_of_an_older_term_makes_a_majority_with_one_of_a_newer() -> Non
 @pytest.mark.parametrize(
     "leader_dies", [pytest.param(True, id="ETC-23"), pytest.param(False, id="ETC-24")]
 )
-def test_a_server_is_freed_whose_term_ran_away_before_it_had_pre_votes(leader_dies: bool) -> None:
+def test_a_server_that_raised_its_term_without_pre_vote_rejoins(leader_dies: bool) -> None:
     """ETC-23, ETC-24: it has the newest term and the shortest log."""
     with Cluster(3) as cluster:
         leader, (other, stuck) = cluster.leader(), cluster.followers()

@@ -84,7 +84,7 @@ def test_after_shutdown_every_call_is_answered_with_shutdown() -> None:
 
 
 def test_a_running_blank_node_is_bootstrapped_once() -> None:
-    """LIF-03"""
+    """Covers LIF-03 of tests/scenarios.md."""
     with Cluster(3, bootstrap=False) as cluster:
         first = cluster["n1"]
         everybody = Configuration([member.server() for member in cluster.members.values()])

@@ -37,7 +37,7 @@ class ConfigurationFSM(RecordingFSM):
 
 
 def test_every_fsm_is_handed_every_configuration() -> None:
-    """MEM-01, MEM-02"""
+    """Covers MEM-01 and MEM-02 of tests/scenarios.md."""
     with Cluster(1, make_fsm=ConfigurationFSM) as cluster:
         for _ in range(2):
             add_voter(cluster, cluster.add())
@@ -71,7 +71,7 @@ def test_a_removed_follower_learns_of_it_and_stays_a_follower() -> None:
 
 
 def test_a_leader_that_removes_itself_shuts_down() -> None:
-    """MEM-04"""
+    """Covers MEM-04 of tests/scenarios.md."""
     with Cluster(3) as cluster:
         old = cluster.leader()
 
@@ -85,7 +85,7 @@ def test_a_leader_that_removes_itself_shuts_down() -> None:
 
 
 def test_a_removal_without_quorum_fails() -> None:
-    """MEM-06"""
+    """Covers MEM-06 of tests/scenarios.md."""
     with Cluster(4) as cluster:
         leader, (first, second, stayed) = cluster.leader(), cluster.followers()
         cluster.disconnect(first)

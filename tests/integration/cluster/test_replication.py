@@ -30,7 +30,7 @@ def snapshot_all(cluster: Cluster) -> None:
 @pytest.mark.slow
 @pytest.mark.real_time
 def test_a_hundred_threads_apply_at_once() -> None:
-    """REP-03"""
+    """Covers REP-03 of tests/scenarios.md."""
     with Cluster(3) as cluster:
         leader = cluster.leader()
         errors: list[BaseException | None] = []
@@ -134,8 +134,8 @@ class FailingOnceStore(InmemStore):
         super().replace_suffix(first, logs)
 
 
-def test_a_cache_does_not_make_up_for_entries_that_were_not_stored() -> None:
-    """REP-07, LOG-02"""
+def test_a_log_cache_does_not_hide_entries_that_were_not_stored() -> None:
+    """Covers REP-07 and LOG-02 of tests/scenarios.md."""
     with Cluster(1) as cluster:
         store = FailingOnceStore()
         follower = cluster.add(logs=LogCache(100, store), stable=store)
@@ -154,7 +154,7 @@ def test_a_cache_does_not_make_up_for_entries_that_were_not_stored() -> None:
 
 
 def test_a_follower_behind_the_log_gets_a_snapshot_and_then_entries() -> None:
-    """REP-08, REP-09"""
+    """Covers REP-08 and REP-09 of tests/scenarios.md."""
     with Cluster(3, configure=setting(trailing_logs=10)) as cluster:
         leader, behind = cluster.leader(), cluster.followers()[0]
         leave_behind_snapshot(cluster, behind, [b"%d" % n for n in range(100)])

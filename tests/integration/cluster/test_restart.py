@@ -72,14 +72,14 @@ def restart_patiently(monkeypatch: pytest.MonkeyPatch) -> Restart:
     ],
 )
 @pytest.mark.parametrize("capacity", [None, 64], ids=["store", "cache"])
-def test_the_newest_snapshot_is_there_as_soon_as_the_node_is(
+def test_the_newest_snapshot_is_restored_before_the_constructor_returns(
     tmp_path: Path,
     make_store: type[InmemStore],
     contract: Any,
     capacity: int | None,
     restart_patiently: Restart,
 ) -> None:
-    """SNP-01, SNP-02, SNP-03"""
+    """Covers SNP-01, SNP-02 and SNP-03 of tests/scenarios.md."""
     store = make_store()
     logs = store if capacity is None else LogCache(capacity, store)
     assert contract is None or isinstance(logs, contract)

@@ -83,7 +83,7 @@ def test_a_writer_sees_only_errors_that_tell_it_to_try_again() -> None:
 
 
 def test_a_target_that_needs_a_snapshot_gets_it_first() -> None:
-    """ETC-83"""
+    """Covers ETC-83 of tests/scenarios.md."""
 
     with Cluster(3, configure=setting(trailing_logs=5, election_timeout=20 * HEARTBEAT)) as cluster:
         target = cluster.followers()[0]

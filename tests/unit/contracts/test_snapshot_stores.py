@@ -7,7 +7,7 @@ from raft.testing.contracts import SnapshotStoreContract
 
 
 class TestFileSnapshotStore(SnapshotStoreContract):
-    """SST-05, SST-06, SST-10"""
+    """Covers SST-05, SST-06 and SST-10 of tests/scenarios.md."""
 
     @pytest.fixture
     def store(self, tmp_path):
@@ -19,7 +19,7 @@ class TestFileSnapshotStore(SnapshotStoreContract):
 
 
 class TestInmemSnapshotStore(SnapshotStoreContract):
-    """SST-11, SST-12"""
+    """Covers SST-11 and SST-12 of tests/scenarios.md."""
 
     @pytest.fixture
     def store(self):

@@ -52,8 +52,8 @@ def stored_terms(node):
 # ---- terms (5.1) ----
 
 
-def test_a_leader_of_the_past_is_refused():
-    """PAP-04, ETC-48, GAP-01: Figure 3.1, AppendEntries 1."""
+def test_a_leader_with_a_stale_term_is_rejected():
+    """Covers PAP-04, ETC-48 and GAP-01 of tests/scenarios.md. See Figure 3.1, AppendEntries 1."""
     node = node_with(3)
 
     asked = node.ask(append(2, (2, 3), entries(3, terms=(2,)), commit=2))
@@ -64,7 +64,7 @@ def test_a_leader_of_the_past_is_refused():
 
 
 def test_a_newer_term_is_adopted_and_durable_before_the_answer():
-    """PAP-01, GAP-02; section 5.1"""
+    """Covers PAP-01 and GAP-02 of tests/scenarios.md. See section 5.1."""
     node = node_with(1)
 
     asked = node.ask(append(5))
@@ -76,7 +76,7 @@ def test_a_newer_term_is_adopted_and_durable_before_the_answer():
 
 @pytest.mark.parametrize("term", [2, 3])
 def test_a_candidate_yields_to_a_leader_of_its_term_or_a_newer_one(term):
-    """PAP-02, PAP-13, GAP-03: section 5.2"""
+    """Covers PAP-02, PAP-13 and GAP-03 of tests/scenarios.md. See section 5.2."""
     node = node_with(1, hard_state=HardState(2, "n1", "n1:1"))
     asked = Asked(append(term))
 
@@ -104,8 +104,8 @@ def test_the_leader_is_known_from_its_first_request_on():
 
 
 @pytest.mark.parametrize("prev", [(3, 1), (3, 3), (4, 2), (9, 9)])
-def test_a_previous_entry_that_is_not_ours_is_refused_with_a_hint(prev):
-    """PAP-24, GAP-06, GAP-07: Figure 3.1, AppendEntries 2."""
+def test_a_mismatched_previous_entry_is_rejected_with_a_hint(prev):
+    """Covers PAP-24, GAP-06 and GAP-07 of tests/scenarios.md. See Figure 3.1, AppendEntries 2."""
     node = node_with(1, 2)
 
     asked = node.ask(append(3, prev, entries(prev[0] + 1, terms=(3,)), commit=3))
@@ -151,7 +151,7 @@ def test_the_log_becomes_what_the_leader_has(prev, new, expected):
         pytest.param((1, 1), entries(2, terms=(1, 3)), ["replace 3 by 3-3"], id="GAP-12"),
     ],
 )
-def test_only_what_is_not_there_yet_is_written(prev, new, writes):
+def test_only_missing_or_conflicting_entries_are_written(prev, new, writes):
     """GAP-08, GAP-09, GAP-10, GAP-11, GAP-12: Figure 3.1, AppendEntries 3 and 4."""
     node = node_with(1, 2, hard_state=HardState(3))
 
@@ -187,7 +187,7 @@ def test_entries_are_durable_before_they_are_acknowledged():
     [((3, 1), entries(4, terms=(2,))), ((2, 1), entries(3, terms=(2,)))],
     ids=["storing", "deleting"],
 )
-def test_entries_that_a_store_has_raised_at_are_taken_when_the_leader_sends_them_again(prev, new):
+def test_entries_are_accepted_when_resent_after_a_failed_write(prev, new):
     """GAP-13, disk failure handling: no acknowledgement before the stores are read anew."""
     node = node_with(1, 1, hard_state=HardState(2))
     before = node.stored()
@@ -251,7 +251,7 @@ def test_after_a_half_done_truncation_the_log_is_what_the_store_still_has():
     ],
 )
 def test_exactly_what_is_committed_is_applied_in_order(new, commit, applied):
-    """REP-06, PAP-22, GAP-14: Figure 3.1, AppendEntries 5."""
+    """Covers REP-06, PAP-22 and GAP-14 of tests/scenarios.md. See Figure 3.1, AppendEntries 5."""
     node = node_with(1)
 
     node.ask(append(2, (2, 1), new, commit))
@@ -309,7 +309,7 @@ def test_a_leader_that_contradicts_what_is_committed_is_refused(prev, new):
     assert node.core.state.leader() == ("", "")
 
 
-def test_a_leader_with_another_past_is_not_followed_again_nor_elected():
+def test_a_leader_with_a_conflicting_history_is_neither_followed_nor_elected():
     """Covers conflict truncation after a restart, when less is known to be committed."""
     node = committed_node()
     node.ask(append(2, (9, 2), commit=9))  # it says that more is committed than anybody has
@@ -397,7 +397,7 @@ def test_a_configuration_that_another_follows_is_never_truncated():
     assert stored_terms(node) == [1, 1, 1]
 
 
-def test_a_truncated_configuration_is_out_of_force():
+def test_a_truncated_configuration_is_rolled_back():
     """Section 4.1"""
     node = node_with(1)
     node.ask(append(1, (2, 1), [configuration_entry(3, 1, BIGGER)]))

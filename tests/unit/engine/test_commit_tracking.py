@@ -126,7 +126,7 @@ def test_configurations_up_to_the_commit_index_count_as_committed(store, runtime
 
 @pytest.mark.parametrize(("commit", "applied"), [(2, 3), (3, 3), (4, 4)])
 def test_a_snapshot_counts_as_committed_anyway(store, runtime, commit, applied):
-    """SNP-04"""
+    """Covers SNP-04 of tests/scenarios.md."""
     fill(store, *entries(2, terms=(1, 1, 1)), commit=commit)
     snapshots = InmemSnapshotStore(runtime=runtime)
     sink = snapshots.create(1, 3, 1, MEMBERS, 1)

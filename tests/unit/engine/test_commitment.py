@@ -32,8 +32,8 @@ class Tracker(Commitment):
         return announced
 
 
-def test_voters_that_stay_keep_what_they_have():
-    """COM-01"""
+def test_remaining_voters_keep_their_match_index():
+    """Covers COM-01 of tests/scenarios.md."""
     tracker = Tracker(servers("a", "b", "c"), 0)
     tracker.matches(a=10, b=20, c=30)
     assert (tracker.commit_index, tracker.was_announced()) == (20, True)
@@ -46,7 +46,7 @@ def test_voters_that_stay_keep_what_they_have():
 
 
 def test_a_smaller_match_than_before_is_ignored():
-    """COM-02"""
+    """Covers COM-02 of tests/scenarios.md."""
     tracker = Tracker(FIVE, 4)
 
     tracker.matches(s1=8, s2=8)
@@ -56,7 +56,7 @@ def test_a_smaller_match_than_before_is_ignored():
 
 
 def test_servers_that_are_no_voters_do_not_count():
-    """COM-03"""
+    """Covers COM-03 of tests/scenarios.md."""
     tracker = Tracker(FIVE, 4)
     tracker.matches(s1=8, s2=8, s3=8)
     assert tracker.was_announced()
@@ -67,7 +67,7 @@ def test_servers_that_are_no_voters_do_not_count():
 
 
 def test_the_commit_index_follows_the_majority_and_never_falls():
-    """COM-04"""
+    """Covers COM-04 of tests/scenarios.md."""
     tracker = Tracker(FIVE, 0)
     seen = []
 
@@ -101,7 +101,7 @@ def test_the_commit_index_follows_the_majority_and_never_falls():
 
 
 def test_entries_of_earlier_terms_do_not_commit_by_counting():
-    """COM-05; section 5.4.2"""
+    """Covers COM-05 of tests/scenarios.md. See section 5.4.2."""
     tracker = Tracker(FIVE, 4)
 
     tracker.matches(s1=3, s2=3, s3=3)
@@ -126,7 +126,7 @@ def test_a_majority_commits_only_from_the_first_entry_of_the_term(size, start):
 
 
 def test_without_voters_nothing_commits():
-    """COM-06"""
+    """Covers COM-06 of tests/scenarios.md."""
     tracker = Tracker(servers(), 4)
 
     tracker.matches(s1=10)
@@ -143,7 +143,7 @@ def test_without_voters_nothing_commits():
 
 
 def test_a_single_voter_commits_alone():
-    """COM-07"""
+    """Covers COM-07 of tests/scenarios.md."""
     tracker = Tracker(servers("s1"), 4)
 
     tracker.matches(s1=10)
@@ -224,7 +224,7 @@ def test_the_announcement_may_look_at_the_commitment():
         ([1, 2, 3, 4, 5], 3),
     ],
 )
-def test_the_majority_index_is_what_more_than_half_have(matches, expected):
+def test_the_quorum_index_is_the_highest_that_a_majority_has(matches, expected):
     assert majority_index(matches) == expected
 
 

@@ -334,7 +334,7 @@ def test_leftovers_of_a_closed_inbox_are_answered():
 
 
 def test_a_follower_refuses_what_only_a_leader_does():
-    """REP-02, ETC-46"""
+    """Covers REP-02 and ETC-46 of tests/scenarios.md."""
     node = node_with()
     future = ApplyFuture(node.host)
 

@@ -161,7 +161,7 @@ def test_contact_is_when_the_answer_came(harness):
     assert harness.heart.last_contact == came_at
 
 
-def test_an_answer_of_no_honest_server_is_a_failure_and_ends_nothing(harness):
+def test_an_invalid_response_is_a_failure_and_does_not_stop_replication(harness):
     harness.runtime.advance(0.1)
 
     harness.answer(success=False, term=TERM + MAX_TERM_JUMP + 1)

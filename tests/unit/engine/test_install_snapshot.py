@@ -112,7 +112,7 @@ def test_a_snapshot_replaces_state_and_log(make):
     assert node.store.get(CLUSTER_ID_KEY) == b"c1"
 
 
-def test_a_leader_of_the_past_is_refused(make):
+def test_a_leader_with_a_stale_term_is_rejected(make):
     node = make(3)
 
     asked = send(node, install(2, 9, 2))
@@ -132,7 +132,7 @@ def test_a_candidate_yields_to_a_snapshot_of_its_own_term():
     assert node.core.state.role is RaftState.FOLLOWER
 
 
-def test_a_snapshot_that_replaces_the_log_ends_what_was_held_against_leaders(make):
+def test_a_snapshot_that_replaces_the_log_clears_the_rejected_leaders(make):
     """The one that contradicted it may have been removed and added again in what it covers."""
     node = make()
     node.core.incarnations.distrust("n3")()
@@ -220,7 +220,7 @@ def test_a_snapshot_of_the_oldest_version_is_installed_as_one_of_today(make):
     assert node.fsm.commands() == [b"2/1", b"3/1"]
 
 
-def test_a_node_whose_disk_failed_takes_none(make):
+def test_a_node_whose_disk_has_failed_rejects_a_snapshot(make):
     node = make()
     node.core.storage_error = OSError("disk")
     term = node.core.state.term
@@ -370,7 +370,7 @@ def test_the_leader_s_snapshot_takes_the_place_of_another_sender_s(make):
     assert isinstance(endless.error, SnapshotError)
 
 
-def test_a_log_that_overtook_it_meanwhile_stays(make):
+def test_a_log_that_has_passed_the_snapshot_meanwhile_is_kept(make):
     """Covers large messages, snapshot installation."""
     node = make(1)
     asked, go_on = send_slowly(node, install(1, 3, 1))
@@ -419,7 +419,7 @@ def test_a_log_that_holds_the_snapshots_last_entry_is_kept(make):
         pytest.param((1, 1, 1, 1, 1), 4, 2, id="goes on behind in another past"),
     ],
 )
-def test_a_log_that_does_not_hold_it_is_dropped_whole(make, terms, index, last_term):
+def test_a_log_without_the_snapshots_last_entry_is_dropped_whole(make, terms, index, last_term):
     """Covers snapshot installation: the log never has a hole, and nothing divergent below one."""
     node = make(*terms)
 
@@ -461,7 +461,7 @@ def test_a_log_that_cannot_be_dropped_is_a_failed_disk(make):
     assert node.core.storage_error is not None
 
 
-def test_a_crash_before_the_log_was_dropped_is_made_up_for_at_start(make):
+def test_a_start_drops_the_log_that_a_crash_has_left_behind_a_snapshot(make):
     """Covers snapshot installation: again at start."""
     node = make(1, 1)
 
@@ -501,7 +501,7 @@ def test_the_configurations_of_a_dropped_log_are_forgotten(index):
     assert (members.latest, members.latest_index, members.is_stable()) == (MEMBERS, index, True)
 
 
-def test_its_members_count_though_the_log_could_not_be_dropped(make):
+def test_a_snapshots_configuration_applies_even_if_the_log_cannot_be_dropped(make):
     """Sent again it is known, so there is no second try to take them over."""
     node, bigger = make(1, 1, 1), servers("n1", "n2", "n3", "n4")
 
@@ -518,7 +518,7 @@ def test_its_members_count_though_the_log_could_not_be_dropped(make):
 
 
 def test_a_snapshot_that_makes_a_voter_a_nonvoter_is_obeyed(make):
-    """ETC-61, ETC-62"""
+    """Covers ETC-61 and ETC-62 of tests/scenarios.md."""
     node = make()
 
     send(node, install(2, 9, 2, configuration=servers("n2", nonvoters=["n1"])))
@@ -528,7 +528,7 @@ def test_a_snapshot_that_makes_a_voter_a_nonvoter_is_obeyed(make):
 
 
 def test_a_snapshot_that_makes_a_nonvoter_a_voter_lets_it_campaign(make):
-    """ETC-63"""
+    """Covers ETC-63 of tests/scenarios.md."""
     node = make(configuration=servers("n2", nonvoters=["n1"]))
     node.runtime.advance(5.0)
     assert node.core.state.role is RaftState.FOLLOWER

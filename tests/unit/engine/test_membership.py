@@ -79,26 +79,26 @@ def test_an_id_or_address_that_is_no_text_is_refused(text):
 
 
 def test_a_stale_previous_index_is_refused():
-    """CON-09"""
+    """Covers CON-09 of tests/scenarios.md."""
     with pytest.raises(ConfigurationChangedError, match="changed since 1"):
         next_configuration(SINGLE, 2, ADD, "id2", "new2", prev_index=1)
 
 
 @pytest.mark.parametrize("prev_index", [pytest.param(2, id="CON-10"), pytest.param(0, id="CON-11")])
 def test_the_current_previous_index_or_none_passes(prev_index):
-    """CON-10, CON-11"""
+    """Covers CON-10 and CON-11 of tests/scenarios.md."""
     next_configuration(SINGLE, 2, ADD, "id2", "new2", prev_index=prev_index)
 
 
 def test_the_first_server_cannot_be_a_nonvoter():
-    """CON-12"""
+    """Covers CON-12 of tests/scenarios.md."""
     with pytest.raises(InvalidConfigurationError, match="at least one voter"):
         next_configuration(EMPTY, 1, ADD_NONVOTER, "id1", "new1")
 
 
 @pytest.mark.parametrize("kind", [DEMOTE, REMOVE])
 def test_the_last_voter_stays(kind):
-    """ETC-72"""
+    """Covers ETC-72 of tests/scenarios.md."""
     with pytest.raises(InvalidConfigurationError, match="at least one voter"):
         next_configuration(ONE_OF_EACH, 1, kind, "id1")
 

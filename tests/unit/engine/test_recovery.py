@@ -205,7 +205,7 @@ def test_an_fsm_may_close_the_sink_itself():
 
 @pytest.mark.parametrize(("vote", "cluster_id"), [(None, None), (VOTE, b"c1")])
 def test_stores_without_a_log_or_a_snapshot_are_refused(vote, cluster_id):
-    """SNP-12"""
+    """Covers SNP-12 of tests/scenarios.md."""
     site = Site(snapshot=False, log=[], vote=vote, cluster_id=cluster_id)
 
     with pytest.raises(CantRecoverError, match="no initial state"):

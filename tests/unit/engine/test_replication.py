@@ -268,7 +268,7 @@ def test_only_a_refusal_of_this_connection_moves_the_next_index_back():
 
 
 def test_a_peer_that_is_behind_is_asked_until_it_answers_without_any_new_command():
-    """ETC-51"""
+    """Covers ETC-51 of tests/scenarios.md."""
     harness = ReplicatorHarness(1, 3, next_index=2)
 
     for _ in range(4):
@@ -304,7 +304,7 @@ def test_a_new_entry_goes_out_at_once_and_is_not_sent_twice():
         ({"max_inflight_appends": 10}, 10),
     ],
 )
-def test_no_more_requests_are_on_the_way_than_the_window_allows(config, window):
+def test_requests_in_flight_are_limited_by_the_window(config, window):
     """TRA-19, TRA-20, TRA-21, TRA-22.
 
     Whoever sends counts, not the transport. The default is 2, 0 is refused (`test_config`), and a
@@ -349,7 +349,7 @@ def test_a_long_log_is_cut_into_requests_of_the_configured_size(config):
     ]
 
 
-def test_a_peer_that_knows_everything_is_told_again_only_now_and_then():
+def test_a_peer_that_is_up_to_date_gets_only_occasional_requests():
     """Twenty messages a second to each of many idle peers cost more than a busy one.
 
     But one that has restarted meanwhile, unnoticed, knows nothing of it any more.
@@ -429,7 +429,7 @@ def test_a_newer_term_in_an_answer_ends_the_replication(where):
 
 
 @pytest.mark.parametrize("where", ["probe", "pipeline"])
-def test_an_answer_of_no_honest_server_is_a_failure_and_ends_nothing(where):
+def test_an_invalid_response_is_a_failure_and_does_not_stop_replication(where):
     """Somebody else may answer the next time; nobody would have asked him."""
     harness = ReplicatorHarness(1)
 
@@ -461,7 +461,7 @@ def test_a_success_in_a_newer_term_counts_for_nothing():
     "error", [ConnectionLostError("gone"), RPCTimeoutError("late"), RemoteError("odd"), OSError(9)]
 )
 def test_a_failure_in_the_pipeline_starts_over_behind_the_last_match(error):
-    """ETC-54"""
+    """Covers ETC-54 of tests/scenarios.md."""
     harness = ReplicatorHarness(1, disk_stall_timeout=1.0).into_pipeline()
     harness.append(3)
     harness.append(3)
@@ -476,7 +476,7 @@ def test_a_failure_in_the_pipeline_starts_over_behind_the_last_match(error):
     assert len(harness.transport.pipelines) == 2
 
 
-def test_a_request_without_an_answer_has_its_own_time():
+def test_each_unanswered_request_has_its_own_timeout():
     """However long the pipe thread had waited for an answer before."""
     harness = ReplicatorHarness(1, disk_stall_timeout=1.0, commit_timeout=5.0).into_pipeline()
     harness.answer_pipeline(yes())
@@ -537,7 +537,7 @@ def test_a_pipeline_without_a_thread_for_its_answers_is_tried_anew():
     assert sent(second.requests[0]) == ((1, 1), [3])
 
 
-def test_a_peer_that_fails_on_entries_alone_is_waited_out_longer_each_time():
+def test_replication_backs_off_from_a_peer_that_fails_only_on_entries():
     """It answers each probe: that is no success yet."""
     harness = ReplicatorHarness(1).into_pipeline()
     harness.append(3)
@@ -550,7 +550,7 @@ def test_a_peer_that_fails_on_entries_alone_is_waited_out_longer_each_time():
     assert waits == pytest.approx([0.0, 0.02, 0.04, 0.08, 0.16], abs=0.002)
 
 
-def test_failures_are_waited_out_longer_each_time():
+def test_replication_backs_off_after_failures():
     harness = ReplicatorHarness(1, peer_beats=False)
     waits = []
     for _ in range(5):
@@ -561,7 +561,7 @@ def test_failures_are_waited_out_longer_each_time():
 
 
 @pytest.mark.slow
-def test_an_answered_heartbeat_ends_the_patience():
+def test_a_heartbeat_response_ends_the_backoff():
     """Covers peer reconnection."""
     harness = ReplicatorHarness(1, peer_beats=False, heartbeat_timeout=0.1)
     for _ in range(12):
@@ -588,7 +588,7 @@ def test_a_peer_that_was_wiped_gets_everything_again():
     assert harness.peer.status().match_index == 3
 
 
-def test_a_peer_that_denies_again_and_again_is_waited_out_longer_each_time(caplog):
+def test_replication_backs_off_from_a_peer_that_keeps_rejecting(caplog):
     """It lies: or else it would get the whole log as often as it likes, and a log record each."""
     harness = ReplicatorHarness(1, 1, 3).into_pipeline()
     waits = []
@@ -604,8 +604,8 @@ def test_a_peer_that_denies_again_and_again_is_waited_out_longer_each_time(caplo
     assert caplog.text.count("peer rejected entries that it had acknowledged") == 1
 
 
-def test_a_match_never_falls_for_an_answer_that_comes_late():
-    """ETC-56"""
+def test_a_late_response_never_lowers_the_match_index():
+    """Covers ETC-56 of tests/scenarios.md."""
     harness = ReplicatorHarness(1).into_pipeline()
     harness.append(3, 3)
 
@@ -652,7 +652,7 @@ def installed(success=True, term=TERM):
 
 
 def test_a_peer_behind_the_log_gets_the_newest_snapshot_and_what_follows():
-    """ETC-66, ETC-68"""
+    """Covers ETC-66 and ETC-68 of tests/scenarios.md."""
     harness = compacted(1, 1, 2, 2, 3, upto=3)
     request = harness.snapshot.request
     assert (request.last_log_index, request.last_log_term) == (3, 2)
@@ -671,8 +671,8 @@ def test_a_peer_behind_the_log_gets_the_newest_snapshot_and_what_follows():
     "result",
     [installed(success=False), installed(term=IMPOSSIBLE), ConnectionLostError("gone")],
 )
-def test_a_snapshot_that_was_not_taken_is_sent_again(result):
-    """ETC-68"""
+def test_a_rejected_snapshot_is_sent_again(result):
+    """Covers ETC-68 of tests/scenarios.md."""
     harness = compacted(1, 1, 2, 2, 3, upto=3)
 
     harness.answer(harness.snapshot, result)
@@ -853,7 +853,7 @@ def test_a_status_tells_how_much_of_a_snapshot_is_sent():
     assert harness.peer.status().activity == "snapshot 100 %"
 
 
-def test_a_snapshot_that_a_peer_does_not_take_is_said(caplog):
+def test_a_snapshot_that_a_peer_rejects_is_reported(caplog):
     harness = compacted(1, 1, 1, upto=3)
     harness.answer(harness.snapshot, installed(success=False))
 

@@ -36,7 +36,7 @@ def led_by(leader, **more):
     return node
 
 
-def test_a_log_of_a_later_term_that_lacks_what_is_committed_is_no_leader_s():
+def test_a_leader_of_a_later_term_that_lacks_committed_entries_is_rejected():
     """A false leader gave one server entries of a new term; that one must not win by them."""
     node = node_with(1, 1, 1)
     node.core.apply_committed(4)
@@ -120,7 +120,7 @@ def test_a_vote_that_cannot_be_stored_is_not_given():
     ],
 )
 def test_a_term_has_one_vote(voted_for, candidate, granted):
-    """PAP-12: section 5.2"""
+    """Covers PAP-12 of tests/scenarios.md. See section 5.2."""
     node = node_with(1, hard_state=HardState(2, voted_for, voted_for and f"{voted_for}:1"))
 
     asked = node.ask(vote(2, candidate))
@@ -214,8 +214,8 @@ def test_vote_requests_are_observed():
     ],
 )
 @pytest.mark.parametrize("ask", [vote, pre_vote])
-def test_a_log_that_ends_earlier_than_ours_is_refused(own, last, granted, ask):
-    """PAP-28: section 5.4.1"""
+def test_a_candidate_whose_log_is_less_up_to_date_gets_no_vote(own, last, granted, ask):
+    """Covers PAP-28 of tests/scenarios.md. See section 5.4.1."""
     node = node_with(*own, hard_state=HardState(5))
 
     assert node.ask(ask(6, last=last)).response.granted is granted
@@ -227,7 +227,7 @@ def test_a_log_that_ends_earlier_than_ours_is_refused(own, last, granted, ask):
 )
 @pytest.mark.parametrize("voted_for", ["", "n1", "n2", "n3"])
 @pytest.mark.parametrize("ask", [vote, pre_vote])
-def test_a_vote_needs_both_a_free_vote_and_a_log_that_does_not_end_earlier(ask, voted_for, last):
+def test_a_vote_needs_both_an_unused_vote_and_an_up_to_date_log(ask, voted_for, last):
     """ETC-15: a log of two entries of term 2; who voted for itself is the candidate.
 
     A pre-vote costs no vote: it is granted whomever this term's vote went to, and changes nothing.
@@ -257,7 +257,7 @@ def test_a_snapshot_counts_as_the_end_of_an_empty_log():
     assert node.ask(vote(5, last=EntryID(3, 9))).response.granted
 
 
-def test_a_refused_log_still_brings_its_newer_term():
+def test_a_higher_term_is_adopted_even_if_the_vote_is_refused():
     node = node_with(2)
 
     asked = node.ask(vote(9, last=EntryID(1, 1)))
@@ -324,7 +324,7 @@ def test_a_node_whose_disk_stalls_does_not_vote():
 
 
 def test_a_pre_vote_changes_nothing():
-    """ETC-09: section 9.6"""
+    """Covers ETC-09 of tests/scenarios.md. See section 9.6."""
     node = node_with(1, hard_state=HardState(3, "n3", "n3:1"))
 
     asked = node.ask(pre_vote(9))
@@ -392,7 +392,7 @@ def test_timeout_now_makes_a_follower_a_candidate():
 
 
 @pytest.mark.parametrize("term", [1, 3])
-def test_a_leadership_is_handed_over_in_its_own_term_only(term):
+def test_timeout_now_is_valid_only_in_its_own_term(term):
     """A late request of the same leader, from an earlier term, ends none of its later ones."""
     node = led_by("n2", hard_state=HardState(1))
     node.ask(AppendEntriesRequest(header("n2"), 2))
@@ -406,7 +406,7 @@ def test_a_leadership_is_handed_over_in_its_own_term_only(term):
 
 
 def test_a_nonvoter_refuses_to_campaign():
-    """ETC-25, ETC-28"""
+    """Covers ETC-25 and ETC-28 of tests/scenarios.md."""
     node = led_by("n2", configuration=servers("n2", "n3", nonvoters=["n1"]))
 
     asked = node.ask(TimeoutNowRequest(header("n2")))

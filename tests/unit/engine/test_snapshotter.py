@@ -90,7 +90,7 @@ class WatchedFSM(RecordingFSM):
 
 
 def test_a_snapshot_is_taken_when_asked_for_and_can_be_opened_once():
-    """SNP-10"""
+    """Covers SNP-10 of tests/scenarios.md."""
     harness = SnapshotterHarness()
 
     future = harness.request()
@@ -149,7 +149,7 @@ def test_a_snapshot_ends_at_the_last_applied_entry():
 
 
 def test_a_snapshot_of_nothing_is_refused():
-    """SNP-10"""
+    """Covers SNP-10 of tests/scenarios.md."""
     harness = SnapshotterHarness(applies=False)
 
     assert isinstance(harness.request().error(0), NothingNewToSnapshotError)
@@ -218,7 +218,7 @@ def test_applying_goes_on_while_a_snapshot_is_written():
 
 @pytest.mark.parametrize(("count", "taken"), [(99, [100]), (98, [])])
 def test_a_snapshot_is_taken_when_the_log_has_grown(count, taken):
-    """SNP-09"""
+    """Covers SNP-09 of tests/scenarios.md."""
     harness = SnapshotterHarness(count=count)
 
     harness.node.runtime.advance(INTERVAL)

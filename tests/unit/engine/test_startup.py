@@ -527,7 +527,7 @@ def test_the_first_state_is_written_so_that_a_crash_leaves_nothing_half_done(sto
 
 @pytest.mark.parametrize("what", ["term", "entry", "snapshot", "legacy term"])
 def test_anything_in_the_stores_is_existing_state(store, snapshots, what):
-    """LIF-05"""
+    """Covers LIF-05 of tests/scenarios.md."""
     assert not has_existing_state(store, store, snapshots)
 
     if what == "term":
@@ -601,7 +601,7 @@ def test_a_blank_node_is_bootstrapped_and_knows_it():
     ],
 )
 def test_a_configuration_without_us_as_a_voter_is_refused(configuration, error):
-    """LIF-04"""
+    """Covers LIF-04 of tests/scenarios.md."""
     node = blank()
 
     with pytest.raises(error):

@@ -91,7 +91,7 @@ FIGURE_3_6 = {
 
 @pytest.mark.parametrize("terms", FIGURE_3_6.values(), ids=FIGURE_3_6.keys())
 def test_5_3_any_log_of_the_figure_becomes_the_leaders(terms):
-    """PAP-26: section 5.3, Figure 3.6 (Figure 7 of the paper)."""
+    """Covers PAP-26 of tests/scenarios.md. See section 5.3, Figure 3.6 (Figure 7 of the paper)."""
     node = follower(*terms, term=8)
     leader_log = [(1, 1), *((i, t) for i, t in enumerate(FIGURE_3_6_LEADER, 2)), (12, 8)]
     index = len(leader_log)

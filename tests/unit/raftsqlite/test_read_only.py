@@ -40,7 +40,7 @@ def contents(path):
 
 
 def test_everything_can_be_read(filled):
-    """BLT-03"""
+    """Covers BLT-03 of tests/scenarios.md."""
     with SQLiteStore(filled, read_only=True) as store:
         assert stored(store) == [(index, 1) for index in range(1, 101)]
         assert store.get_range(1, 100, 1 << 20) == entries(1, 100)
@@ -49,7 +49,7 @@ def test_everything_can_be_read(filled):
 
 
 def test_nothing_can_be_written(filled):
-    """BLT-03"""
+    """Covers BLT-03 of tests/scenarios.md."""
     before = contents(filled)
     with SQLiteStore(filled, read_only=True) as store:
         for write in (

@@ -68,7 +68,7 @@ class TestSQLiteStore(
 
 
 def test_it_offers_its_contracts(store):
-    """BLT-01"""
+    """Covers BLT-01 of tests/scenarios.md."""
     logs: LogStore = store
     stable: StableStore = store
 
@@ -118,7 +118,7 @@ def test_any_sqlite_tool_shows_the_fields_of_entries(path):
 
 
 def test_a_new_file_has_two_tables_and_a_view(path):
-    """BLT-04"""
+    """Covers BLT-04 of tests/scenarios.md."""
     SQLiteStore(path).close()
 
     database = sqlite_utils.Database(path)

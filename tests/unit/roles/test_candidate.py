@@ -65,8 +65,8 @@ def test_a_majority_of_votes_wins(configuration, granted, wins):
     assert node.core.state.term == TERM + 1
 
 
-def test_votes_are_asked_of_all_other_voters_with_the_end_of_the_own_log():
-    """PAP-27: section 5.4.1"""
+def test_a_candidate_sends_its_last_index_and_term_to_all_other_voters():
+    """Covers PAP-27 of tests/scenarios.md. See section 5.4.1."""
     node = node_with(configuration=servers("n1", "n2", "n3", nonvoters=["n4"]))
 
     node.play(Candidate)
@@ -104,7 +104,7 @@ def test_a_vote_of_the_same_server_counts_once():
 
 
 def test_an_election_that_times_out_is_repeated_in_a_new_term():
-    """PAP-08: section 5.2"""
+    """Covers PAP-08 of tests/scenarios.md. See section 5.2."""
     node = node_with()
 
     candidate = node.play(Candidate, DEADLINE)
@@ -167,7 +167,7 @@ def test_a_refusal_from_a_newer_term_ends_the_candidacy():
     assert HardState.load(node.store) == HardState(TERM + 7)
 
 
-def test_a_vote_that_no_thread_can_ask_for_is_one_not_granted():
+def test_a_vote_request_that_gets_no_thread_counts_as_refused():
     """A limit of a container that is reached for a moment is no reason to halt."""
     node = node_with(configuration=servers("n1", "n2", "n3"))
     node.runtime.no_thread_for = "vote-n2"
@@ -196,7 +196,7 @@ def test_a_pre_vote_comes_first_and_changes_nothing():
 
 
 def test_a_pre_vote_that_arrives_late_is_not_counted_as_a_vote():
-    """ETC-19"""
+    """Covers ETC-19 of tests/scenarios.md."""
     node = node_with(pre_vote=True)
 
     node.play(Candidate, pre(node, n2=True), VoteReceived(1, "n3", True, TERM + 1, True))
@@ -204,7 +204,7 @@ def test_a_pre_vote_that_arrives_late_is_not_counted_as_a_vote():
     assert node.core.state.role is RaftState.CANDIDATE
 
 
-def test_a_pre_vote_refused_from_a_newer_term_brings_it():
+def test_a_candidate_adopts_the_higher_term_of_a_refused_pre_vote():
     node = node_with(pre_vote=True)
 
     node.play(Candidate, pre(node, n2=RequestPreVoteResponse(header("n2"), TERM + 5)))
@@ -220,7 +220,7 @@ def test_a_pre_vote_refused_from_a_newer_term_brings_it():
         (PeerUnreachableError("down"), False),
     ],
 )
-def test_a_peer_that_knows_no_pre_vote_does_not_object(error, campaigns):
+def test_a_peer_without_support_for_pre_vote_counts_as_granting_it(error, campaigns):
     node = node_with(pre_vote=True)
 
     node.play(Candidate, pre(node, n2=error, n3=error))
@@ -378,7 +378,7 @@ def test_a_candidate_that_is_no_voter_any_more_becomes_a_follower():
 
 
 def test_a_vote_that_arrives_after_a_leader_was_heard_has_no_effect():
-    """ETC-18"""
+    """Covers ETC-18 of tests/scenarios.md."""
     node = node_with()
     node.play(Candidate, Asked(AppendEntriesRequest(header("n2"), TERM + 1)))
     assert node.core.state.role is RaftState.FOLLOWER
@@ -391,7 +391,7 @@ def test_a_vote_that_arrives_after_a_leader_was_heard_has_no_effect():
     assert node.core.state.role is RaftState.FOLLOWER
 
 
-def test_a_round_that_runs_takes_the_new_timeout():
+def test_a_running_election_uses_a_reloaded_timeout():
     node = node_with()
     began = node.runtime.now
 

@@ -47,8 +47,8 @@ def heartbeat(term=1):
         pytest.param(servers(), RaftState.FOLLOWER, id="a blank node"),
     ],
 )
-def test_each_starts_as_a_follower_and_only_a_voter_campaigns(configuration, role):
-    """PAP-05, PAP-07, ELE-09, ELE-10, ELE-11, ETC-03, ETC-27"""
+def test_a_node_starts_as_a_follower_and_only_a_voter_campaigns(configuration, role):
+    """Covers PAP-05, PAP-07, ELE-09, ELE-10, ELE-11, ETC-03 and ETC-27 of tests/scenarios.md."""
     node = ScriptedNode(configuration=configuration)
     assert node.core.state.role is RaftState.FOLLOWER
 
@@ -99,7 +99,7 @@ def test_the_election_timer_is_once_to_twice_the_heartbeat_timeout(chance):
     assert node.core.inbox.untils == [pytest.approx(began + TIMEOUT * (1 + chance))]
 
 
-def test_contact_puts_the_election_off():
+def test_contact_with_the_leader_resets_the_election_timer():
     node = ScriptedNode()
     began = node.runtime.now
 
@@ -112,7 +112,7 @@ def test_contact_puts_the_election_off():
 @pytest.mark.parametrize(
     ("voted_for", "role"), [("", RaftState.FOLLOWER), ("n3", RaftState.CANDIDATE)]
 )
-def test_a_vote_given_puts_the_election_off_and_a_refused_one_does_not(voted_for, role):
+def test_a_granted_vote_resets_the_election_timer_and_a_refused_one_does_not(voted_for, role):
     """Section 5.2"""
     node = ScriptedNode(hard_state=HardState(2, voted_for, voted_for and "n3:1"))
 
@@ -143,7 +143,7 @@ GAP = [Pause(2 * TIMEOUT + 0.011), DEADLINE]  # it may end a moment after the ti
         pytest.param([Pause(TIMEOUT + 0.009), DEADLINE], RaftState.CANDIDATE, id="a late timer"),
     ],
 )
-def test_a_gap_in_which_the_process_did_not_run_puts_the_election_off_once(steps, role):
+def test_a_process_pause_resets_the_election_timer_once(steps, role):
     """What the leader sent meanwhile has yet to be read."""
     node = ScriptedNode()
 
@@ -156,7 +156,7 @@ def test_a_gap_in_which_the_process_did_not_run_puts_the_election_off_once(steps
 
 
 def test_a_promoted_nonvoter_campaigns_and_can_win():
-    """ETC-04"""
+    """Covers ETC-04 of tests/scenarios.md."""
     before, after = servers("n2", nonvoters=["n1"]), servers("n1", "n2")
     node = ScriptedNode(configuration=before, config={"pre_vote_disabled": True})
     node.play(Follower, heartbeat(), *[DEADLINE] * 3)
@@ -266,7 +266,7 @@ def test_a_node_that_is_no_voter_in_its_own_view_votes_and_follows_all_the_same(
 
 
 def test_the_first_vote_is_given_at_once_and_the_next_when_the_leader_is_silent():
-    """ETC-32, ETC-33"""
+    """Covers ETC-32 and ETC-33 of tests/scenarios.md."""
     node = ScriptedNode(config={"pre_vote_disabled": True})
     first, early, late = Asked(vote(2)), Asked(vote(9, "n3")), Asked(vote(9, "n3"))
 
@@ -282,7 +282,7 @@ def test_the_first_vote_is_given_at_once_and_the_next_when_the_leader_is_silent(
 # ---- who is not fit does not campaign ----
 
 
-def test_a_poisoned_fsm_keeps_a_node_from_campaigning():
+def test_a_node_whose_fsm_has_failed_does_not_campaign():
     """Covers failed restores."""
     node = ScriptedNode()
     node.core.fsm.restores.failure = ValueError("half restored")
@@ -341,7 +341,7 @@ def test_a_disk_that_failed_once_is_probed_long_before_the_next_election():
     assert node.deliver(request).response.success
 
 
-def test_a_disk_that_goes_on_failing_is_probed_later_each_time():
+def test_probes_of_a_failing_disk_back_off():
     node = ScriptedNode(config={"heartbeat_timeout": 60.0, "election_timeout": 60.0})
     times = []
 
@@ -358,7 +358,7 @@ def test_a_disk_that_goes_on_failing_is_probed_later_each_time():
     assert waits == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0]
 
 
-def test_why_a_node_does_not_campaign_is_said_once(caplog):
+def test_the_reason_not_to_campaign_is_logged_once(caplog):
     ScriptedNode(configuration=servers("n2")).play(Follower, *[DEADLINE] * 5)
 
     assert caplog.text.count("not a voter") == 1

@@ -49,7 +49,7 @@ from tests.votes import pre_vote, vote
 # ---- entering (5.4.2, 8) ----
 
 
-def test_a_new_leader_writes_an_entry_of_its_own_term_and_says_that_it_leads():
+def test_a_new_leader_appends_a_no_op_and_announces_its_leadership():
     harness = LeaderHarness()
 
     assert harness.node.stored()[-1] == (NOOP, TERM)
@@ -65,8 +65,8 @@ def test_peers_get_a_replicator_each_and_it_is_observed():
     assert [(event.removed, event.peer.id) for event in started] == [(False, "n2"), (False, "n3")]
 
 
-def test_committing_the_own_terms_first_entry_commits_what_came_before():
-    """PAP-21: section 5.4.2"""
+def test_committing_the_no_op_commits_the_entries_of_earlier_terms():
+    """Covers PAP-21 of tests/scenarios.md. See section 5.4.2."""
     harness = LeaderHarness(log=entries(2, terms=(1, 1)))
 
     harness.store("n2")
@@ -105,8 +105,8 @@ def test_nonvoters_do_not_make_a_majority():
     assert not future.done()
 
 
-def test_a_barrier_is_answered_by_nothing_once_all_before_it_is_applied():
-    """REP-05"""
+def test_a_barrier_returns_none_once_all_earlier_entries_are_applied():
+    """Covers REP-05 of tests/scenarios.md."""
     harness = LeaderHarness(storing=["n2"])
 
     harness.node.apply(b"x")
@@ -127,7 +127,7 @@ def test_a_majority_of_the_others_commits_without_the_own_disk():
     assert harness.node.store.last_index() == NOOP
 
 
-def test_the_own_match_moves_only_when_the_own_write_has_ended():
+def test_the_leaders_match_index_advances_only_after_its_write():
     """Covers commit ahead of the disk."""
     harness = LeaderHarness(storing=["n2"])
     door = harness.shut_disk()
@@ -271,7 +271,7 @@ def test_a_follower_that_led_before_does_not_acknowledge_on_a_failed_disk():
     assert isinstance(asked.error, StorageFailedError)
 
 
-def test_the_end_of_a_leadership_does_not_wait_until_the_log_is_read():
+def test_stepping_down_does_not_wait_until_the_log_is_read():
     """A log of ten thousand entries takes half a second, in which this server gives no vote."""
     harness = LeaderHarness(storing=["n2", "n3"])
     for _ in range(10):
@@ -286,7 +286,7 @@ def test_the_end_of_a_leadership_does_not_wait_until_the_log_is_read():
     assert read == []
 
 
-def test_a_stalled_disk_ends_the_leadership_and_the_heartbeats():
+def test_a_leader_with_a_stalled_disk_steps_down_and_stops_its_heartbeats():
     """Covers disk failure handling: so that another one is elected."""
     harness = LeaderHarness(storing=["n2", "n3"], disk_stall_timeout=1.0)
     harness.shut_disk()
@@ -302,7 +302,7 @@ def test_a_stalled_disk_ends_the_leadership_and_the_heartbeats():
     assert len(harness.transport.calls) == count
 
 
-def test_a_write_that_overran_ends_the_leadership_although_it_has_ended():
+def test_a_leader_steps_down_after_a_slow_write_even_if_it_has_finished():
     """Covers disk failure handling: a probe has to be durable first."""
     harness = LeaderHarness(storing=["n2", "n3"])
 
@@ -397,7 +397,7 @@ def test_replication_ends_also_when_leadership_could_not_quite_begin(monkeypatch
     assert len(harness.transport.calls) == sent
 
 
-def test_a_shutdown_answers_unknown_for_what_is_under_way():
+def test_a_shutdown_fails_pending_commands_with_an_unknown_outcome():
     harness = LeaderHarness()
     waiting = [harness.node.apply(b"x"), harness.read(), harness.transfer("n2", "n2:1")]
 
@@ -423,7 +423,7 @@ def test_a_request_that_halts_the_node_fails_its_future():
 
 
 @pytest.mark.parametrize("thread", ["repl-n2", "beat-n2"])
-def test_a_leader_that_gets_no_thread_for_a_peer_has_the_others(thread):
+def test_a_leader_that_cannot_start_one_peers_thread_replicates_to_the_others(thread):
     node = ScriptedNode(configuration=THREE, hard_state=HardState(TERM, "n1", "n1:1"))
     node.runtime.no_thread_for = thread
 
@@ -433,7 +433,7 @@ def test_a_leader_that_gets_no_thread_for_a_peer_has_the_others(thread):
     assert {call.server_id for call in node.transport.open_calls(AppendEntriesRequest)} == {"n3"}
 
 
-def test_a_lack_of_threads_is_complained_of_now_and_then(caplog):
+def test_the_warning_about_a_lack_of_threads_is_throttled(caplog):
     node = ScriptedNode(configuration=THREE, hard_state=HardState(TERM, "n1", "n1:1"))
     node.runtime.no_thread_for = "-n2"
     leader = node.start(Leader)
@@ -445,7 +445,7 @@ def test_a_lack_of_threads_is_complained_of_now_and_then(caplog):
 
 
 @pytest.mark.parametrize(("times", "pause"), [(1, 0.0), (2, 1.0), (3, 2.0)])
-def test_a_nonvoter_that_ends_leaderships_is_not_believed_for_a_while(times, pause):
+def test_a_nonvoter_that_keeps_deposing_the_leader_is_ignored_for_a_while(times, pause):
     """An honest one was a voter, and campaigned: the next leader, in a later term, ends that."""
     members = servers("n1", "n2", nonvoters=["n3"])
     node = ScriptedNode(configuration=members, hard_state=HardState(TERM, "n1", "n1:1"))
@@ -467,7 +467,7 @@ def test_a_nonvoter_that_ends_leaderships_is_not_believed_for_a_while(times, pau
         assert "n3" in leader.peers.last_contacts()
 
 
-def test_a_poisoned_fsm_ends_the_leadership():
+def test_a_leader_steps_down_if_its_fsm_has_failed():
     """Covers failed restores."""
     harness = LeaderHarness()
 
@@ -481,8 +481,8 @@ def test_a_poisoned_fsm_ends_the_leadership():
 
 
 @pytest.mark.parametrize("beat", [True, False], ids=["heartbeat", "entries"])
-def test_an_answer_of_a_newer_term_deposes(beat):
-    """ELE-07: section 5.1"""
+def test_a_leader_steps_down_on_a_response_with_a_higher_term(beat):
+    """Covers ELE-07 of tests/scenarios.md. See section 5.1."""
     harness = LeaderHarness()
     harness.term = TERM + 1
     harness.beating = {"n2"} if beat else set()
@@ -496,7 +496,7 @@ def test_an_answer_of_a_newer_term_deposes(beat):
 
 
 @pytest.mark.parametrize(("sender", "leads"), [("n9", True), ("n3", False)])
-def test_the_newer_term_of_a_member_alone_ends_the_leadership(sender, leads):
+def test_only_the_higher_term_of_a_member_makes_the_leader_step_down(sender, leads):
     """One that was removed is still told of it, and may answer anything.
 
     A nonvoter that was cut off for long could never get its vote otherwise.
@@ -516,7 +516,7 @@ def test_the_newer_term_of_a_member_alone_ends_the_leadership(sender, leads):
     [AppendEntriesRequest(header("n2"), TERM + 1, 2, 1), vote(TERM + 1, transfer=True)],
     ids=["a leader", "a candidate that a transfer privileges"],
 )
-def test_a_request_of_a_newer_term_deposes_and_is_answered(request_):
+def test_a_leader_steps_down_on_a_request_with_a_higher_term_and_answers_it(request_):
     """PAP-03: sections 5.1 and 3.10"""
     harness = LeaderHarness()
 
@@ -532,7 +532,7 @@ def test_a_request_of_a_newer_term_deposes_and_is_answered(request_):
     "request_",
     [AppendEntriesRequest(header("n2"), TERM), InstallSnapshotRequest(header("n2"), TERM, 9, 2)],
 )
-def test_another_leader_of_the_same_term_is_not_believed(request_):
+def test_a_leader_rejects_another_leader_of_the_same_term(request_):
     """Section 5.2: one leader a term. A misdirected request must not halt a healthy leader."""
     harness = LeaderHarness(storing=["n2", "n3"])
 
@@ -555,7 +555,7 @@ def test_the_node_knows_its_leadership_only_while_it_leads():
     assert (harness.core.peers(), harness.core.peer_headers()) == ((), [])
 
 
-def test_a_leader_of_the_past_is_refused():
+def test_a_leader_with_a_stale_term_is_rejected():
     """ETC-14: what it sent when it still led changes nothing, and the logs become this one's."""
     harness = LeaderHarness()
     old = tuple(entries(3, terms=(TERM - 1,)))
@@ -600,7 +600,7 @@ def test_a_follower_that_campaigned_for_no_reason_costs_an_election_and_no_more(
 
 @pytest.mark.parametrize("request_", [vote(TERM + 5), pre_vote(9)])
 def test_a_candidate_does_not_disturb_a_leader(request_):
-    """ETC-08, ETC-09"""
+    """Covers ETC-08 and ETC-09 of tests/scenarios.md."""
     harness = LeaderHarness()
 
     asked = harness.node.deliver(request_)
@@ -609,7 +609,7 @@ def test_a_candidate_does_not_disturb_a_leader(request_):
     assert (harness.is_leading(), harness.state.term) == (True, TERM)
 
 
-def test_a_leader_asked_to_campaign_leads_on():
+def test_a_leader_that_receives_timeout_now_stays_leader():
     """ETC-26: only the leader that a server follows may ask it to."""
     harness = LeaderHarness()
 
@@ -626,7 +626,7 @@ DEMOTE, REMOVE = ChangeKind.DEMOTE_VOTER, ChangeKind.REMOVE_SERVER
 
 
 def test_a_change_waits_for_the_no_op_of_the_own_term():
-    """ETC-71: section 4.1 and the correction to it."""
+    """Covers ETC-71 of tests/scenarios.md. See section 4.1 and the correction to it."""
     harness = LeaderHarness(committed=2)
     assert harness.core.membership.is_stable()
 
@@ -640,7 +640,7 @@ def test_a_change_waits_for_the_no_op_of_the_own_term():
 
 
 def test_a_change_waits_until_the_one_before_is_committed():
-    """ETC-70: section 4.1, one at a time."""
+    """Covers ETC-70 of tests/scenarios.md. See section 4.1, one at a time."""
     harness = LeaderHarness(storing=["n2"])
     harness.storing.clear()
 
@@ -654,7 +654,7 @@ def test_a_change_waits_until_the_one_before_is_committed():
 
 
 def test_a_configuration_from_an_earlier_leader_is_committed_before_the_next():
-    """ETC-71"""
+    """Covers ETC-71 of tests/scenarios.md."""
     pending = [configuration_entry(2, 1, servers("n1", "n2", "n3", "n4"))]
     harness = LeaderHarness(log=pending)
 
@@ -666,7 +666,7 @@ def test_a_configuration_from_an_earlier_leader_is_committed_before_the_next():
 
 
 def test_a_change_counts_by_its_own_majority_as_soon_as_it_is_appended():
-    """ETC-73, section 4.1"""
+    """Covers ETC-73 of tests/scenarios.md. See section 4.1."""
     harness = LeaderHarness(servers("n1", "n2"), storing=["n2"])
     harness.storing.clear()
 
@@ -700,8 +700,8 @@ def test_a_change_that_waits_too_long_is_not_made(kind, catch_up):
     assert harness.core.membership.latest == THREE
 
 
-def test_a_change_without_effect_takes_a_place_in_the_log_all_the_same():
-    """MEM-07"""
+def test_a_membership_change_without_effect_is_still_appended():
+    """Covers MEM-07 of tests/scenarios.md."""
     harness = LeaderHarness(storing=["n2"])
 
     future = harness.change(ADD, "n3", "n3:1")
@@ -744,7 +744,7 @@ def test_replication_starts_and_stops_with_the_membership():
     assert PeerObservation(True, Server("n3", "n3:1")) in harness.node.events
 
 
-def test_a_removed_machine_does_not_speak_for_the_next_of_its_id():
+def test_a_removed_servers_responses_do_not_count_for_a_new_server_with_its_id():
     """One node must not acknowledge, or confirm, for two."""
     harness = LeaderHarness(storing=("n2",))
     harness.change(ChangeKind.REMOVE_SERVER, "n3").result(0)
@@ -796,7 +796,7 @@ def test_a_server_whose_address_changed_is_reached_there():
 
 
 def test_a_new_peer_counts_as_in_contact_from_when_it_was_added():
-    """ETC-38"""
+    """Covers ETC-38 of tests/scenarios.md."""
     harness = LeaderHarness(servers("n1"))
     harness.change(ADD, "n2", "n2:1")
     harness.beating.clear()
@@ -876,7 +876,7 @@ def test_a_staging_server_is_promoted():
 
 
 @pytest.mark.parametrize("members", [servers("n1"), THREE])
-def test_a_quorum_of_answers_to_later_rounds_verifies(members):
+def test_verify_leader_needs_a_quorum_of_responses_to_a_later_heartbeat_round(members):
     """ELE-05, ELE-06, ELE-08: a single voter is one."""
     harness = LeaderHarness(members)
     harness.beating = {"n2"}
@@ -885,7 +885,7 @@ def test_a_quorum_of_answers_to_later_rounds_verifies(members):
 
 
 def test_a_leader_without_a_quorum_for_a_lease_steps_down():
-    """ELE-04, ETC-31"""
+    """Covers ELE-04 and ETC-31 of tests/scenarios.md."""
     harness = LeaderHarness()
     harness.beating.clear()
 
@@ -899,7 +899,7 @@ def test_a_leader_without_a_quorum_for_a_lease_steps_down():
 FAR_AWAY = {"heartbeat_timeout": 0.2, "election_timeout": 0.2, "commit_timeout": 0.01}
 
 
-def test_a_leader_stays_whose_peers_are_far_away():
+def test_a_leader_with_distant_peers_does_not_step_down():
     """An answer is contact when it comes: the lease is for silence, and a way is not silence."""
     harness = LeaderHarness(**FAR_AWAY)
 
@@ -922,7 +922,7 @@ def test_a_new_leader_has_a_heartbeat_timeout_to_be_heard():
 
 @pytest.mark.slow
 def test_a_leader_with_a_quorum_does_not_step_down():
-    """ETC-30"""
+    """Covers ETC-30 of tests/scenarios.md."""
     harness = LeaderHarness(servers("n1", "n2", "n3", "n4", "n5"))
     harness.beating = {"n2", "n3"}
 
@@ -932,7 +932,7 @@ def test_a_leader_with_a_quorum_does_not_step_down():
 
 
 @pytest.mark.parametrize("are_heard", [True, False])
-def test_a_process_that_did_not_run_gives_its_peers_one_lease_to_be_heard(are_heard):
+def test_a_leader_gets_a_full_lease_after_a_process_pause(are_heard):
     """The gap alone costs no election."""
     harness = LeaderHarness(leader_lease_timeout=0.1)
     if not are_heard:

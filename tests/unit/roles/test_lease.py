@@ -37,7 +37,7 @@ def contact(configuration, local_id="n1", **seconds_ago):
 def test_a_quorum_of_voters_must_have_answered_within_the_lease(
     configuration, seconds_ago, in_contact
 ):
-    """ETC-30, ETC-31"""
+    """Covers ETC-30 and ETC-31 of tests/scenarios.md."""
     assert contact(configuration, **seconds_ago)[0] is in_contact
 
 

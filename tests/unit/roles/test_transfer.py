@@ -32,14 +32,14 @@ FOUR = servers("l", "a", "b", "c")
     ],
 )
 def test_the_voter_with_most_of_the_log_is_picked(next_indexes, picked):
-    """XFR-02, XFR-03, XFR-04, XFR-05, XFR-06"""
+    """Covers XFR-02, XFR-03, XFR-04, XFR-05 and XFR-06 of tests/scenarios.md."""
     target = most_up_to_date_voter(FOUR, next_indexes, "abc")
 
     assert (target and target.id) == picked
 
 
 def test_nonvoters_are_not_picked():
-    """XFR-17"""
+    """Covers XFR-17 of tests/scenarios.md."""
     configuration = servers("l", "a", nonvoters=["b"])
 
     assert most_up_to_date_voter(configuration, {"a": 3, "b": 9}, "ab").id == "a"
@@ -101,7 +101,7 @@ def test_a_transfer_succeeds_when_this_node_leads_no_longer():
 
 @pytest.mark.parametrize(("silent", "target"), [("", "n2"), ("n2", "n3")])
 def test_without_a_name_any_up_to_date_voter_that_answers_takes_over(silent, target):
-    """XFR-07"""
+    """Covers XFR-07 of tests/scenarios.md."""
     harness = ready()
     for answering in (harness.beating, harness.storing):
         answering.discard(silent)
@@ -114,7 +114,7 @@ def test_without_a_name_any_up_to_date_voter_that_answers_takes_over(silent, tar
 
 
 def test_a_transfer_needs_another_voter():
-    """XFR-08, XFR-17"""
+    """Covers XFR-08 and XFR-17 of tests/scenarios.md."""
     for configuration in (servers("n1"), servers("n1", nonvoters=["n2"])):
         error = LeaderHarness(configuration).transfer().error(0)
 
@@ -168,7 +168,7 @@ def test_a_lack_of_threads_ends_the_transfer_and_not_the_node():
 
 
 def test_nothing_new_is_taken_in_while_leadership_is_handed_over():
-    """XFR-01, XFR-15, ETC-86, ETC-88, ETC-89"""
+    """Covers XFR-01, XFR-15, ETC-86, ETC-88 and ETC-89 of tests/scenarios.md."""
     harness = ready()
     first = harness.transfer("n2", "n2:1")
 

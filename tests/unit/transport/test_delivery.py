@@ -33,7 +33,7 @@ HEARTBEAT = AppendEntriesRequest(RPCHeader("a", "a:1"), 10)
     ],
 )
 def test_a_heartbeat_has_a_leader_and_a_term_and_no_more(request_, is_heartbeat):
-    """TRA-12."""
+    """Covers TRA-12 of tests/scenarios.md."""
     delivery, beats = Delivery(THREADS), []
     delivery.heartbeat_handler = beats.append
     rpc = RPC(request_, lambda *_: None)

@@ -33,13 +33,13 @@ def pair():
 
 
 def test_it_offers_all_optional_contracts():
-    """TRA-07."""
+    """Covers TRA-07 of tests/scenarios.md."""
     for contract in (WithClose, WithDelivery, WithIdentity, WithPeers, WithPreVote):
         assert isinstance(InmemTransport(), contract)
 
 
 def test_addresses_are_as_given_or_random():
-    """UTL-06"""
+    """Covers UTL-06 of tests/scenarios.md."""
     pattern = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 
     assert InmemTransport("x").local_addr() == "x"

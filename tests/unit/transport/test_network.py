@@ -220,7 +220,7 @@ def test_entries_do_not_take_the_connection_of_heartbeats(make, monkeypatch):
 
 
 def test_as_many_connections_as_the_pool_holds_are_kept(make):
-    """TRA-29."""
+    """Covers TRA-29 of tests/scenarios.md."""
     a, b = make("a", max_pool=3), make("b")
 
     assert calls_at_once(a, b) == [RESPONSE] * 5
@@ -848,7 +848,7 @@ def pipelined(pipeline, count, meanwhile=lambda: None):
 
 
 def test_a_pipeline_to_a_peer_that_closes_its_streams_fails_and_the_next_works(make):
-    """TRA-17, TRA-18."""
+    """Covers TRA-17 and TRA-18 of tests/scenarios.md."""
     book = {}
 
     class Book:

@@ -59,7 +59,7 @@ def test_port_zero_takes_a_free_one_and_tells(layer):
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:0", ":0", "[::]:0"])
 def test_an_address_nobody_can_dial_asks_for_another(bind):
-    """TRA-31, TRA-32."""
+    """Covers TRA-31 and TRA-32 of tests/scenarios.md."""
     before = open_descriptors()
 
     with pytest.raises(InvalidConfigError, match="not advertisable: pass advertise=") as caught:
@@ -76,7 +76,7 @@ def test_an_advertised_address_must_be_one_to_dial(advertise):
 
 
 def test_the_advertised_address_is_the_local_one():
-    """TRA-33."""
+    """Covers TRA-33 of tests/scenarios.md."""
     transport = TCPTransport("0.0.0.0:0", advertise="node.example:12345", unprotected=True)
 
     assert transport.local_addr() == "node.example:12345"

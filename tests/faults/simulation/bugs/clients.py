@@ -27,7 +27,7 @@ BUGS = (
         "Leader._dispatch",
         "            apply.future.set_index(index)\n",
         "            apply.future.set_index(index)\n            apply.succeed(index)\n",
-        caught_by="tests/unit/roles/test_leader.py::test_the_own_match_moves_only_when_the_own_write_has_ended",
+        caught_by="tests/unit/roles/test_leader.py::test_the_leaders_match_index_advances_only_after_its_write",
     ),
     bug(
         "read confirmed by an earlier round",

@@ -20,7 +20,7 @@ BUGS = (
         "commitment.majority_index",
         "    ascending = sorted(match_indexes)",
         "    ascending = list(match_indexes)",
-        caught_by="tests/unit/engine/test_commitment.py::test_the_majority_index_is_what_more_than_half_have",
+        caught_by="tests/unit/engine/test_commitment.py::test_the_quorum_index_is_the_highest_that_a_majority_has",
     ),
     bug(
         "leader that commits nothing leads on",
@@ -44,7 +44,7 @@ BUGS = (
         "commitment.majority_index",
         "    return ascending[(len(ascending) - 1) // 2]",
         "    return ascending[len(ascending) // 2]",
-        caught_by="tests/unit/engine/test_commitment.py::test_the_majority_index_is_what_more_than_half_have",
+        caught_by="tests/unit/engine/test_commitment.py::test_the_quorum_index_is_the_highest_that_a_majority_has",
     ),
     bug(
         "follower commits what it has",
@@ -62,7 +62,7 @@ BUGS = (
         "Leader._dispatch",
         "        core.raft_log.append(logs)\n",
         "        core.raft_log.append(logs)\n        self.commitment.match(core.local_id, index)\n",
-        caught_by="tests/unit/roles/test_leader.py::test_the_own_match_moves_only_when_the_own_write_has_ended",
+        caught_by="tests/unit/roles/test_leader.py::test_the_leaders_match_index_advances_only_after_its_write",
     ),
     bug(
         "own match counts the tail",
@@ -130,6 +130,6 @@ BUGS = (
         "InflightWindow.has_room",
         "len(self.inflight) < self._size",
         "len(self.inflight) + 1 < self._size",
-        caught_by="tests/unit/engine/test_replication.py::test_no_more_requests_are_on_the_way_than_the_window_allows",
+        caught_by="tests/unit/engine/test_replication.py::test_requests_in_flight_are_limited_by_the_window",
     ),
 )

@@ -61,7 +61,7 @@ BUGS = (
         "request_vote._log_rejection",
         "    if not is_up_to_date(own, last) and not _has_all_committed_entries(core, request):",
         "    if False:",
-        caught_by="tests/unit/engine/test_request_vote.py::test_a_log_that_ends_earlier_than_ours_is_refused",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_candidate_whose_log_is_less_up_to_date_gets_no_vote",
     ),
     bug(
         "longer logs win",
@@ -69,7 +69,7 @@ BUGS = (
         "request_vote.is_up_to_date",
         "    return candidate >= own",
         "    return candidate.index >= own.index",
-        caught_by="tests/unit/engine/test_request_vote.py::test_a_log_that_ends_earlier_than_ours_is_refused",
+        caught_by="tests/unit/engine/test_request_vote.py::test_a_candidate_whose_log_is_less_up_to_date_gets_no_vote",
     ),
     bug(
         "late votes count",

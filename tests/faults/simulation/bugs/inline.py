@@ -35,7 +35,7 @@ BUGS = (
         "PeerReplicator._wait",
         "                    self._send_pending, remaining = True, period\n",
         "                    remaining = period\n",
-        caught_by="tests/unit/engine/test_replication.py::test_a_peer_that_knows_everything_is_told_again_only_now_and_then",
+        caught_by="tests/unit/engine/test_replication.py::test_a_peer_that_is_up_to_date_gets_only_occasional_requests",
     ),
     bug(
         "what cannot leave at once is forgotten",

@@ -20,7 +20,7 @@ BUGS = (
         "append_entries._matches_previous_entry",
         "    if own_term == term:\n        return True\n",
         "    if own_term >= 0:\n        return True\n",
-        caught_by="tests/unit/engine/test_append_entries.py::test_a_previous_entry_that_is_not_ours_is_refused_with_a_hint",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_mismatched_previous_entry_is_rejected_with_a_hint",
     ),
     bug(
         "overlap is truncated",
@@ -29,7 +29,7 @@ BUGS = (
         "        if own_term != log.term:\n            _reject_committed_conflict(",
         "        if own_term != log.term or position == 0:\n            own_term == log.term or"
         " _reject_committed_conflict(",
-        caught_by="tests/unit/engine/test_append_entries.py::test_only_what_is_not_there_yet_is_written",
+        caught_by="tests/unit/engine/test_append_entries.py::test_only_missing_or_conflicting_entries_are_written",
     ),
     bug(
         "conflicting suffix stays on disk",
@@ -49,7 +49,7 @@ BUGS = (
         "append_entries.receive_append_entries",
         "    if request.term < core.state.term:  # §5.1: a leader of the past\n",
         "    if False:\n",
-        caught_by="tests/unit/engine/test_append_entries.py::test_a_leader_of_the_past_is_refused",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_leader_with_a_stale_term_is_rejected",
     ),
     bug(
         "nothing is read anew after an error",
@@ -92,7 +92,7 @@ BUGS = (
                 "        if False:\n            # Departure 8",
             ),
         ),
-        caught_by="tests/unit/roles/test_leader.py::test_a_stalled_disk_ends_the_leadership_and_the_heartbeats",
+        caught_by="tests/unit/roles/test_leader.py::test_a_leader_with_a_stalled_disk_steps_down_and_stops_its_heartbeats",
     ),
     bug(
         "commit index kept for what no quorum has",

@@ -87,7 +87,7 @@ BUGS = (
         "append_entries._store_entries",
         "    members.truncate(first)\n",
         "",
-        caught_by="tests/unit/engine/test_append_entries.py::test_a_truncated_configuration_is_out_of_force",
+        caught_by="tests/unit/engine/test_append_entries.py::test_a_truncated_configuration_is_rolled_back",
     ),
     Bug(
         "transfer flag outlives leadership",

@@ -117,7 +117,7 @@ BUGS = (
         "        has_vote = self.core.membership.latest.has_vote(sender)\n"
         "        is_member &= has_vote or message.newer_term <= self.term + 1000\n"
         "        if message.term == self.term and is_member and",
-        caught_by="tests/unit/roles/test_leader.py::test_the_newer_term_of_a_member_alone_ends_the_leadership",
+        caught_by="tests/unit/roles/test_leader.py::test_only_the_higher_term_of_a_member_makes_the_leader_step_down",
     ),
     bug(
         "restore that was cut short counts as done",

@@ -12,7 +12,7 @@ BUGS = (
         "SnapshotReceiver._log_contains",
         "            return self._core.raft_log.term_at(last.index) == last.term",
         "            return self._core.raft_log.term_at(last.index) > 0",
-        caught_by="tests/unit/engine/test_install_snapshot.py::test_a_log_that_does_not_hold_it_is_dropped_whole",
+        caught_by="tests/unit/engine/test_install_snapshot.py::test_a_log_without_the_snapshots_last_entry_is_dropped_whole",
     ),
     bug(
         "start keeps a conflicting log",
