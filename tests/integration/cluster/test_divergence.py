@@ -7,6 +7,7 @@ import queue
 import random
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,9 @@ from raft import FSMError, Log, Observation, Observer, ReplicaComparison, Replic
 from raft.cli.admin import EXIT_FAILED, EXIT_OK, EXIT_UNHEALTHY
 from raft.cli.main import main
 from raft.endpoint import Endpoint
+from raft.interfaces import VersionedFSM
 from raft.sessions import ExactlyOnce
+from raft.state import StateMachine
 from raft.testing.cluster import SCALE, Cluster
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, hand_over, setting
@@ -72,6 +75,39 @@ def test_the_one_that_differs_is_named(caplog: pytest.LogCaptureFixture) -> None
 
 
 @pytest.mark.slow
+def test_a_dataclass_is_compared_only_with_servers_of_its_version() -> None:
+    """A version that adds a field has another digest, although the data is the same."""
+
+    @dataclass
+    class Old(StateMachine):
+        sold: int = 0
+
+    @dataclass
+    class New(Old, VersionedFSM):
+        version = 1
+        rules: int = 0
+
+        def use_version(self, version: int) -> None:
+            self.rules = version
+
+    with Cluster(3, make_fsm=Old) as cluster:
+        upgraded = cluster.followers()[0]
+        upgraded.make_fsm = New
+        cluster.restart(upgraded)
+        cluster.wait_for(upgraded.node.is_ready, WAIT_TIMEOUT)
+        if cluster.leader() is upgraded:
+            hand_over(cluster)
+        leader = cluster.leader()
+        (drifting,) = [each for each in cluster.followers() if each is not upgraded]
+
+        found = leader.node.compare_replicas(None)
+        assert (found.different, found.silent) == ((), (upgraded.id,))
+        assert "differ" not in " ".join(leader.node.explain())
+
+        drifting.fsm.sold = 1
+        assert set(leader.node.compare_replicas(None).different) == {leader.id, drifting.id}
+
+
 def test_a_restart_mends_no_state() -> None:
     with Cluster(3, make_fsm=DigestFSM) as cluster:
         leader = cluster.leader()
