@@ -405,14 +405,17 @@ class Cluster:
         return leader.node.last_index() == last and all(state == states[0] for state in states)
 
     def describe(self) -> str:
-        """Return a summary of each server's role, term and indexes, for use in failure messages."""
-        parts = []
+        """Return a line with each server's role, indexes and links, for failure messages."""
+        lines = []
         for member in self.members.values():
             node, fsm = member.node, member.fsm
-            parts.append(
+            blocked = sorted(to for source, to in self._blocked_links if source == member.id)
+            links = f", cannot reach {' and '.join(blocked)}" if blocked else ""
+            lines.append(
                 f"{member.id}: {node.state() if member.is_running else 'stopped'}"
-                f" term={node.current_term()} last={node.last_index()}"
+                f" term={node.current_term()} last_index={node.last_index()}"
                 f" commit={node.commit_index()} applied={node.applied_index()}"
                 f" commands={len(fsm.logs()) if isinstance(fsm, RecordingFSM) else 'unknown'}"
+                f"{links}"
             )
-        return "; ".join(parts)
+        return "\n".join(lines)

@@ -15,3 +15,14 @@ def test_a_wait_that_times_out_describes_the_cluster_while_it_is_open():
     with pytest.raises(AssertionError) as failure:
         wait_for(lambda: False, 0.01, "a miracle")
     assert cluster.describe() not in str(failure.value)
+
+
+def test_the_description_has_a_line_for_each_server_and_names_blocked_links():
+    with Cluster(3) as cluster:
+        cluster.disconnect(cluster.members["n2"])
+
+        first, second, _ = cluster.describe().splitlines()
+
+    assert first.startswith("n1: ")
+    assert first.endswith(", cannot reach n2")
+    assert second.endswith(", cannot reach n1 and n3")
