@@ -27,7 +27,7 @@ def program(name):
 
 @pytest.fixture
 def machine(monkeypatch):
-    """Return the manual's class, with the commands that the manual leaves to the reader."""
+    """Return the manual's class, with the methods that the manual leaves to the reader."""
     monkeypatch.setitem(sys.modules, "auctions", module := ModuleType("auctions"))
     exec(program("auctions"), vars(module))
 
@@ -36,19 +36,15 @@ def machine(monkeypatch):
         prices: dict[str, int] = field(default_factory=dict)
 
         @command
-        def offer(self, lot: str, seconds: float) -> None:
-            self.ends[lot], self.prices[lot] = self.now + timedelta(seconds=seconds), 0
-
-        @command
         def bid(self, lot: str) -> bool:
             is_open = lot in self.ends and self.now < self.ends[lot]
             if is_open:
-                self.prices[lot] += 1
+                self.prices[lot] = self.prices.get(lot, 0) + 1
             return is_open
 
         @query
         def final_price(self, lot: str) -> int | None:
-            return self.prices[lot] if lot in self.closed else None
+            return self.prices.get(lot, 0) if lot in self.closed else None
 
     module.Auctions = Auctions
     return Auctions
@@ -89,7 +85,7 @@ def test_an_announced_price_is_final_although_the_leader_fails(machine):
     with Cluster(3, make_fsm=lambda: ExactlyOnce(machine())) as cluster:
         leader, (first, second) = cluster.leader(), cluster.followers()
         auctions = machine.connect(first.node, timeout=TIMEOUT)
-        auctions.offer("vase", 0.5)
+        auctions.offer("vase", timedelta(seconds=0.5))
 
         def bid():
             with suppress(RaftError):
@@ -112,7 +108,7 @@ def test_a_loop_whose_clock_is_fast_closes_nothing_early(machine):
     with Cluster(1, make_fsm=machine) as cluster:
         node = cluster.leader().node
         auctions = machine.connect(node, timeout=TIMEOUT)
-        auctions.offer("vase", 600)
+        auctions.offer("vase", timedelta(minutes=10))
         before = node.last_index()
 
         with closer(node, clock_error=3600):
@@ -124,7 +120,7 @@ def test_a_loop_whose_clock_is_fast_closes_nothing_early(machine):
 def test_a_lot_stays_closed_when_the_leader_s_clock_steps_back(machine):
     with Cluster(1, make_fsm=machine) as cluster:
         auctions = machine.connect(cluster.leader().node, timeout=TIMEOUT)
-        auctions.offer("vase", 600)
+        auctions.offer("vase", timedelta(minutes=10))
         with freeze_time(datetime.now(UTC) + timedelta(hours=1)):
             auctions.close()
 
