@@ -21,6 +21,7 @@ class FakeCore:
     metrics = None
 
     def __init__(self, ready_at: dict[str, float], replaced_at: float = NEVER) -> None:
+        self.fsm_layers = [object()]
         self.now = 0.0
         self._ready_at = ready_at
         self._replaced_at = replaced_at  # when the leader reports the digest of a later entry
