@@ -229,7 +229,7 @@ def revert_the_logic_of_a_dataclass(site):
     first = site.hosts[0]
     steps = Section("dataclasses.md", "Changing the code")
     with site.ledger.writing(*site.hosts[1:]):
-        steps.says("the first node refuses to start and names the field")
+        steps.says("It refuses to start if data would be lost")
         first.stop_service()
         (old := site.folder / "old").mkdir()
         (old / "shop.py").write_text(dataclass_code("b", "'b'"))
