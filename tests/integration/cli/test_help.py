@@ -31,7 +31,8 @@ def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_guides_fir
     assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
     assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
     assert re.findall(r"^  ([\w-]+)(?:\.md)? ", listed, re.MULTILINE) == [*order, "references"]
-    assert listed.splitlines()[2:4] == ["Start here:", "  tutorial          Tutorial"]
+    assert listed.splitlines()[2:4] == ["Start here:", "  tutorial             Tutorial"]
+    assert "  dataclass-reference  Dataclass reference" in listed
 
 
 @pytest.mark.parametrize(
