@@ -260,8 +260,12 @@ def allocated_blocks(load):
     for node in load.nodes:
         node.read_barrier(TIMEOUT).result(TIMEOUT)
     load.inspect()
-    gc.collect()
-    return sys.getallocatedblocks()
+    # Without the GIL, thousands of dead blocks can outlast the first collection.
+    counts = []
+    while len(counts) < 2 or counts[-1] < counts[-2]:
+        gc.collect()
+        counts.append(sys.getallocatedblocks())
+    return min(counts)
 
 
 def run(folder, rounds, checks_locks):
