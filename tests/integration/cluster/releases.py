@@ -96,6 +96,8 @@ def running(count=3, name="a", wrap=ExactlyOnce, kind=Journal, **settings):
         site = Site(cluster, wrap)
         site.await_states(*["active" if name else None] * count)
         site.write()
+        if name:  # a test must not patch `snapshot` while the release's first one is due
+            wait_for(lambda: all(member.snapshots.list() for member in site), what="the snapshots")
         yield site
         site.check()
         assert not any("result" in findings(member) for member in cluster.running())
