@@ -126,7 +126,7 @@ def _add(node: raft.Raft, name: str, price: int) -> None:
 
 def _await_converted_snapshot(folder: Path) -> None:
     def is_converted() -> bool:
-        store = raft.FileSnapshotStore(folder)
+        store = raft.FileSnapshotStore(folder, read_only=True)
         with store.open(store.list()[0].id)[1] as reader:
             return b"water" in reader.read()
 
