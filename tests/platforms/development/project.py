@@ -79,8 +79,11 @@ class Process:
 
     def __init__(self, project: Project, arguments: tuple[str, ...], variables: dict[str, str]):
         self._log = project.folder / f"process-{len(project.processes)}.log"
-        if IS_WINDOWS:  # a child would inherit that this process ignores Ctrl-C
+        # A background run ignores Ctrl-C, and a child would inherit that.
+        if IS_WINDOWS:
             ctypes.windll.kernel32.SetConsoleCtrlHandler(None, False)
+        elif signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         with self._log.open("wb") as log:
             self.popen = subprocess.Popen(
                 [sys.executable, *arguments],
