@@ -3,12 +3,11 @@
 import json
 import re
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from raft import ExactlyOnce, RestoreInProgressError
+from raft import ExactlyOnce
 from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
@@ -39,11 +38,7 @@ def kept_states(hosts, name):
 
 
 def rows_of(hosts):
-    def read_all():
-        with suppress(RestoreInProgressError):  # a follower learns of the commit after the leader
-            return [node.query(b"", WAIT_TIMEOUT) for node in hosts.nodes.values()]
-
-    return wait_for(read_all, WAIT_TIMEOUT)
+    return [node.query(b"", WAIT_TIMEOUT) for node in hosts.nodes.values()]
 
 
 @pytest.mark.parametrize("count", [1, 3])

@@ -91,6 +91,22 @@ def test_a_snapshot_replaces_everything(offset: int, monotonic: bool, fresh: boo
         wait_for_settled(cluster)
 
 
+def test_followers_can_be_read_as_soon_as_a_restore_has_returned() -> None:
+    with Cluster(5) as cluster:
+        leader = cluster.leader()
+        apply_range(leader, 0, 4)
+        meta, data = take_snapshot(leader)
+        for _ in range(5):
+            apply_range(leader, 5, 5)
+
+            leader.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
+
+            reads = [(each, each.node.read_barrier(WAIT_TIMEOUT)) for each in cluster.running()]
+            for member, read in reads:
+                read.result(WAIT_TIMEOUT)
+                assert member.fsm.commands() == commands(0, 4)
+
+
 class HeldReader(io.BytesIO):
     """A snapshot whose reading waits until the test lets it go on."""
 

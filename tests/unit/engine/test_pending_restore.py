@@ -214,14 +214,50 @@ def test_readers_do_not_see_it():
     assert future.result(0) == 4
 
 
-def test_a_follower_that_holds_it_refuses_a_confirmed_read():
-    node = holding()
+def confirm_read(node, index):
     future = IndexFuture(node.host)
-
-    node.core.inbox.post(ReadConfirmed(4, (future,)))
+    node.core.inbox.post(ReadConfirmed(index, (future,)))
     node.runtime.run()
+    return future
 
-    assert isinstance(future.error(0), RestoreInProgressError)
+
+@pytest.mark.parametrize("index", [4, INDEX])
+def test_a_follower_that_holds_it_refuses_a_confirmed_read(index):
+    assert isinstance(confirm_read(holding(), index).error(0), RestoreInProgressError)
+
+
+def test_a_read_index_after_the_restore_waits_for_the_commit():
+    node = holding()
+
+    future = confirm_read(node, INDEX + 1)
+    append(node, TERM, INDEX, TERM, entries(INDEX + 1, terms=(TERM,)), commit=4)
+    assert not future.done()
+    append(node, TERM, INDEX + 1, TERM, commit=INDEX + 1)
+
+    assert future.result(0) == INDEX + 1
+
+
+def test_a_read_index_from_a_leader_that_lacks_the_restore_waits_for_that_leaders_state():
+    node = holding()
+
+    future = confirm_read(node, INDEX + 1)
+    append(node, TERM + 1, INDEX + 1, TERM + 1, commit=INDEX + 1)
+    assert not future.done()
+    send(node, TERM + 1, INDEX + 1, TERM + 1, COMMITTED)
+
+    assert future.result(0) == INDEX + 1
+    assert node.fsm.commands() == [b"2/1", b"3/1", b"4/1"]
+
+
+def test_a_waiting_read_does_not_see_a_second_uncommitted_restore():
+    node = holding()
+
+    future = confirm_read(node, INDEX + 1)
+    assert send(node, TERM, INDEX + 50, TERM, COMMITTED, unsettled=True).response.success
+    assert not future.done()
+    append(node, TERM, INDEX + 50, TERM, entries(INDEX + 51, terms=(TERM,)), commit=INDEX + 51)
+
+    assert future.result(0) == INDEX + 1
 
 
 def asks_for_a_vote(node, last):

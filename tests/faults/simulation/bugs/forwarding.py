@@ -42,7 +42,7 @@ BUGS = (
         "follower shows a restore that may not have happened",
         "a user restore came by the last leader, and the next one lacks it (seed 13)",
         "Role.on_read_confirmed",
-        "            if core.pending_restore.meta is None:\n",
+        "            if restored is None or message.index > restored.index:\n",
         "            if True:\n",
         caught_by="tests/unit/engine/test_pending_restore.py::test_a_follower_that_holds_it_refuses_a_confirmed_read",
     ),
