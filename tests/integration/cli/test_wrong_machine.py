@@ -17,6 +17,7 @@ from raft.shared import Shared
 from raft.shared.fsm.commands import ReleaseLeases, encode
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteStore
+from tests.integration.cli.hosts import awaits_opening_snapshot
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 FOLDER = Path("data/n1")
@@ -211,6 +212,7 @@ def test_a_missing_wrapper_is_not_called_too_old():
 def test_a_recovery_with_a_wrong_name_can_be_undone(capsys):
     Path("other.py").write_text(Path("shop.py").read_text().replace("+=", "-="))
     with start_node("shop:Shop") as node:
+        wait_for(lambda: not awaits_opening_snapshot(node), WAIT_TIMEOUT)  # it must lack the sale
         node.call(b"50", WAIT_TIMEOUT)
         node._lifecycle.begin_shutdown()  # a clean stop of a release would leave nothing to replay
     assert main(["recover", "other:Shop", "--yes"]) == 0
