@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raft.compat.texts import NOT_RESTORED_YET
 from raft.errors import (
     AnswerLostError,
     CommandTooLargeError,
@@ -12,6 +13,7 @@ from raft.errors import (
     OperationIDError,
     OutcomeUnknownError,
     RaftError,
+    SnapshotError,
 )
 from raft.shared.durable.results import RunNotFoundError
 
@@ -53,6 +55,8 @@ def answer_to(error: RaftError) -> Answer:
         text = f"The request was processed, but its result ({error.result_type}) cannot be sent."
         return Answer(500, text)
     if isinstance(error, OutcomeUnknownError) and error.is_read:
+        return _UNAVAILABLE
+    if isinstance(error, SnapshotError) and str(error) == NOT_RESTORED_YET:
         return _UNAVAILABLE
     for kind, response in _ERROR_RESPONSES:
         if isinstance(error, kind):
