@@ -72,7 +72,7 @@ def report(name: str) -> ResponseReturnValue:
     """Run a query on this host's database. It sees every write that any host has acknowledged."""
     if name not in REPORTS:
         abort(404, f"the reports are: {', '.join(REPORTS)}")
-    cluster.read_barrier(TIMEOUT).result()
+    cluster.read_barrier(TIMEOUT).result(TIMEOUT)
     with reading(cluster.stats()["folder"]) as db:
         return jsonify(list(db.query(REPORTS[name])))
 
