@@ -561,7 +561,8 @@ def test_opening_anew_again_and_again_costs_no_memory(store):
 
     def connections():
         gc.collect()
-        return sum(isinstance(found, sqlite3.Connection) for found in gc.get_objects())
+        # `isinstance` would evaluate lazy objects, such as the settings of Django.
+        return sum(issubclass(type(found), sqlite3.Connection) for found in gc.get_objects())
 
     store.reopen()
     before = connections()

@@ -146,7 +146,8 @@ def test_a_request_that_was_refused_leaves_nothing_in_memory(make):
     b.deliver_to(refuse)
 
     def requests():
-        return sum(isinstance(each, RPC) for each in gc.get_objects())
+        # `isinstance` would evaluate lazy objects, such as the settings of Django.
+        return sum(issubclass(type(each), RPC) for each in gc.get_objects())
 
     gc.collect()
     gc.disable()
