@@ -14,6 +14,7 @@ from raft.cli.main import main
 from raft.cli.progress import StatusLine
 from raft.encoding.sql_control import Action, parse_control_entry
 from raft.endpoint import Endpoint
+from raft.engine.core import Core
 from raft.engine.fsm.versions import parse_version_entry
 from raft.ipc.node_internals import abort_sql
 from raft.sessions import ExactlyOnce
@@ -358,21 +359,37 @@ def test_the_budget_and_an_operator_end_commands_while_a_voter_is_down(servers):
         servers.sql(ENDLESS)
 
 
+def hide_progress(member, monkeypatch):
+    """Keep a server from reporting which commands it has completed."""
+    sql_report = Core.sql_report
+
+    def report_without_progress(core):
+        report = sql_report(core)
+        return report._replace(applied=0) if core.local_id == member.id else report
+
+    monkeypatch.setattr(Core, "sql_report", report_without_progress)
+
+
 @pytest.mark.slow
 def test_an_abort_needs_confirmation_if_an_absent_server_may_have_acknowledged_the_command(
-    servers, tmp_path, capsys
+    servers, tmp_path, capsys, monkeypatch
 ):
+    def complete_at_once(db, command):
+        return "done" if command == ENDLESS.encode() else run_sql(db, command)
+
     servers.sql("select 1")
-    servers.deploy([USERS], [fast := servers.followers()[0]], apply=lambda *_: "done")
+    servers.deploy([USERS], [fast := servers.followers()[0]], apply=complete_at_once)
+    hide_progress(fast, monkeypatch)  # a leader that hears of the completion resumes the command
     node, address = servers.leader().node, str(tmp_path / "s")
     assert servers.sql(ENDLESS, fast) == "done"
     servers.stop(fast)
     control = node._core.features.sql
     wait_for(lambda: any(each.failures for each in node.peers()), WAIT_TIMEOUT)
-    wait_for(lambda: control.budget.running == node.commit_index(), WAIT_TIMEOUT)
+    index = next(log.index for log in servers.entries() if log.data == ENDLESS.encode())
+    wait_for(lambda: control.budget.running == index, WAIT_TIMEOUT)
 
     with Endpoint(node, address):
-        assert main(["abort", str(node.commit_index()), "--socket", address]) == 1
+        assert main(["abort", str(index), "--socket", address]) == 1
         refusal = capsys.readouterr().err
         assert f"{fast.id}, which may have completed and acknowledged" in refusal
         assert not control.abort_request
