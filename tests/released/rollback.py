@@ -23,13 +23,14 @@ from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, leader_of, start_hosts
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 from tests.released.nodes import ROOT, unpack_sources
 
-CASES = {"0.3.0": KINDS, "0.4.0": KINDS, "0.5.0": KINDS, "0.6.0": KINDS, "0.7.0": KINDS}
+CASES = dict.fromkeys(("0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"), KINDS)
 SHORT = {
     "0.3.0": ("own", "sqlite-with-apply"),
     "0.4.0": ("own",),
     "0.5.0": ("own",),
     "0.6.0": ("own",),
     "0.7.0": ("own",),
+    "0.8.0": ("own",),
 }
 """The cases of `make released`, unless RAFT_TEST_FULL is set."""
 

@@ -55,7 +55,16 @@ from tests.released.nodes import ROOT, unpack_sources
 
 MODES = "calm", "moved", "random"
 RELEASED_MODES = "replayed", "upgraded", "mixed"
-RELEASES = {"0.1.0": 3, "0.2.0": 4, "0.3.0": 4, "0.4.0": 4, "0.5.0": 4, "0.6.0": 4, "0.7.0": 4}
+RELEASES = {
+    "0.1.0": 3,
+    "0.2.0": 4,
+    "0.3.0": 4,
+    "0.4.0": 4,
+    "0.5.0": 4,
+    "0.6.0": 4,
+    "0.7.0": 4,
+    "0.8.0": 4,
+}
 """The newest version of the shared parts in each release."""
 _MAX_TURNS = 1500
 _MAX_EFFECTS = 600

@@ -100,6 +100,7 @@ def test_durable_functions_can_run_beside_the_latest_release() -> None:
         ("0.5.0", ["member", "parts", "runs"]),
         ("0.6.0", ["member", "parts", "runs"]),
         ("0.7.0", ["member", "parts", "runs"]),
+        ("0.8.0", ["member", "parts", "runs"]),
     ],
 )
 def test_the_programs_of_the_bench_run_with_released_sources(
@@ -119,17 +120,20 @@ def test_the_programs_of_the_bench_run_with_released_sources(
     [
         (
             ["--released", "1234567"],
-            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 2236290, 8be7f14",
+            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0, 2236290, 8be7f14",
         ),
         (
             ["--released", "cef9055"],
-            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 2236290, 8be7f14",
+            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0, 2236290, 8be7f14",
         ),
         (
             ["--released", "2236290", "--shared"],
-            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 8be7f14",
+            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0, 8be7f14",
         ),
-        (["--released", "8be7f14", "--runs"], "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0"),
+        (
+            ["--released", "8be7f14", "--runs"],
+            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0",
+        ),
     ],
 )
 def test_a_state_that_the_bench_cannot_run_is_refused_with_the_names_of_those_that_it_can(
