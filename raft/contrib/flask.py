@@ -20,7 +20,7 @@ from raft.types import sanitize_for_log
 def handle_errors(app: Flask) -> None:
     """Register a handler that logs any `RaftError` from a view and returns an HTTP error response.
 
-    The status is 503 with Retry-After if a read failed or a command was not applied, and 504 if a
+    The status is 503 with Retry-After if a read failed or this attempt had no effect, and 504 if a
     command's outcome is unknown. See `raft.contrib.http` for the other cases.
     """
 

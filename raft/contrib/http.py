@@ -30,17 +30,19 @@ class Answer(NamedTuple):
 
 
 _SERVICE_UNAVAILABLE = 503
+# The request may be a retry whose earlier attempt took effect, so a refusal speaks only for itself.
+_NO_EFFECT = "This attempt had no effect."
 _UNAVAILABLE = Answer(
-    _SERVICE_UNAVAILABLE,
-    "The service is unavailable. Nothing was changed. Please try again in a moment.",
+    _SERVICE_UNAVAILABLE, f"The service is unavailable. {_NO_EFFECT} Please try again in a moment."
 )
+_ID_CONFLICT = "An earlier request had the same id but different data, and may have succeeded."
 _ERROR_RESPONSES: tuple[tuple[type[Exception], Answer], ...] = (
-    (CommandTooLargeError, Answer(413, "The request is too large. Nothing was changed.")),
+    (CommandTooLargeError, Answer(413, f"The request is too large. {_NO_EFFECT}")),
     # Use 422 rather than 409. With an Idempotency-Key header, 409 means that the original request
     # is still in progress, so clients would retry.
-    (OperationIDError, Answer(422, "Another request had the same id. Nothing was changed.")),
+    (OperationIDError, Answer(422, f"{_ID_CONFLICT} {_NO_EFFECT}")),
     (RunNotFoundError, Answer(404, "The requested run was not found.")),
-    (InvalidConfigurationError, Answer(409, "This change is not possible. Nothing was changed.")),
+    (InvalidConfigurationError, Answer(409, f"This change is not possible. {_NO_EFFECT}")),
     (NotAppliedError, _UNAVAILABLE),
     (
         OutcomeUnknownError,

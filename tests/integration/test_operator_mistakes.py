@@ -165,7 +165,7 @@ def by_page(action: str, form: dict[str, str], machines: Machines) -> str:
     visitor = make_page(machines.client, token=TOKEN).test_client()
     log_in(visitor)
     page = press(visitor, action, **{k: machines.addresses.get(v, v) for k, v in form.items()})
-    refusal = re.search("(Nothing was changed|No vote was given): [^<]*", page)
+    refusal = re.search("(This attempt had no effect|This attempt gave no vote): [^<]*", page)
     assert "The outcome is unknown" not in page
     return html.unescape(refusal[0]) if refusal else ""
 

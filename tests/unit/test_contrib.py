@@ -20,8 +20,8 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("error", "status", "text"),
     [
-        (errors.NotLeaderError("x", "n1", "10.0.0.1:7000"), 503, "Nothing was changed"),
-        (errors.EnqueueTimeoutError("x"), 503, "Nothing was changed"),
+        (errors.NotLeaderError("x", "n1", "10.0.0.1:7000"), 503, "This attempt had no effect"),
+        (errors.EnqueueTimeoutError("x"), 503, "This attempt had no effect"),
         (errors.SnapshotError("the FSM was not restored yet"), 503, "try again"),
         (errors.SnapshotError("the FSM could not be restored"), 500, "went wrong"),
         (errors.ResultTimeoutError("x"), 504, "may or may not have succeeded"),
@@ -41,6 +41,26 @@ def test_an_error_has_a_status_and_a_sentence_without_names(
     assert text in answer.text
     assert "n1" not in answer.text
     assert ("Retry-After" in answer.headers()) == (status == 503)
+
+
+REFUSALS = [
+    kind
+    for kind in vars(errors).values()
+    if isinstance(kind, type)
+    and issubclass(kind, (errors.NotAppliedError, errors.InvalidConfigurationError))
+]
+
+
+@pytest.mark.parametrize("kind", REFUSALS)
+def test_a_refusal_does_not_deny_an_earlier_attempt(kind: type[errors.RaftError]) -> None:
+    text = answer_to(kind("x")).text
+
+    assert "This attempt had no effect" in text
+    assert "nothing" not in text.lower()
+
+
+def test_an_id_conflict_says_that_the_earlier_request_may_have_succeeded() -> None:
+    assert "may have succeeded" in answer_to(errors.OperationIDError("x")).text
 
 
 def test_flask_answers_and_logs(caplog: pytest.LogCaptureFixture) -> None:

@@ -44,9 +44,10 @@ def perform_action(client: RaftClient, action: str, form: Form) -> str:
         _check_reachable(client, needs_leader=action != "snapshot")
         message = ACTIONS[action](client, form)
     except (NotAppliedError, InvalidConfigError, RunNotFoundError) as error:
-        message = f"Nothing was changed: {error}"
+        # The operator may be repeating an action that has taken effect.
+        message = f"This attempt had no effect: {error}"
     except CatchUpError as error:
-        message = f"No vote was given: {error}"
+        message = f"This attempt gave no vote: {error}"
     except (RaftError, TimeoutError) as error:
         message = f"The outcome is unknown: {error}"
     return truncate_line(message, _MAX_MESSAGE_LENGTH)

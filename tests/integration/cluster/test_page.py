@@ -83,7 +83,7 @@ def test_an_operator_sees_the_cluster_and_changes_it(
     assert f"{other.id} is now the leader." in page
     assert f"{leader.id} hands leadership to {other.id} (term " in page
     assert cluster.leader() is other
-    assert "Nothing was changed: " in press(visitor, "remove", id="n9")
+    assert "This attempt had no effect: " in press(visitor, "remove", id="n9")
 
 
 @pytest.mark.slow
@@ -131,7 +131,7 @@ def test_a_node_that_is_away_is_reported_soon(
 
         assert "<h1>The local node is not responding." in log_in(visitor)
         assert visitor.get("/runs").status_code == 503
-        assert "Nothing was changed: the local node" in press(visitor, "snapshot")
+        assert "This attempt had no effect: the local node" in press(visitor, "snapshot")
 
 
 def test_the_page_shows_the_application_and_the_commands_that_raised(visitor, cluster, monkeypatch):
@@ -157,7 +157,7 @@ def test_the_form_adds_a_non_voter_but_does_not_pretend_to_demote(visitor, clust
     assert f"{new.id} is now a non-voter." in page
     assert f'aria-label="Promote: {new.id}"' in page
     page = press(visitor, "add", id=voter.id, address=voter.address, nonvoter="on")
-    assert f"Nothing was changed: {voter.id} is already a voter" in page
+    assert f"This attempt had no effect: {voter.id} is already a voter" in page
 
 
 @pytest.mark.slow
@@ -184,7 +184,7 @@ def test_a_server_that_the_majority_needs_cannot_be_removed(
 
     page = press(visitor, "remove", id=healthy.id)
 
-    assert f"Nothing was changed: without {healthy.id} no command would work" in page
+    assert f"This attempt had no effect: without {healthy.id} no command would work" in page
     assert sorted(re.findall(r'<button([^>]*) aria-label="(\w+ ?\w*: .*?)"', page)) == [
         ("", f"Make leader: {healthy.id}"),
         (' class="destroys"', f"Demote: {lost.id}"),

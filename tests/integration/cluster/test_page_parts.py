@@ -187,11 +187,13 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
     waiting = visitor.get(f"/runs/{run.number}").text
 
     assert re.match(r"Cancelled run .* Failed \d+ s ago", press(visitor, waiting, "Cancel run"))
-    assert "Nothing was changed: run" in press(visitor, waiting, "Cancel run")
+    assert "This attempt had no effect: run" in press(visitor, waiting, "Cancel run")
 
     failed = visitor.get(f"/runs/{run.number}").text
     assert "must be a number" in press(visitor, failed, "Repeat", after="-1")
-    assert "Nothing was changed: there is no run 17" in press(visitor, failed, "Repeat", id="17")
+    assert "This attempt had no effect: there is no run 17" in press(
+        visitor, failed, "Repeat", id="17"
+    )
     assert f"Resumed run {run.number}." in press(visitor, failed, "Repeat")
     assert (run.look().state, len(run.look().steps)) == ("ready", 1)
 
@@ -200,7 +202,7 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
     press(visitor, failed, "Discard and repeat", after="0")
     assert (run.look().state, run.look().steps) == ("ready", [])
     done = str(runs["finish"].number)
-    assert "Nothing was changed: run" in press(visitor, failed, "Repeat", id=done)
+    assert "This attempt had no effect: run" in press(visitor, failed, "Repeat", id=done)
 
 
 @pytest.mark.slow
@@ -332,7 +334,7 @@ def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_pa
     assert "New server id" not in pages[0]
     assert "report" in words(pages[1])
     assert "There is no leader, so no step can start." in pages[2]
-    assert refusal.startswith("Nothing was changed: the local node knows of no leader")
+    assert refusal.startswith("This attempt had no effect: the local node knows of no leader")
 
 
 @pytest.mark.slow
