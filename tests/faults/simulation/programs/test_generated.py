@@ -1,0 +1,17 @@
+"""Check that pacing fails no generated program. `run.py` tries more seeds."""
+
+import pytest
+
+from tests.faults.simulation.programs.generator import draw_program, run_trial
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_program_that_works_without_pacing_fails_no_call(seed):
+    trial = run_trial(seed)
+
+    print(trial)
+    assert trial.failures() == 0
+
+
+def test_a_seed_always_draws_the_same_program():
+    assert draw_program(1) == draw_program(1) != draw_program(2)
