@@ -10,18 +10,27 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, fields
 from functools import wraps
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, TypeVar
 
 C = TypeVar("C", bound=type)
 
 
 def accepts_older_pickles(cls: C) -> C:
-    """Let a dataclass with slots load older pickles that lack its newest fields."""
+    """Let a dataclass with slots load older pickles that lack its newest fields.
+
+    Keyword-only fields are pickled last, so a base class can gain one without moving the others.
+    """
+
+    def names_of(self: Any) -> list[str]:
+        return [field.name for field in sorted(fields(self), key=attrgetter("kw_only"))]
+
+    def get_state(self: Any) -> list[Any]:
+        return [getattr(self, name) for name in names_of(self)]
 
     def set_state(self: Any, state: Sequence[Any]) -> None:
         if self.__dataclass_params__.frozen:
-            values = dict(zip((field.name for field in fields(self)), state, strict=False))
+            values = dict(zip(names_of(self), state, strict=False))
         else:  # the `__dict__` of a subclass, and the slots
             values = (state[0] or {}) | state[1]
         for field in fields(self):
@@ -32,6 +41,8 @@ def accepts_older_pickles(cls: C) -> C:
             object.__setattr__(self, name, value)
 
     setattr(cls, "__setstate__", set_state)  # noqa: B010 - mypy rejects direct assignment here
+    if any(field.kw_only for field in fields(cls)):
+        setattr(cls, "__getstate__", get_state)  # noqa: B010 - as above
     return cls
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+from raft.futures import Future
 from raft.messages import RPCHeader
 from raft.types import Peer, ServerID
 
@@ -42,6 +43,12 @@ class Leadership(Protocol):
 
     def transfer_target(self) -> ServerID:
         """Return the target of the leadership transfer in progress, or "" if there is none."""
+
+    def waiting_commands(self) -> int:
+        """Return how many commands wait for room in the log."""
+
+    def append_waiting_commands(self) -> Future[int]:
+        """Append those of `apply`. The future gets the last index, unless the term ends first."""
 
     def abandon(self) -> None:
         """Fail every pending request. Shutdown calls this if the main thread is stuck or dead."""

@@ -15,7 +15,8 @@ A member sends a refused command again until its caller gives up. In a cluster t
 local commands also wait through a transfer, because every deployment has one.
 
 All commands that wait are in one queue, where a later obstacle does not fail them. When the wait or
-the leadership ends, they return to the front of the inbox, and pass the gate again.
+the leadership ends, they return to the front of the inbox, and pass the gate again. An obstacle
+also empties the line of the commands that wait for room in the log (`admission.py`).
 """
 
 from __future__ import annotations
@@ -73,6 +74,10 @@ class AppendGate:
     def must_hold(self) -> bool:
         """Return True while an obstacle makes local commands wait."""
         return self.deployments.delays_commands() or self.upgrades.is_holding()
+
+    def is_closed(self) -> bool:
+        """Return True while an obstacle fails commands or makes them wait."""
+        return self.must_hold() or self.write_rejection() is not None
 
     def requeue_held(self) -> None:
         """Return the held commands to the inbox, for this role or the next one."""

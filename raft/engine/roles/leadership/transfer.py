@@ -107,8 +107,15 @@ class LeadershipTransfers:
     """
 
     def __init__(
-        self, core: Core, term: int, commitment: Commitment, peers: Peers, lease: ReadLease
+        self,
+        core: Core,
+        term: int,
+        commitment: Commitment,
+        peers: Peers,
+        lease: ReadLease,
+        before_transfer: Callable[[], object],
     ) -> None:
+        self._before_transfer = before_transfer  # may append entries
         self._core = core
         self._lease = lease
         self._term = term
@@ -145,6 +152,7 @@ class LeadershipTransfers:
             raise LeadershipTransferError(
                 f"{target.id} has lost data and cannot be elected: remove it and add it again"
             )
+        self._before_transfer()
         last_index, now = core.raft_log.last_index(), core.runtime.monotonic()
         self._current = _Transfer(message, target, last_index, now, self._phase_deadline())
         self._commitment.watch(target.id, last_index)

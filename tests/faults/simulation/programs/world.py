@@ -3,7 +3,7 @@
 The network has a latency, but nothing fails or stalls, so only the load can make a request fail. A
 request carries its cost in its payload. A command takes that long on every server, and a query only
 on its own. Unlike `three_servers` in `load.py`, this cluster has no oracle and no simulated disks,
-so it is fast enough for hundreds of programs, and also runs on earlier releases.
+so it is fast enough for hundreds of programs.
 
     with_sessions = Setup(latency=0.05, is_exactly_once=True)
 
@@ -62,11 +62,9 @@ Send = Callable[[Raft, bytes, float | None], object]
 
 @contextmanager
 def without_pacing() -> Iterator[None]:
-    """Let the clusters that start in the block append every command at once.
-
-    The callers must also pass `timeout=None`. Such calls are not paced, so there is nothing to do.
-    """
-    yield
+    """Let the leaders append every command at once."""
+    with patch("raft.engine.roles.leadership.admission.Admission._room", lambda _: 2**30):
+        yield
 
 
 # ---- the ways to send a request ----

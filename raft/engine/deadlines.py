@@ -1,0 +1,101 @@
+"""Completes the futures of `apply(within=...)` in time, even if all other threads are stuck."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import weakref
+from collections import deque
+from collections.abc import Callable
+from itertools import count
+from numbers import Real
+
+from raft.errors import EnqueueTimeoutError, ResultTimeoutError
+from raft.futures import ApplyFuture, FutureHost
+from raft.runtime import Runtime
+from raft.util.lockfree import drain
+
+OVERLOADED = (
+    "the state machine is too busy to apply the command in time, so it had no effect. `raft doctor`"
+    " says what takes the time"
+)
+NO_ANSWER = "no answer in time: the command may still take effect"
+MAX_REPLY_SECONDS, _REPLY_SHARE = 0.1, 0.1
+
+
+def reply_margin(timeout: float) -> float:
+    """Return by how much to shorten a timeout that is passed on, so that a refusal is in time."""
+    return min(MAX_REPLY_SECONDS, _REPLY_SHARE * timeout)
+
+
+def check_within(within: object) -> float:
+    """Return the argument `within` of `apply`, or raise if it is not a positive number."""
+    if not isinstance(within, Real) or isinstance(within, bool):
+        raise TypeError(f"within must be seconds or None, not {type(within).__name__}")
+    if not float(within) > 0:
+        raise ValueError(f"within must be more than 0 seconds, or None for no deadline: {within}")
+    return float(within)
+
+
+class ExpiringFuture(ApplyFuture):
+    """The future of a command with a deadline. Only the first caller of `claim` may append it."""
+
+    def __init__(self, host: FutureHost, expires_at: float) -> None:
+        super().__init__(host)
+        self.expires_at = expires_at
+        self._token = [True]
+
+    def claim(self) -> bool:
+        """Return False if the command has been claimed before, to append it or to withdraw it."""
+        try:
+            return self._token.pop()
+        except IndexError:
+            return False
+
+    def expire(self) -> bool:
+        """Fail the future, and withdraw the command if possible. Return False if it was done."""
+        if self.claim():
+            return self.fail(EnqueueTimeoutError(OVERLOADED))
+        return self.fail(ResultTimeoutError(NO_ANSWER))
+
+
+class DeadlineTimer:
+    """Expires futures on the thread that calls `run`. The other methods take no lock."""
+
+    def __init__(self, runtime: Runtime, expire: Callable[[ExpiringFuture], object]) -> None:
+        self._now, self._expire = runtime.monotonic, expire
+        self._wakeup = runtime.gate()
+        # The references are weak, so that a result is not kept until its deadline.
+        self._added: deque[tuple[float, int, weakref.ref[ExpiringFuture]]] = deque()
+        self._numbers = count()
+        self._wakes_at = math.inf
+        self._is_stopped = False
+
+    def add(self, future: ExpiringFuture) -> None:
+        """Expire `future` at its deadline, unless it has completed."""
+        self._added.append((future.expires_at, next(self._numbers), weakref.ref(future)))
+        if future.expires_at < self._wakes_at:
+            self._wakeup.open()
+
+    def stop(self) -> None:
+        """Let `run` return."""
+        self._is_stopped = True
+        self._wakeup.open()
+
+    def run(self) -> None:
+        """Run the thread's loop until `stop` is called."""
+        heap: list[tuple[float, int, weakref.ref[ExpiringFuture]]] = []
+        while not self._is_stopped:
+            self._wakes_at = math.inf  # before looking, so that `add` cannot be missed
+            for each in drain(self._added):
+                heapq.heappush(heap, each)
+            while heap and not self._is_waiting(heap[0][2]()):
+                heapq.heappop(heap)
+            self._wakes_at = heap[0][0] if heap else math.inf
+            self._wakeup.wait(max(0.0, self._wakes_at - self._now()) if heap else None)
+
+    def _is_waiting(self, future: ExpiringFuture | None) -> bool:
+        """Expire a future that is due. Return True if it needs another look."""
+        if future is not None and not future.done() and future.expires_at <= self._now():
+            self._expire(future)
+        return future is not None and not future.done()
