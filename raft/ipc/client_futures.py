@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from raft.compat.texts import is_unknown_method
 from raft.encoding.results import Raised, decode_answer, undecodable_result
+from raft.engine.deadlines import DeadlineTimer, ExpiringFuture
 from raft.errors import ForkedProcessError, NotAppliedError, ProtocolError
 from raft.futures import STANDALONE, Future, IndexFuture
 from raft.logs import get_logger
@@ -70,6 +71,8 @@ class ClientFutureHost:
         self._events = _LazyEvents("raft-client-events")
         self._unfinished: set[Future[Any]] = set()
         self._finish_waiters = Waiters(THREADS)
+        self.timer = DeadlineTimer(THREADS, ExpiringFuture.expire)
+        self.timer_thread = LazyThread("raft-client-deadlines", self.timer.run)
 
     def track(self, future: Future[Any]) -> None:
         """Make `close` wait until `finish` is called for a future that has no callbacks yet."""
@@ -92,6 +95,7 @@ class ClientFutureHost:
         """Let the threads exit once they are idle. Lock-free, for use in `__del__`."""
         self._events.close()
         self.resender.close()
+        self.timer.stop()
 
     def close(self) -> None:
         """Wait until the futures of a closed connection have completed and run their callbacks."""
