@@ -17,6 +17,7 @@ class FakeLeadership:
     target: str = ""
     write_obstacle: str = ""
     reports: dict[str, HeartbeatReport] = field(default_factory=dict)
+    waiting: int = 0
 
     def heartbeat_reports(self):
         return self.reports
@@ -32,6 +33,9 @@ class FakeLeadership:
 
     def transfer_target(self):
         return self.target
+
+    def waiting_commands(self):
+        return self.waiting
 
     def abandon(self):
         """Do nothing, because no request is pending."""

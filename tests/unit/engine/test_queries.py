@@ -128,8 +128,7 @@ def test_cheap_commands_are_not_limited_to_one_for_each_slow_query():
             return len(self.commands())
 
     node = ScriptedNode(fsm=Slow(), log=entries(2, terms=[1] * 400))
-    node.core.fsm.workload.record_entries(1, 0.08)  # a command has waited for one query
-    node.core.fsm._has_calls = lambda: True
+    node.core.fsm.has_waiting_commands = True
     queries = [Future() for _ in range(20)]
     for query in queries:
         node.core.fsm.queries.submit(b"count", query)

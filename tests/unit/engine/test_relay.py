@@ -6,6 +6,7 @@ from raft.compat.texts import SNAPSHOT_FAILED
 from raft.encoding.results import Raised, dump_answer
 from raft.engine.forwarding import relay
 from raft.engine.forwarding.standby_check import StandbyCheck
+from raft.engine.forwarding.tickets import Tickets
 from raft.engine.fsm.releases import Report
 from raft.errors import (
     AnswerLostError,
@@ -36,7 +37,8 @@ class Relay(ForwardedCallsHarness):
         self.core, self.header, self.leader_id = FakeCore(), header("n1"), "n2"
         self.servers = {name: relay.RelayServer(self.core) for name in ("n2", "n3")}
         self.woken, self.wait = self.core.runtime.event(), self.core.runtime.advance
-        self.client = relay.RelayClient(self.core, self, self.calls, self.woken.set)
+        self.tickets = Tickets(self.calls, self.woken.set, lambda *_: None)
+        self.client = relay.RelayClient(self.core, self, self.calls, self.tickets, self.woken.set)
         self.running, self.requests, self.first_index, self.loses_responses = [], [], INDEX, False
 
     def supports_forwarding(self):
@@ -60,7 +62,7 @@ class Relay(ForwardedCallsHarness):
         return asked.response
 
     def command(self):
-        self.client.exchange([call := self.call()])
+        self.client.exchange([call := self.call()], b"")
         return call.future
 
     def query(self, future=None, question=b"?"):
@@ -71,7 +73,7 @@ class Relay(ForwardedCallsHarness):
     def poll(self, after=0):
         self.wait(after)
         if self.client.poll_delay() is not None:
-            self.client.exchange([])
+            self.client.exchange([], b"")
 
     def answer(self, result):
         self.running.pop().respond(result)

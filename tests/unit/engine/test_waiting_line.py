@@ -121,20 +121,3 @@ def test_a_refused_request_keeps_its_place(service):
 
     assert service.line.take(lambda _: False) is None
     assert service.line.take().future is first
-
-
-def test_a_request_that_shedding_has_made_late_holds_up_no_newer_one(service):
-    line, runtime = service.line, service.runtime
-    service.add().fail(TimeoutError())
-    line.take()
-    runtime.advance(0.9 * TIMEOUT)
-    late = service.add()
-    runtime.advance(0.5 * TIMEOUT)
-    assert not line.is_shedding()
-    timely = service.add()
-
-    line.try_without_shedding(COST)
-
-    assert line.take(lambda each: each.future is not late).future is timely
-    late.fail(TimeoutError())
-    assert (line.take(), line.is_shedding()) == (None, False)

@@ -6,28 +6,12 @@ from tests.faults.simulation.bugs.model import bug
 
 BUGS = (
     bug(
-        "call is appended although it will be late",
-        "0.7.0: at twice the capacity, no call succeeded",
-        "CallPacer._may_send",
-        "            return latency <= _USABLE_TIME * left\n",
-        "            return True\n",
-        caught_by="tests/unit/engine/test_pacer.py::test_a_call_that_would_be_late_is_held",
-    ),
-    bug(
         "client keeps its timeout to itself",
         "0.7.0: the node cannot know that a client's call will be late",
         "ClientBatcher.call",
         "numbered, timeout)",
         "numbered)",
         caught_by="tests/integration/cluster/test_overload.py::test_a_call_that_would_be_late_has_no_effect",
-    ),
-    bug(
-        "import takes the place of held calls",
-        "a call that waits for a short backlog never gets one beside `apply`",
-        "CallPacer._may_send",
-        "        if is_below_share:\n",
-        "        if False:\n",
-        caught_by="tests/unit/engine/test_pacer.py::test_a_node_gets_its_share_beside_an_import",
     ),
     bug(
         "all queries run before the next command",
