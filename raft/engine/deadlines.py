@@ -30,7 +30,7 @@ def reply_margin(timeout: float) -> float:
 
 def check_within(within: object) -> float:
     """Return the argument `within` of `apply`, or raise if it is not a positive number."""
-    if not isinstance(within, Real) or isinstance(within, bool):
+    if not isinstance(within, Real):
         raise TypeError(f"within must be seconds or None, not {type(within).__name__}")
     if not float(within) > 0:
         raise ValueError(f"within must be more than 0 seconds, or None for no deadline: {within}")

@@ -7,7 +7,8 @@ the unapplied commands, and appends another only while there is room in the wind
 It counts against the state machine that has got furthest, its own or that of a member with calls.
 So a slow leader, or its snapshot, does not hold up the other hosts.
 
-The library's own commands neither wait nor count. Those of servers up to 0.8.0 cannot wait.
+The library's own commands neither wait nor count. Nor do those of servers up to 0.8.0, which cannot
+wait, and would otherwise take all turns.
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ class Admission:
 
     # ---- counting ----
 
-    def record_appended(self, applies: Sequence[Apply], first_index: int, now: float) -> None:
-        """Count new entries."""
+    def record_appended(self, applies: Sequence[Apply], first_index: int) -> None:
+        """Count the application's commands among new entries."""
         self._unapplied.extend(
             [
                 index
@@ -69,7 +70,10 @@ class Admission:
                 if each.type is _COMMAND and not is_library_command(each.data)
             ]
         )
-        self._timed_entry = self._timed_entry or (first_index, now)
+
+    def record_dispatch(self, index: int, now: float) -> None:
+        """Start to time the commit of a new entry, unless that of another is being timed."""
+        self._timed_entry = self._timed_entry or (index, now)
 
     def record_commit(self, index: int) -> None:
         """Measure how long a commit takes. A single stall does not count."""
@@ -98,8 +102,7 @@ class Admission:
         size = self._progress.size * (1.0 + self._commit_seconds / WINDOW_SECONDS)
         return max(_MIN_WINDOW, int(size)) - len(self._unapplied)
 
-    def _seconds_needed(self, commands_ahead: int) -> float:
-        cost = self._progress.cost
+    def _seconds_needed(self, commands_ahead: int, cost: float) -> float:
         return max(self._commit_seconds, (len(self._unapplied) + commands_ahead) * cost) + cost
 
     # ---- arrivals ----
@@ -146,7 +149,7 @@ class Admission:
         exempt, now, idle = [], self._now(), self._window.idle_seconds()
         for place, command in enumerate(request.commands):
             ticket, size = first_ticket + place, 0 if is_exempt[place] else sum(map(len, command))
-            single = replace(request, commands=(command,), line=b"")
+            single = replace(request, commands=(command,))
             call = Forwarded(RPC(single, partial(self._add_receipt, sender, ticket, size)), single)
             if is_exempt[place]:
                 exempt.append(call)
@@ -185,11 +188,13 @@ class Admission:
             else:
                 each.rpc.respond(None, EnqueueTimeoutError(OVERLOADED))
         due: list[Command] = []
+        least_cost = min(self._progress.cost, self._window.latest_cost)
         while True:
-            needed = self._seconds_needed(len(due))
             if len(due) < room:
+                needed = self._seconds_needed(len(due), self._progress.cost)
                 command = line.take_next(now, needed, is_log_empty=not (due or self._unapplied))
             else:
+                needed = self._seconds_needed(len(due), least_cost)
                 command = line.take_delayed(now, needed, idle)
             if command is None:
                 break
@@ -225,7 +230,7 @@ class Admission:
 
         def is_wanted(waiting: Waiting[Command]) -> bool:
             nonlocal taken
-            is_in_time = waiting.expires_at > now + self._seconds_needed(taken)
+            is_in_time = waiting.expires_at > now + self._seconds_needed(taken, self._progress.cost)
             is_taken = isinstance(waiting.command, Apply) and is_in_time
             taken += is_taken
             return is_taken
