@@ -220,6 +220,9 @@ def test_calls_that_a_peer_answers_are_not_held_for_the_local_backlog(cluster, b
     with busy(member) as client:
         counter = Counter.connect(client)
         counter.add()
-        member.node._core.fsm.workload.record_entries(1000, 1000 * WAIT_TIMEOUT)
+        runner = member.node._core.fsm
+        runner.workload.record_timeout()
+        runner.window.cost = WAIT_TIMEOUT
+        wait_for(lambda: runner.is_too_far_behind(WAIT_TIMEOUT), WAIT_TIMEOUT)
 
         assert counter.add() == 2
