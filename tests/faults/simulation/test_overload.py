@@ -143,16 +143,22 @@ def test_a_busy_host_does_not_starve_a_quiet_one(scheduler, busy, quiet, is_exac
 @on_leader_and_follower
 @pytest.mark.parametrize("factor", [1.8, 3])
 @simulated
-def test_a_slower_host_keeps_its_share_in_a_long_burst(scheduler, place, factor):
+def test_a_slower_host_refuses_its_calls_and_holds_up_no_other(scheduler, place, factor):
     with three_servers(scheduler, is_exactly_once=True) as load:
-        calls = Stream(load.hosts, 1 / COST, COST)
-        load.hosts[place].fsm.delay = 0.3 * COST
+        calls, slow = Stream(load.hosts, 1 / COST, COST), load.hosts[place]
+        slow.fsm.delay = 0.3 * COST
+        load.offer(2.0, calls.times(0.4))
 
-        burst = load.burst(20.0, [calls.times(0.4)], [calls.times(factor)])
+        burst = load.offer(20.0, calls.times(factor))
+        load.drain()
+        last = load.hosts[LEADER].node.last_index()
+        lag = 0.3 * (20.0 + 2 * calls.timeout)  # calls are appended until the last has timed out
+        load.cluster.wait_for(lambda: slow.node.applied_index() == last, lag, "the backlog")
 
-        expect_no_starvation(burst, load.hosts)
-        expect_goodput(burst, 1.3 * COST, 0.85)
+        expect_no_starvation(burst, [host for host in load.hosts if host is not slow])
+        expect_goodput(burst, COST, 0.85)
         expect_known_outcomes(burst)
+        expect_no_failure(load, load.offer(2.0, calls.times(0.4)))
 
 
 @on_leader_and_follower
