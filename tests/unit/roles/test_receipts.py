@@ -1,0 +1,162 @@
+"""Test the tickets and receipts that a leader gives to a member whose commands must wait."""
+
+import math
+from itertools import count
+
+import pytest
+
+from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse, Progress
+from raft.errors import ProtocolError
+from raft.messages import AppendEntriesRequest, ForwardRequest, RelayRequest
+from raft.testing.script import header
+from tests.unit.roles.fixtures import TERM, LeaderHarness
+
+TIMEOUT = 0.05
+
+
+class BusyLeader(LeaderHarness):
+    """A leader whose window is full, until `resume` lets its state machine go on."""
+
+    def __init__(self, **config):
+        super().__init__(storing=["n2", "n3"], **config)
+        self._gate, self._numbers = self.runtime.event(), count()
+        self.node.fsm.watch(lambda _: self._gate.wait(), lambda _: None)
+        while not self.leader.waiting_commands():
+            self.node.apply(b"row")
+            self.runtime.advance(0.001)
+
+    def resume(self):
+        self._gate.set()
+        self.runtime.advance(TIMEOUT)
+
+    def send(self, *commands, timeout=math.inf, acknowledged=(), sender="n2", kind=ForwardRequest):
+        """Send a request, and return the field `line` of its response."""
+        line = LineRequest(0.0, Progress(), acknowledged, [timeout] * len(commands)).encode()
+        named = tuple((b"call/%b/%d" % (sender.encode(), next(self._numbers)), i) for i in commands)
+        more = {"channel": b"c", "sequence": 1} if kind is RelayRequest else {}
+        self.response = self.answer(kind(header(sender), named, line=line, **more)).response
+        return LineResponse.decode(self.response.line)
+
+    def answer(self, request):
+        asked = self.node.deliver(request)
+        self.runtime.advance(0.011)  # a request may wait for those of other members
+        return asked
+
+    def receipts(self, **options):
+        return dict(self.send(**options).receipts)
+
+    def index_of(self, command):
+        return next((log.index for log in self.node.fsm.logs() if log.data == command), None)
+
+
+@pytest.fixture
+def busy():
+    return BusyLeader()
+
+
+def test_each_waiting_command_gets_a_ticket_and_later_the_index_of_its_entry(busy):
+    before = busy.core.raft_log.last_index()
+    ticket = busy.send(b"a", b"b").first_ticket
+    assert (busy.response.first_index, busy.core.raft_log.last_index()) == (0, before)
+    assert busy.receipts() == {}
+
+    busy.resume()
+
+    assert busy.receipts() == {ticket: busy.index_of(b"a"), ticket + 1: busy.index_of(b"b")}
+
+
+@pytest.mark.parametrize("kind", [ForwardRequest, RelayRequest])
+def test_a_command_whose_receipt_says_too_late_is_never_appended(busy, kind):
+    ticket = busy.send(b"late", timeout=TIMEOUT, kind=kind).first_ticket
+
+    busy.runtime.advance(TIMEOUT)
+
+    assert busy.receipts() == {ticket: TOO_LATE}
+    busy.resume()
+    assert busy.index_of(b"late") is None
+
+
+def test_a_receipt_is_repeated_until_its_own_member_acknowledges_it(busy):
+    ticket = busy.send(b"late", timeout=0.0).first_ticket
+
+    assert busy.receipts(sender="n3", acknowledged=[ticket]) == {}
+    assert busy.receipts() == busy.receipts() == {ticket: TOO_LATE}
+    assert busy.receipts(acknowledged=[ticket, ticket + 1]) == {}
+
+
+def test_a_deposed_leader_tells_a_member_to_send_its_command_again(busy):
+    ticket = busy.send(b"x").first_ticket
+    busy.node.deliver(AppendEntriesRequest(header("n3"), TERM + 1))
+    assert not busy.is_leading()
+
+    line = LineRequest(0.0, Progress(), (), ()).encode()
+    response = busy.node.ask(ForwardRequest(header("n2"), (), line=line)).response
+
+    assert LineResponse.decode(response.line).receipts == [(ticket, TRY_AGAIN)]
+
+
+def test_a_transfer_returns_the_waiting_calls_to_their_members(busy):
+    ticket = busy.send(b"x").first_ticket
+
+    busy.transfer("n3", "n3:1")
+
+    assert busy.receipts() == {ticket: TRY_AGAIN}
+
+
+def test_the_waiting_calls_take_a_bounded_amount_of_memory():
+    busy = BusyLeader(max_command_bytes=1000, max_pending_bytes=1000)
+
+    ticket = busy.send(bytes(600), bytes(600), timeout=TIMEOUT).first_ticket
+    assert busy.receipts() == {ticket + 1: TRY_AGAIN}
+    busy.runtime.advance(TIMEOUT)
+    later = busy.send(bytes(600)).first_ticket
+
+    assert later not in busy.receipts()
+
+
+def test_a_server_that_is_no_member_gets_no_ticket(busy):
+    assert busy.send(b"x", sender="n9").first_ticket == 0
+    assert "n9 is not a member" in busy.response.reason
+
+
+def test_the_command_of_a_server_up_to_0_8_0_is_appended_at_once(busy):
+    response = busy.answer(ForwardRequest(header("n2"), ((b"call/n2/1", b"x"),))).response
+
+    assert (response.first_index, response.line) == (busy.core.raft_log.last_index(), b"")
+
+
+@pytest.mark.parametrize("kind", [ForwardRequest, RelayRequest])
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"?",
+        LineRequest(0.0, Progress(), (), ()).encode(),
+        LineRequest(0.0, Progress(), (), (math.nan,)).encode(),
+        LineRequest(0.0, Progress(size=math.inf), (), (1.0,)).encode(),
+    ],
+    ids=["garbage", "no timeout", "timeout is no number", "infinite window"],
+)
+def test_a_malformed_request_is_refused_and_does_no_harm(busy, line, kind):
+    asked = busy.answer(kind(header("n2"), ((b"call/n2/1", b"x"),), line=line))
+
+    assert isinstance(asked.error, ProtocolError)
+    busy.resume()
+    assert (busy.is_leading(), busy.node.crashes, busy.index_of(b"x")) == (True, [], None)
+
+
+@pytest.mark.parametrize("timeout", [0.0, 5e-324, 1e300, 1.7e308])
+def test_an_extreme_timeout_does_no_harm(busy, timeout):
+    ticket = busy.send(b"x", timeout=timeout).first_ticket
+
+    busy.resume()
+
+    assert (busy.is_leading(), busy.node.crashes) == (True, [])
+    assert busy.receipts() == {ticket: busy.index_of(b"x") or TOO_LATE}
+
+
+def test_a_member_that_reports_an_uncommitted_index_as_applied_opens_no_window(busy):
+    before, line = busy.core.raft_log.last_index(), LineRequest(0.0, Progress(2**63, 1e6), (), ())
+
+    busy.answer(ForwardRequest(header("n2"), (), line=line.encode()))
+
+    assert busy.core.raft_log.last_index() == before
