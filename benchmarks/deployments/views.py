@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 
@@ -15,6 +16,7 @@ app = Flask(__name__)
 handle_errors(app)
 cluster = RaftClient()
 _TIMEOUT = float(os.environ.get("VIEW_TIMEOUT") or 5)
+_HAS_WITHIN = "within" in inspect.signature(RaftClient.apply).parameters  # 0.8.0 lacks it
 _PLAIN_TEXT = {"Content-Type": "text/plain"}
 
 
@@ -26,7 +28,10 @@ def reserve_seat(seat: str) -> tuple[str, dict[str, str]]:
     else:
         command = json.dumps([seat, request.form["user"]]).encode()
     try:
-        holder = cluster.apply(command, timeout=_TIMEOUT).result(_TIMEOUT)
+        if _HAS_WITHIN:
+            holder = cluster.apply(command, within=_TIMEOUT).result()
+        else:
+            holder = cluster.apply(command, timeout=_TIMEOUT).result(_TIMEOUT)
     except NotLeaderError:
         holder = cluster.call(command)
     return holder, _PLAIN_TEXT
