@@ -1,0 +1,46 @@
+"""Run nginx with the configuration that docs/servers.md prints, on other addresses."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+from collections.abc import Sequence
+
+from benchmarks.harness.processes import THIS_CHECKOUT, Processes, wait_until_ready
+from examples.ports import free_address
+
+NGINX = shutil.which("nginx", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
+
+
+def printed_configuration() -> str:
+    """Return the manual's configuration, which belongs into nginx's `http` block."""
+    manual = (THIS_CHECKOUT / "docs" / "servers.md").read_text()
+    blocks: list[str] = re.findall(r"```nginx\n(.*?)```", manual, re.DOTALL)
+    (block,) = blocks
+    return block
+
+
+def is_listening(address: str) -> bool:
+    """Return True if `address` accepts a connection."""
+    host, _, port = address.rpartition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+def start_nginx(processes: Processes, web_servers: Sequence[str]) -> str:
+    """Start nginx in front of three web servers, and return its address once it listens."""
+    address, folder, upstreams = free_address(), processes.folder, iter(web_servers)
+    site = printed_configuration().replace("listen 80;", f"listen {address};")
+    site = re.sub(r"10\.0\.0\.\d:8000", lambda _: next(upstreams), site)
+    kinds = "client_body", "proxy", "fastcgi", "uwsgi", "scgi"
+    paths = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
+    settings = folder / "nginx.conf"
+    settings.write_text(
+        f"daemon off; worker_processes 2; pid {folder}/nginx.pid; events {{}}\n"
+        f"http {{\n{paths} access_log off;\n{site}}}\n"
+    )
+    process = processes.spawn("nginx", [NGINX or "nginx", "-e", "stderr", "-c", str(settings)])
+    wait_until_ready(process, lambda: is_listening(address), "nginx")
+    return address
