@@ -59,7 +59,7 @@ def parse_options() -> argparse.Namespace:
     if options.retries < 0:
         parser.error("--retries must be at least 0")
     if not any(kind in MACHINES[i].senders for i in options.machines for kind in options.kinds):
-        parser.error("a SQLiteFSM takes no queries: add calls to --kinds, or another machine")
+        parser.error("a SQLiteFSM takes only calls: add calls to --kinds, or another machine")
     if not sys.platform.startswith("linux"):
         parser.error("this benchmark needs Linux, because it reads /proc")
     return options
@@ -111,7 +111,7 @@ def main() -> int:
     status = 0
     for machine, kind in product(options.machines, options.kinds):
         if kind not in MACHINES[machine].senders:
-            print(f"{machine} {kind} are skipped: a reader opens the database in its own process")
+            print(f"{machine} {kind} are skipped: `execute_sql` sends only calls")
         elif not report(options, machine, kind):
             status = 1
     return status

@@ -37,10 +37,10 @@ def _connect(host: str) -> RaftClient:
 
 
 class Caller:
-    """Sends the requests of one host to that host's node."""
+    """Sends the requests of one host to one node, which is usually that host's."""
 
-    def connect(self, host: str, machine: str, kind: str, amount: int) -> None:
-        self._host, self._amount = host, amount
+    def connect(self, host: str, node: str, machine: str, kind: str, amount: int) -> None:
+        self._host, self._node, self._amount = host, node, amount
         self._send = MACHINES[machine].senders[kind]
         self._clients: list[RaftClient] = []
         self._add_clients(_MIN_CLIENTS)
@@ -90,7 +90,7 @@ class Caller:
 
     def _add_clients(self, total: int) -> None:
         while len(self._clients) < total:
-            self._clients.append(_connect(self._host))
+            self._clients.append(_connect(self._node))
             self._request(self._clients[-1], "connect", TIMEOUT)  # opens a session
 
     def _request(self, client: RaftClient, tag: str, timeout: float) -> None:
@@ -143,10 +143,12 @@ class Observer:
         """Return the highest value of a statistic, and a host that has it."""
         return max((int(each.stats()[statistic]), host) for host, each in self._clients.items())
 
+    def leader(self) -> str:
+        return self._clients[HOSTS[0]].wait_for_leader(TIMEOUT)[1]
+
     def take_lock(self, ttl: float) -> None:
         """Acquire a lock through a follower."""
-        _, leader = self._clients[HOSTS[0]].wait_for_leader(TIMEOUT)
-        shared = Shared(_connect(HOSTS[HOSTS.index(leader) - 1]))
+        shared = Shared(_connect(HOSTS[HOSTS.index(self.leader()) - 1]))
         self._lock = self._stack.enter_context(shared.lock("overload", ttl=ttl, wait=TIMEOUT))
 
     def holds_lock(self) -> bool:

@@ -107,7 +107,8 @@ class _Cluster:
         for host, node in zip(HOSTS, self._nodes, strict=True):
             wait_until_ready(node, partial(self._observer.ask, "is_ready", host), host)
         for host, caller in zip(HOSTS, self._callers, strict=True):
-            caller.ask("connect", host, cell.machine, cell.kind, cell.amount)
+            target = self._observer.ask("leader") if cell.kind == "applies" else host
+            caller.ask("connect", host, target, cell.machine, cell.kind, cell.amount)
 
     def measure(self) -> Result:
         cell, observer = self._cell, self._observer

@@ -5,6 +5,7 @@ A request has a *tag*, which is unique and comes back as its result, and an *amo
 
 from __future__ import annotations
 
+import inspect
 import os
 import sqlite3
 import threading
@@ -13,17 +14,25 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import raft
 import raftsqlite
 from benchmarks.harness.processes import BenchmarkError
-from raft import FSM, Log, RaftClient, SnapshotReader
+from raft import (
+    FSM,
+    LeadershipTransferInProgressError,
+    Log,
+    NotLeaderError,
+    RaftClient,
+    SnapshotReader,
+)
 from raft.shared import SharedMachine
 from raft.state import StateMachine, command, query
 
 Send = Callable[[RaftClient, str, int, float], object]  # takes a tag, an amount and a timeout
 
+_HAS_WITHIN = "within" in inspect.signature(RaftClient.apply).parameters  # 0.8.0 lacks it
 _CALIBRATION_AMOUNT = 100_000
 _CALIBRATION_ROUNDS = 7
 _ITERATIONS_PER_CHECK = 1000
@@ -78,6 +87,24 @@ class Calculator(StateMachine):
         return tag
 
 
+def apply_or_call(client: RaftClient, data: bytes, timeout: float) -> Any:
+    """Send a command as the views of the checkout's manual do."""
+    try:
+        if _HAS_WITHIN:
+            return client.apply(data, within=timeout).result()
+        return client.apply(data, timeout).result(timeout)
+    except (NotLeaderError, LeadershipTransferInProgressError):
+        return client.call(data, timeout)
+
+
+def _apply_sleeper(client: RaftClient, tag: str, amount: int, timeout: float) -> object:
+    return apply_or_call(client, f"{tag} {amount}".encode(), timeout)
+
+
+def _apply_calculator(client: RaftClient, tag: str, amount: int, timeout: float) -> object:
+    return Calculator.add.decode(apply_or_call(client, Calculator.add.encode(tag, amount), timeout))
+
+
 def _call_sleeper(client: RaftClient, tag: str, amount: int, timeout: float) -> object:
     return client.call(f"{tag} {amount}".encode(), timeout)
 
@@ -129,13 +156,28 @@ class Machine(NamedTuple):
         return max(1, round(_CALIBRATION_AMOUNT * seconds / min(durations)))
 
 
-KINDS = ("calls", "queries")
+# "applies" all go to the leader. "views" go to all hosts, so that `apply` competes with `call`.
+KINDS = ("calls", "applies", "views", "queries")
 # Three nodes share a core for real work, so a command takes three times its cost.
 MACHINES = {
-    "sleep": Machine(lambda _: Sleeper(), {"calls": _call_sleeper, "queries": _query_sleeper}, 20),
+    "sleep": Machine(
+        lambda _: Sleeper(),
+        {
+            "calls": _call_sleeper,
+            "applies": _apply_sleeper,
+            "views": _apply_sleeper,
+            "queries": _query_sleeper,
+        },
+        20,
+    ),
     "compute": Machine(
         lambda _: Calculator(),
-        {"calls": _call_calculator, "queries": _query_calculator},
+        {
+            "calls": _call_calculator,
+            "applies": _apply_calculator,
+            "views": _apply_calculator,
+            "queries": _query_calculator,
+        },
         15,
         _compute,
     ),

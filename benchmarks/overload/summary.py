@@ -16,7 +16,7 @@ def format_column(cell: Cell, result: Result) -> dict[str, str]:
     """Return the figures of a cell as text, by the titles of their rows."""
     failed = result.failures.total()
     unknown = sum(count for failure, count in result.failures.items() if failure.is_unknown)
-    is_write = cell.kind == "calls"
+    is_write = cell.kind != "queries"
     if result.recovery_seconds is None:
         recovery = f"over {int(result.waited_seconds)}"
     else:
@@ -31,7 +31,7 @@ def format_column(cell: Cell, result: Result) -> dict[str, str]:
     }
     if is_write:
         share = f"{100 * unknown / failed:.1f} %" if failed else "-"
-        column["failed calls whose outcome is unknown"] = share
+        column[f"failed {cell.kind} whose outcome is unknown"] = share
     column["seconds until the latency is normal"] = recovery
     column[f"a lock with ttl={LOCK_TTL:g}"] = "kept" if result.is_lock_kept else "lost"
     if is_write:
