@@ -25,7 +25,7 @@ from raft.engine.backpressure import ByteBudget
 from raft.engine.core import Core
 from raft.engine.deadlines import OVERLOADED, ExpiringFuture
 from raft.engine.fsm.versions import is_library_command
-from raft.engine.fsm.window import WINDOW_SECONDS
+from raft.engine.fsm.window import SAFETY_FACTOR, WINDOW_SECONDS
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.forward_queue import Forwarded
 from raft.engine.roles.leadership.line import Line, Waiting
@@ -103,7 +103,10 @@ class Admission:
         return max(_MIN_WINDOW, int(size)) - len(self._unapplied)
 
     def _seconds_needed(self, commands_ahead: int, cost: float) -> float:
-        return max(self._commit_seconds, (len(self._unapplied) + commands_ahead) * cost) + cost
+        commands_ahead += len(self._unapplied)
+        if not commands_ahead and self._window.is_idle():
+            return 0.0  # only a command can correct the cost
+        return max(self._commit_seconds, commands_ahead * cost) + cost
 
     # ---- arrivals ----
 
@@ -188,11 +191,11 @@ class Admission:
             else:
                 each.rpc.respond(None, EnqueueTimeoutError(OVERLOADED))
         due: list[Command] = []
-        least_cost = min(self._progress.cost, self._window.latest_cost)
+        least_cost = SAFETY_FACTOR * min(self._progress.cost, self._window.latest_cost)
         while True:
             if len(due) < room:
                 needed = self._seconds_needed(len(due), self._progress.cost)
-                command = line.take_next(now, needed, is_log_empty=not (due or self._unapplied))
+                command = line.take_next(now, needed)
             else:
                 needed = self._seconds_needed(len(due), least_cost)
                 command = line.take_delayed(now, needed, idle)
