@@ -55,10 +55,11 @@ class Client:
 
     def _write(self, command: bytes, node: Raft) -> None:
         batch: deque[Any] = deque()
-        future, give_up = node._begin_call(command, None, b"", REMOTE, batch, None, 2 * TIMEOUT)
-        node._core.forwarder.send(batch)
+        deadline, forwarder = node._deadline(2 * TIMEOUT), node._core.forwarder
+        future, call = node._begin_call(command, None, b"", deadline, REMOTE, batch)
+        forwarder.send(batch)
         if not self._await(future):
-            give_up()
+            forwarder.time_out(call)
         elif isinstance(future.exception(0), NotAppliedError):
             self._world.ledger.refused.add(command)
         elif future.exception(0) is None:
