@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from raft.testing.simulation.cluster import SimServer
-from raft.testing.simulation.machine import Program, pack_state
+from raft.testing.simulation.machine import MarkedFSM, Program, pack_state
 from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.runtime import SimRuntime
 from raft.testing.simulation.scenario import TIMEOUT
@@ -321,7 +321,7 @@ def peer_answers(world: World) -> Steps:
 
 @story
 def overload(world: World) -> Steps:
-    """More calls reach n2 than can be applied in time. Those that it holds back are refused."""
+    """More calls reach n2 than can be applied in time. Those that wait too long are refused."""
     world.cluster.oracle.is_exactly_once = True
     _, n2, _ = world.start_calmly()
     world.cluster.on_work = lambda payload: world.sleep(TIMEOUT / 8) if payload else None
@@ -331,6 +331,35 @@ def overload(world: World) -> Steps:
     caller = world.scheduler.current_task().process
     for call in [caller.spawn("caller", partial(world.write, n2)) for _ in range(12)]:
         call.join()
+
+
+@story
+def waiting_line(world: World) -> Steps:
+    """Calls of n1 and n2 and commands of `apply` wait in the line, where some of them expire."""
+    world.cluster.machines = MarkedFSM, MarkedFSM  # batches would get a larger window
+    world.cluster.oracle.is_exactly_once = True
+    n1, n2, _ = world.start_calmly()
+    world.cluster.on_work = lambda payload: world.sleep(TIMEOUT) if payload else None
+    for host in (n1, n2) * 3:  # until both have a session, and the window has its smallest size
+        world.write(host, STEP_SECONDS)
+    caller, leadership = world.scheduler.current_task().process, n1.node._core.leadership
+    calls = [caller.spawn("caller", partial(world.apply, n1)) for _ in range(2)]  # fill the window
+    world.sleep(TIMEOUT / 20)
+    yield Scene()
+    short = 0.9 * TIMEOUT  # which ends before the window has room
+    waiting = [
+        partial(world.write, n2, STEP_SECONDS),
+        partial(world.write, n1, STEP_SECONDS),
+        partial(world.apply, n1),
+        partial(world.apply, n1, within=STEP_SECONDS),
+        partial(world.write, n2, short),
+        partial(world.apply, n1, within=short),
+    ]
+    calls += [caller.spawn("caller", each) for each in waiting]
+    world.wait(lambda: leadership.waiting_commands() == len(waiting), interval=0.001)
+    for call in calls:
+        call.join()
+    assert world.ledger.refused, "no deadline has expired in the line"
 
 
 @story

@@ -155,6 +155,15 @@ class World:
 
     def write(self, host: SimServer, timeout: float = _REQUEST_SECONDS) -> bool:
         """Send a new command with `call`, and return True if it was acknowledged."""
+        return self._send(host, lambda node, command: node.call(command, timeout), 2 * timeout)
+
+    def apply(self, host: SimServer, within: float | None = None) -> bool:
+        """Like `write`, with `apply`."""
+        return self._send(
+            host, lambda node, command: node.apply(command, within=within).result(), STEP_SECONDS
+        )
+
+    def _send(self, host: SimServer, send: Callable[[Raft, bytes], object], seconds: float) -> bool:
         self._writes += 1
         command, ledger = b"write-%d" % self._writes, self.ledger
         if ledger.is_restoring:
@@ -162,15 +171,16 @@ class World:
 
         def call(node: Raft) -> bool:
             try:
-                node.call(command, timeout)
+                send(node, command)
             except NotAppliedError:
+                self.note(f"{host} refuses {command.decode()}")
                 ledger.refused.add(command)
                 return False
             self.note(f"{host} acknowledges {command.decode()}")
             ledger.acknowledged.add(command)
             return True
 
-        return host.call(call, 2 * timeout)[1] is True
+        return host.call(call, seconds)[1] is True
 
     def read(self, host: SimServer) -> bool:
         """Check a linearizable read, and return False if it has no result."""
