@@ -12,22 +12,21 @@ from __future__ import annotations
 from flask import Flask
 from flask.typing import ResponseReturnValue
 
-from raft.contrib.http import answer_to
+from raft.contrib.http import _FailureLog, answer_to
 from raft.errors import RaftError
-from raft.types import sanitize_for_log
 
 
 def handle_errors(app: Flask) -> None:
     """Register a handler that logs any `RaftError` from a view and returns an HTTP error response.
 
     The status is 503 with Retry-After if a read failed or this attempt had no effect, and 504 if a
-    command's outcome is unknown. See `raft.contrib.http` for the other cases.
+    command's outcome is unknown. See `raft.contrib.http` for the other cases. Timeouts are logged at
+    most every ten seconds.
     """
+    failures = _FailureLog(app.logger)
 
     def handle_raft_error(error: RaftError) -> ResponseReturnValue:
-        app.logger.warning(
-            "request failed: %s: %s", type(error).__name__, sanitize_for_log(str(error))
-        )
+        failures.record(error)
         found = answer_to(error)
         return f"{found.text}\n", found.status, found.headers()
 

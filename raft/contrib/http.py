@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import NamedTuple
 
 from raft.compat.texts import NOT_RESTORED_YET
@@ -15,7 +16,11 @@ from raft.errors import (
     RaftError,
     SnapshotError,
 )
+from raft.runtime import THREADS, Throttle
 from raft.shared.durable.results import RunNotFoundError
+from raft.types import sanitize_for_log
+
+_TIMEOUT_LOG_INTERVAL = 10.0  # seconds
 
 
 class Answer(NamedTuple):
@@ -64,3 +69,21 @@ def answer_to(error: RaftError) -> Answer:
         if isinstance(error, kind):
             return response
     return Answer(500, "Something went wrong.")
+
+
+class _FailureLog:
+    """Logs failed requests. An overload times out thousands, so few timeouts get a line."""
+
+    def __init__(self, logger: logging.Logger) -> None:
+        self._logger = logger
+        self._throttle = Throttle(THREADS, _TIMEOUT_LOG_INTERVAL)  # a race costs only a line
+
+    def record(self, error: RaftError) -> bool:
+        """Log an error, or count it and return False."""
+        is_timeout = isinstance(error, TimeoutError)
+        if is_timeout and not self._throttle.allow():
+            return False
+        skipped = self._throttle.pop_suppressed_count() if is_timeout else 0
+        text = sanitize_for_log(str(error)) + (f" not_logged_before={skipped}" if skipped else "")
+        self._logger.warning("request failed: %s: %s", type(error).__name__, text)
+        return True

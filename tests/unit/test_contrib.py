@@ -77,6 +77,20 @@ def test_flask_answers_and_logs(caplog: pytest.LogCaptureFixture) -> None:
     assert "the leader is n1" in caplog.text
 
 
+def test_flask_logs_the_timeouts_of_an_overload_once_and_other_errors_always(caplog) -> None:
+    app, raised = Flask("shop"), [errors.EnqueueTimeoutError, errors.CommandTooLargeError] * 5
+    handle_errors(app)
+
+    @app.get("/")
+    def fail() -> str:
+        raise raised.pop()("x")
+
+    statuses = [app.test_client().get("/").status_code for _ in range(10)]
+
+    assert statuses == [413, 503] * 5
+    assert (caplog.text.count("EnqueueTimeout"), caplog.text.count("CommandTooLarge")) == (1, 5)
+
+
 def manage(*arguments: str, **environment: str) -> str:
     done = subprocess.run(
         [sys.executable, "-m", "examples.django_app.manage", *arguments],
@@ -143,3 +157,38 @@ def test_django_answers_errors_of_this_library_alone() -> None:
     )
 
     assert done.stdout.splitlines() == ["503 1", "None True", "the view goes on"]
+
+
+_OVERLOADED_SITE = """
+import logging, sys
+import django
+from django.conf import settings
+from django.test import Client
+from django.urls import path
+from raft import EnqueueTimeoutError
+
+def view(request):
+    raise EnqueueTimeoutError("x")
+
+urlpatterns = [path("", view)]
+settings.configure(
+    ROOT_URLCONF="__main__", ALLOWED_HOSTS=["*"], MIDDLEWARE=["raft.contrib.django.errors"]
+)
+django.setup()
+logging.basicConfig(stream=sys.stdout, format="%(name)s")
+client = Client()
+print({client.get("/").status_code for _ in range(20)})
+"""
+
+
+@pytest.mark.slow
+def test_django_logs_no_line_for_each_timeout_of_an_overload() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", _OVERLOADED_SITE],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=9,
+    )
+
+    assert done.stdout.splitlines() == ["raft.contrib.django", "django.request", "{503}"]
