@@ -25,7 +25,7 @@ from raft.engine.backpressure import ByteBudget
 from raft.engine.core import Core
 from raft.engine.deadlines import OVERLOADED, ExpiringFuture
 from raft.engine.fsm.versions import is_library_command
-from raft.engine.fsm.window import SAFETY_FACTOR, WINDOW_SECONDS
+from raft.engine.fsm.window import MIN_SIZE, SAFETY_FACTOR, WINDOW_SECONDS
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.forward_queue import Forwarded
 from raft.engine.roles.leadership.line import Line, Waiting
@@ -35,7 +35,6 @@ from raft.runtime import Deadline
 from raft.sessions import opens_session
 from raft.types import NO_INDEX, LogType, ServerID
 
-_MIN_WINDOW = 2  # one command runs, and the next is ready
 _APPLY_HOST = ""  # the host in the line for the commands of `apply`
 _COMMAND = LogType.COMMAND
 
@@ -100,7 +99,7 @@ class Admission:
         window = self._window
         self._record_progress(Progress(self._core.state.applied_index, window.size(), window.cost))
         size = self._progress.size * (1.0 + self._commit_seconds / WINDOW_SECONDS)
-        return max(_MIN_WINDOW, int(size)) - len(self._unapplied)
+        return max(MIN_SIZE, int(size)) - len(self._unapplied)
 
     def _seconds_needed(self, commands_ahead: int, cost: float) -> float:
         commands_ahead += len(self._unapplied)
