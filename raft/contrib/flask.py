@@ -20,8 +20,8 @@ def handle_errors(app: Flask) -> None:
     """Register a handler that logs any `RaftError` from a view and returns an HTTP error response.
 
     The status is 503 with Retry-After if a read failed or this attempt had no effect, and 504 if a
-    command's outcome is unknown. See `raft.contrib.http` for the other cases. Timeouts are logged at
-    most every ten seconds.
+    command's outcome is unknown. See `raft.contrib.http` for the other cases. Timeouts are logged
+    at most every ten seconds.
     """
     failures = _FailureLog(app.logger)
 
