@@ -6,9 +6,17 @@ The deadlines of the other topics assume free commands, so costs apply only duri
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
+from raft.errors import (
+    LeadershipTransferInProgressError,
+    NotAppliedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+)
+from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.data_loss import TrialSetup
 from raft.testing.simulation.faults import FaultGroup
@@ -16,7 +24,11 @@ from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.recovery import expect_recovery
 from raft.testing.simulation.runtime import SimulationError
 from tests.faults.simulation.load import (
+    REFUSED,
+    SUCCEEDED,
+    UNKNOWN,
     Load,
+    Request,
     Stream,
     expect_goodput,
     expect_known_outcomes,
@@ -35,6 +47,29 @@ _FAULTS = 4  # in one burst
 _RECOVERY_SECONDS = 12.0  # after faults, as at the end of a run
 
 
+class ViewLoad(Load):
+    """Like the manual's views, it tries `apply(within=...)` first, unless its callers retry."""
+
+    def _call(self, node: Raft, request: Request, command: bytes) -> bytes:
+        if request.stream.retries:  # `apply` takes no operation id
+            return super()._call(node, request, command)
+        future = node.apply(command, within=request.stream.timeout)
+        try:
+            result = future.result()
+        except (NotLeaderError, LeadershipTransferInProgressError):
+            return super()._call(node, request, command)
+        except NotAppliedError as error:
+            request.outcome, request.error = REFUSED, error
+            self._oracle.refused(command)
+        except OutcomeUnknownError as error:
+            request.outcome, request.error = UNKNOWN, error
+            self._oracle.commands.unknown[command] = None
+        else:
+            request.outcome = SUCCEEDED
+            self._oracle.acknowledged(command, future.index(), result)
+        return b""
+
+
 class OverloadTrials(FaultGroup):
     """Offers bursts, after each of which the cluster must return to what it was."""
 
@@ -49,6 +84,7 @@ class OverloadTrials(FaultGroup):
         self._setup = TrialSetup(cluster, operations, heal)
         self._heal, self._inject_fault = heal, inject_fault
         self._rng = cluster.scheduler.rng
+        self.is_measuring = False  # True during a burst without faults
         self.weighted_faults = [
             (3, self.burst_of_calls),
             (2, self.burst_of_queries),
@@ -62,7 +98,13 @@ class OverloadTrials(FaultGroup):
         if (leader := self._setup.wait_until_stable(_CALM_SECONDS)) is None:
             return None
         voters = sorted(self._targets.voters(leader), key=lambda each: each is not leader)
-        return Load(self._cluster, voters)
+        return self._rng.choice((Load, ViewLoad))(self._cluster, voters)
+
+    @contextmanager
+    def _measuring(self) -> Iterator[None]:
+        self.is_measuring = True
+        yield
+        self.is_measuring = False
 
     def _draw_calls(self, load: Load) -> Stream:
         """Return calls at the capacity, on all hosts or on some, whose callers may retry."""
@@ -81,7 +123,7 @@ class OverloadTrials(FaultGroup):
             return False
         calls = self._draw_calls(load)
         factor = self._draw_factor(calls)
-        with load:
+        with load, self._measuring():
             burst = load.burst(_PEAK_SECONDS, [calls.times(0.5)], [calls.times(factor)])
         expect_goodput(burst, _COST, _GOODPUT[factor])
         expect_known_outcomes(burst)
@@ -95,7 +137,7 @@ class OverloadTrials(FaultGroup):
         queries = Stream([self._rng.choice(load.hosts)], 1 / _COST, _COST, _TIMEOUT, is_query=True)
         writes = Stream(load.hosts, 2.0 * len(load.hosts), 0.0, _TIMEOUT)
         peak = queries.times(self._draw_factor(queries))
-        with load:
+        with load, self._measuring():
             burst = load.burst(_PEAK_SECONDS, [queries.times(0.5), writes], [peak, writes])
         expect_goodput(burst.of(peak), _COST, _QUERY_GOODPUT)
         if failures := burst.of(writes).failures():
@@ -107,7 +149,8 @@ class OverloadTrials(FaultGroup):
         if (load := self._prepare()) is None:
             return False
         calls = Stream(load.hosts, 1 / _COST, 0.0, 2 * _TIMEOUT)
-        with load, slow_appends(load.hosts[0], _COST / 2) as copies:  # other clients write too
+        # Other clients write too, so a command takes only half the cost.
+        with load, self._measuring(), slow_appends(load.hosts[0], _COST / 2) as copies:
             load.burst(_TIMEOUT, [calls.times(0.5)], [calls.times(4)])
         expect_single_copies(copies)
         return True

@@ -26,6 +26,7 @@ _VARIANTS = {
     "slow": "give every seed slow hosts",
     "overload": "give every seed a burst of load",
     "fleet": "give every seed dozens of non-voters",
+    "window": "give every seed a window of one command, so that commands wait in the line",
     "watches": "add watchers, and faults for them",
 }
 

@@ -1,7 +1,7 @@
 """One run that combines several topics of the simulation, which the seed draws.
 
 A run is short: it has one trial or a few faults of each topic, in random order, with random faults
-in between. Besides the topics of `raft.testing.simulation`, there are six more:
+in between. Besides the topics of `raft.testing.simulation`, there are seven more:
 
 - "fleet": dozens of non-voters join, serve callers, vanish and get promoted.
 - "leaving": servers without application code are upgraded, and leave releases.
@@ -9,12 +9,15 @@ in between. Besides the topics of `raft.testing.simulation`, there are six more:
 - "overload": commands and queries take time, and arrive in bursts of up to ten times the capacity.
 - "readmit": no operator rebuilds a wiped voter.
 - "slow": hosts start slowly and stall, and connections fail as those of TCP do.
+- "window": the leader's window holds one command, and faults strike while others wait in its line.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from contextlib import nullcontext
+from functools import partial
 
 from raft.config import Config
 from raft.node import Raft
@@ -39,6 +42,7 @@ from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.combined.first_elections import SlowFounding
 from tests.faults.simulation.combined.fleet import FleetTrial
 from tests.faults.simulation.combined.leaving import LeavingTrial
+from tests.faults.simulation.combined.narrow_window import LineFaults, Volleys, window_of_one
 from tests.faults.simulation.combined.overload import OverloadTrials
 from tests.faults.simulation.combined.readmission import UnattendedDisks
 from tests.faults.simulation.combined.release_checks import ReleaseChecks
@@ -57,6 +61,7 @@ TOPICS = (
 _SLOW_PROBABILITY = 1 / 3  # of the topic "slow", which goes with any others
 _OVERLOAD_PROBABILITY = 1 / 5  # likewise. A burst costs about as much as the rest of a run
 _FLEET_PROBABILITY = 1 / 6  # likewise. A fleet costs several times as much
+_WINDOW_PROBABILITY = 1 / 4  # likewise
 _CONFLICTS = (
     {"losing", "persistent"},  # a state on disk that has the lost writes rightly halts its server
     # These topics need an application's state machine, or send commands for one.
@@ -72,7 +77,7 @@ _READINESS_SECONDS = 10.0
 
 
 def draw_topics(seed: int, forced: Collection[str] = ()) -> list[str]:
-    """Return at least two topics for a seed. `forced` may have "slow", "overload" and "fleet"."""
+    """Return at least two topics for a seed. `forced` may have those that go with any others."""
     rng, topics = random.Random(f"topics {seed}"), []
     while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
         topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
@@ -83,6 +88,8 @@ def draw_topics(seed: int, forced: Collection[str] = ()) -> list[str]:
         topics.append("overload")
     if rng.random() < _FLEET_PROBABILITY or "fleet" in forced:
         topics.append("fleet")
+    if rng.random() < _WINDOW_PROBABILITY or "window" in forced:
+        topics.append("window")
     return topics
 
 
@@ -97,6 +104,8 @@ class CombinedNemesis(Nemesis):
         self._topics = topics
         self._decks: dict[str, list[Fault]] = {}
         self.fleet: FleetTrial | None = None
+        self.overload: OverloadTrials | None = None
+        self.line_faults: LineFaults | None = None
         super().__init__(cluster, is_forgetful=is_forgetful)
         self._plain_faults = _deck(i for i in self._groups if isinstance(i, _PLAIN_GROUPS))
         self.counts |= {fault.__name__: 0 for deck in self._decks.values() for fault in deck}
@@ -127,6 +136,9 @@ class CombinedNemesis(Nemesis):
                 )
             elif topic == "named":
                 self._name_programs()
+            elif topic == "window":
+                self.line_faults = LineFaults(cluster, self.end)
+                self._groups += (self.line_faults,)
             else:
                 super()._add_topic(topic, trials)
             if deck := _deck(each for each in self._groups if each not in before):
@@ -154,11 +166,12 @@ class CombinedNemesis(Nemesis):
 
     def _add_overload(self) -> None:
         cluster, operations = self._cluster, self._operations
-        self._groups += (OverloadTrials(cluster, operations, self.end, self._inject_plain_fault),)
+        self.overload = OverloadTrials(cluster, operations, self.end, self._inject_plain_fault)
+        self._groups += (self.overload,)
 
     def end(self) -> None:
-        """Also end the delays that a deployment has left, because bursts make a replay long."""
-        if "overload" in self._topics:
+        """Also end the delays that a deployment has left, if a topic sends more than they allow."""
+        if {"overload", "window"} & set(self._topics):
             delay(self._cluster.live_servers(), 0.0)
         super().end()
 
@@ -224,6 +237,9 @@ class CombinedScenario(Scenario):
             self._nemesis.fleet.write = self._probe
         if "leaving" in topics:
             self.command_prefix = b"\0raft.shared 1\n"
+        self._volleys = Volleys(self.cluster, self.command_prefix, self._record_outcome)
+        if (faults := self._nemesis.line_faults) is not None:
+            faults.send_volley, faults.call = self._volleys.send, partial(self._send, is_call=True)
         if "service" in topics:
             self.cluster.configure = self._configure_small_limits
         if {"activation", "leaving"} & set(topics) or scheduler.pick(2):
@@ -240,11 +256,29 @@ class CombinedScenario(Scenario):
             self.cluster.lease_rng = None
         return self.nemesis_class(self.cluster, self._topics, is_forgetful=is_forgetful)
 
+    def _is_narrow(self) -> bool:
+        """Return False while a check measures the cluster, whose bounds are for the real window."""
+        overload = self._nemesis.overload
+        return not (self._is_closing or (overload is not None and overload.is_measuring))
+
+    def _roaming_client(self, number: int) -> Callable[[], None]:
+        client = super()._roaming_client(number)
+        if number or "window" not in self._topics:
+            return client
+
+        def run_both() -> None:
+            task = self._scheduler.current_task().process.spawn("caller", client)
+            self._volleys.run(self._is_narrow, lambda: self._is_closing)
+            task.join()
+
+        return run_both
+
     def run(self) -> None:
         """Run the scenario, and then the trial after which no invariant holds."""
-        super().run()
-        if "losing" in self._topics:
-            self._nemesis.lose_writes()
+        with window_of_one(self._is_narrow) if "window" in self._topics else nullcontext():
+            super().run()
+            if "losing" in self._topics:
+                self._nemesis.lose_writes()
 
     def _check_end(self) -> None:
         super()._check_end()
