@@ -26,7 +26,7 @@ from types import CodeType
 from typing import Protocol, TypeVar
 
 ROOT = Path(__file__).resolve().parents[1]
-PARTS = ("raft", "raftsqlite", "tests", "examples")
+PARTS = ("raft", "raftsqlite", "tests", "examples", "docs")
 SETTINGS = ("pyproject.toml",)
 AT_ONCE = 2  # default number of source tree copies that run jobs in parallel
 
