@@ -143,3 +143,11 @@ def test_commands_that_are_taken_together_keep_their_order_and_the_others_stay(l
     assert line.take_all(lambda waiting: not waiting.command.isupper()) == ["a", "b", "|"]
 
     assert (line.count, line.take_all(), line.count) == (2, ["X", "Y"], 0)
+
+
+@pytest.mark.parametrize(("is_shedding", "expected"), [(False, "ab"), (True, "ba")])
+def test_after_a_real_timeout_a_command_needs_twice_its_expected_time(line, is_shedding, expected):
+    add(line, "ab")
+    line.is_shedding = is_shedding
+
+    assert drain(line, 5.0, needed=3.0) == expected
