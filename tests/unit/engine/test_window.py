@@ -46,15 +46,31 @@ def test_a_window_that_is_not_used_does_not_grow(machine):
     assert machine.window.size() == 16
 
 
-def test_a_window_that_is_no_longer_used_shrinks(machine):
+def test_a_window_that_is_not_used_halves_each_quarter_of_a_second(machine):
     machine.fill(0.0, 2)
-    for _ in range(100):
-        machine.apply(1, 0.0)
-    assert machine.window.size() == 28
+    machine.runtime.advance(0.5)
 
-    for _ in range(100):
-        machine.apply(1, 0.0)
-    assert machine.window.size() == 8
+    machine.apply(1, 0.0)
+
+    assert machine.window.size() == pytest.approx(32)
+
+
+def test_a_few_slow_commands_close_the_window_that_cheap_ones_have_opened(machine):
+    machine.fill(0.0, 4)
+
+    for _ in range(8):
+        machine.apply(1, 0.08)
+
+    assert machine.window.size() < 4
+
+
+def test_tiny_batches_do_not_make_their_commands_look_free():
+    machine = Machine(overhead=0.0)
+
+    for _ in range(20):
+        machine.apply(2, 0.08)
+
+    assert machine.window.latest_cost == pytest.approx(0.08)
 
 
 def test_one_quick_command_before_many_others_hardly_opens_the_window(machine):
@@ -77,6 +93,7 @@ def test_the_window_starts_again_after_an_idle_second(machine):
     machine.runtime.advance(0.2)
     assert (machine.window.size(), machine.window.is_idle()) == (8, True)
 
+    machine.runtime.advance(1.0)
     machine.apply(2, 0.0)
     assert machine.window.size() == 8
 
@@ -171,4 +188,15 @@ def test_an_overhead_that_has_risen_opens_the_window_again():
     machine.apply(1, 0.0)
     machine.overhead = 1.0
 
+    while machine.window.batch_seconds < 2.0:  # the runner keeps batches that short
+        machine.apply(1, 0.0)
+
     assert machine.fill(0.0, 30)[-1] > 100
+
+
+def test_batches_that_save_nothing_do_not_widen_the_window():
+    machine = Machine(overhead=0.0)
+    for _ in range(10):
+        machine.apply(1, 0.1)
+
+    assert machine.fill(0.1, 30)[-1] == 3

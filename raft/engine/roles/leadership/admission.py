@@ -25,7 +25,7 @@ from raft.engine.backpressure import ByteBudget
 from raft.engine.core import Core
 from raft.engine.deadlines import OVERLOADED, ExpiringFuture
 from raft.engine.fsm.versions import is_library_command
-from raft.engine.fsm.window import MIN_SIZE, SAFETY_FACTOR, WINDOW_SECONDS
+from raft.engine.fsm.window import MIN_SIZE, WINDOW_SECONDS
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.forward_queue import Forwarded
 from raft.engine.roles.leadership.line import Line, Waiting
@@ -35,6 +35,8 @@ from raft.runtime import Deadline
 from raft.sessions import opens_session
 from raft.types import NO_INDEX, LogType, ServerID
 
+# Commands pass a full window only if they would be in time at this many times their latest cost.
+_BYPASS_FACTOR = 4
 _APPLY_HOST = ""  # the host in the line for the commands of `apply`
 _COMMAND = LogType.COMMAND
 
@@ -190,7 +192,7 @@ class Admission:
             else:
                 each.rpc.respond(None, EnqueueTimeoutError(OVERLOADED))
         due: list[Command] = []
-        least_cost = SAFETY_FACTOR * min(self._progress.cost, self._window.latest_cost)
+        least_cost = _BYPASS_FACTOR * min(self._progress.cost, self._window.latest_cost)
         while True:
             if len(due) < room:
                 needed = self._seconds_needed(len(due), self._progress.cost)

@@ -391,9 +391,11 @@ def test_an_overload_completes_nearly_as_many_calls_as_on_0_8_0(name):
 
 
 def test_an_overload_with_a_few_slow_commands_uses_most_of_the_capacity():
-    calls = Group.merge(run_program(overload_with_few_slow_commands, Setup()))
+    # A run has time for 60 slow commands, so the number of cheap ones between them varies by 13 %.
+    runs = [run_program(overload_with_few_slow_commands, Setup(), seed) for seed in (1, 2, 3)]
 
-    share = calls.successes() / (40 * 30)
+    calls = Group.merge([group for groups in runs for group in groups])
+    share = calls.successes() / (len(runs) * 40 * 30)
     print(f"share_of_capacity={share:.2f} {calls}")
     assert share >= 0.75
 
