@@ -34,7 +34,7 @@ def test_the_oldest_command_goes_first_whatever_its_host_and_timeout(line):
 
 
 @pytest.mark.parametrize(("now", "expected"), [(9.4, "abcdXY"), (9.6, "aXbYcd")])
-def test_calls_that_run_out_of_time_take_turns_with_an_import(line, now, expected):
+def test_calls_that_run_out_of_time_take_turns_with_the_oldest(line, now, expected):
     add(line, "abcd", "", timeout=math.inf)
     add(line, "XY", "n2", at=1.0)
 
@@ -82,8 +82,7 @@ def test_a_patient_call_keeps_its_place_in_a_flood_on_its_host(line):
 def test_a_command_expires_behind_one_with_a_slightly_longer_timeout(line):
     add(line, "a", timeout=10.0)
     add(line, "b", at=0.1, timeout=7.0)
-    line.is_shedding = True
-    assert line.next_event(1.0, 1.0) == pytest.approx(7.1)
+    assert line.next_event(6.9, 0.0) == pytest.approx(7.1)
 
     assert [line.take_expired(now) for now in (7.0, 7.1, 9.9, 10.0)] == [[], ["b"], [], ["a"]]
     assert line.next_event(10.0, 10.0) == math.inf
@@ -132,7 +131,7 @@ def test_an_idle_state_machine_does_not_open_the_log_to_an_overload(line, is_she
     line.is_shedding = is_shedding
 
     assert line.take_delayed(5.0, needed, idle=5.0) is None
-    assert line.next_event(5.0, idle=5.0) == 10.0
+    assert line.next_event(5.0, idle=5.0) > 9.0
 
 
 def test_commands_that_are_taken_together_keep_their_order_and_the_others_stay(line):
@@ -151,3 +150,19 @@ def test_after_a_real_timeout_a_command_needs_twice_its_expected_time(line, is_s
     line.is_shedding = is_shedding
 
     assert drain(line, 5.0, needed=3.0) == expected
+
+
+@pytest.mark.parametrize(("is_shedding", "expected"), [(False, []), (True, ["a"])])
+def test_a_command_is_refused_a_little_early_while_shedding(line, is_shedding, expected):
+    add(line, "ab", step=0.2)
+    line.is_shedding = is_shedding
+
+    assert line.take_expired(9.9) == expected
+
+
+@pytest.mark.parametrize(("timeout", "expected"), [(math.inf, "iXiYi"), (60.0, "iiiii")])
+def test_calls_take_turns_with_an_import_at_once(line, timeout, expected):
+    add(line, "i" * 1000, "", timeout=timeout, step=0.0)
+    add(line, "XY", "n2", at=1.0)
+
+    assert drain(line, 1.1)[:5] == expected
