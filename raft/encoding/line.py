@@ -51,8 +51,8 @@ class LineRequest(NamedTuple):
         except struct.error:
             raise ProtocolError("ForwardRequest.line is too short") from None
         timeouts = values[tickets:]
-        is_bounded = all(0.0 <= each < 2**32 for each in (shedding, size, cost))
-        if not (is_bounded and all(each >= 0.0 for each in timeouts)):
+        is_bounded = 0.0 <= shedding < 2**32 and 0.0 <= size < 2**32 and 0.0 <= cost < 2**32
+        if not is_bounded or [each for each in timeouts if not each >= 0.0]:
             raise ProtocolError("ForwardRequest.line has an invalid number")
         return cls(shedding, Progress(applied_index, size, cost), values[:tickets], timeouts)
 

@@ -41,7 +41,7 @@ class Tickets:
         self.acknowledged: Sequence[int] = ()
 
     def __bool__(self) -> bool:
-        return bool(self._waiting)
+        return bool(self._waiting or self._own_receipts)
 
     def add(self, batch: Sequence[ForwardedCall], response: ForwardResponse) -> bool:
         """Record that the calls wait at the leader. Return False if it has refused them instead."""

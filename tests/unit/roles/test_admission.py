@@ -214,6 +214,7 @@ def test_a_call_that_would_be_late_stays_out_once_any_host_sheds(stuck, timed_ou
 def test_an_idle_state_machine_gets_a_command_whatever_the_last_ones_took(stuck):
     stuck.resume()
     stuck.core.fsm.window.cost = 100.0
+    stuck.core.fsm.window._fitting = 0.0025
     stuck.forward(3, timeout=10.0, shedding=10.0)
     assert stuck.appended() == 0
 

@@ -129,11 +129,13 @@ class Admission:
                 admitted.append(each)
         return admitted
 
+    def has_room_for(self, batch: list[Forwarded]) -> bool:
+        """Return True if all commands of the requests may be appended at once."""
+        count = sum([len(each.request.commands) for each in batch])
+        return not self.line.count and count <= self._room()
+
     def admit_requests(self, batch: list[Forwarded]) -> list[Forwarded]:
         """Return the forwarded requests that need not wait. The others get tickets."""
-        count = sum([len(each.request.commands) for each in batch])
-        if not count or (not self.line.count and count <= self._room()):
-            return batch
         admitted = []
         for each in batch:
             admitted += self._issue_tickets(*each) if each.request.line else [each]
