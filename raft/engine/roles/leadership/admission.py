@@ -24,7 +24,7 @@ from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse, P
 from raft.engine.backpressure import ByteBudget
 from raft.engine.core import Core
 from raft.engine.deadlines import OVERLOADED, ExpiringFuture
-from raft.engine.fsm.versions import is_library_command
+from raft.engine.fsm.versions import LIBRARY_PREFIX, is_library_command
 from raft.engine.fsm.window import MIN_SIZE, WINDOW_SECONDS
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.forward_queue import Forwarded
@@ -68,7 +68,7 @@ class Admission:
             [
                 index
                 for index, each in enumerate(applies, first_index)
-                if each.type is _COMMAND and not is_library_command(each.data)
+                if each.type is _COMMAND and not each.data.startswith(LIBRARY_PREFIX)
             ]
         )
 
