@@ -200,3 +200,15 @@ def test_batches_that_save_nothing_do_not_widen_the_window():
         machine.apply(1, 0.1)
 
     assert machine.fill(0.1, 30)[-1] == 3
+
+
+@pytest.mark.parametrize(("pause", "expected"), [(0.001, True), (0.01, False)])
+def test_a_machine_is_saturated_only_while_it_hardly_pauses(machine, pause, expected):
+    for _ in range(40):
+        machine.runtime.advance(pause)
+        machine.apply(1, 0.05)
+    assert machine.window.is_saturated() == expected
+
+    machine.runtime.advance(0.1)
+
+    assert not machine.window.is_saturated()
