@@ -10,9 +10,9 @@ from concurrent import futures
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from raft._deadlines import DeadlineTimer, ExpiringFuture
 from raft.compat.texts import is_unknown_method
 from raft.encoding.results import Raised, decode_answer, undecodable_result
-from raft.engine.deadlines import DeadlineTimer, ExpiringFuture
 from raft.errors import ForkedProcessError, NotAppliedError, ProtocolError
 from raft.futures import STANDALONE, Future, IndexFuture
 from raft.logs import get_logger

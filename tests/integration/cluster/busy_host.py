@@ -19,8 +19,8 @@ def refuse_early(monkeypatch):
 
     The usual margin of at most 0.1 s is too short for a busy test machine.
     """
-    monkeypatch.setattr("raft.engine.deadlines._REPLY_SHARE", 0.5)
-    monkeypatch.setattr("raft.engine.deadlines.MAX_REPLY_SECONDS", WAIT_TIMEOUT)
+    monkeypatch.setattr("raft._deadlines._REPLY_SHARE", 0.5)
+    monkeypatch.setattr("raft._deadlines.MAX_REPLY_SECONDS", WAIT_TIMEOUT)
     return 0.6 * SCALE
 
 

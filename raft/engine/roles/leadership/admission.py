@@ -20,10 +20,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeAlias, cast
 
+from raft._deadlines import OVERLOADED, ExpiringFuture
 from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse, Progress
 from raft.engine.backpressure import ByteBudget
 from raft.engine.core import Core
-from raft.engine.deadlines import OVERLOADED, ExpiringFuture
 from raft.engine.fsm.versions import LIBRARY_PREFIX, is_library_command
 from raft.engine.fsm.window import MIN_SIZE, WINDOW_SECONDS
 from raft.engine.inbox_messages import Apply

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from raft.engine.deadlines import DeadlineTimer, ExpiringFuture
+from raft._deadlines import DeadlineTimer, ExpiringFuture
 from raft.engine.roles.leadership.admission import Admission
 from raft.engine.roles.leadership.line import Line
 from raft.testing.simulation.scenario import SeedFailedError, run_scenario

@@ -5,7 +5,7 @@ import weakref
 
 import pytest
 
-from raft.engine.deadlines import DeadlineTimer, ExpiringFuture, check_within, reply_margin
+from raft._deadlines import DeadlineTimer, ExpiringFuture, check_within, reply_margin
 from raft.errors import EnqueueTimeoutError, ResultTimeoutError
 from raft.futures import STANDALONE
 from raft.testing.manual import ManualRuntime
