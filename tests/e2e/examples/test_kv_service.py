@@ -15,7 +15,7 @@ from werkzeug.test import TestResponse
 from examples.kv.machine import KVMachine, encode_member, encode_put
 from examples.kv.node import leader_loop
 from examples.kv.service import APPLIED_HEADER, MAX_BODY, MAX_KEY, create_app
-from raft import Configuration, LeadershipLostError, Log, Raft, Server
+from raft import Configuration, LeadershipLostError, Log, Raft, ResultTimeoutError, Server
 from raft.futures import ApplyFuture
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
@@ -171,13 +171,14 @@ def failed(error: Exception) -> ApplyFuture:
 
 
 @pytest.mark.parametrize(
-    "future", [failed(LeadershipLostError("gone")), ApplyFuture()], ids=["lost", "late"]
+    "future",
+    [failed(LeadershipLostError("gone")), failed(ResultTimeoutError("late"))],
+    ids=["lost", "late"],
 )
 def test_an_unknown_outcome_is_answered_504_and_says_so(
     service: Service, monkeypatch: pytest.MonkeyPatch, future: ApplyFuture
 ) -> None:
-    monkeypatch.setattr("examples.kv.service.ANSWER_SECONDS", 0.05)
-    monkeypatch.setattr(Raft, "_submit_apply", lambda self, *_, **__: future)
+    monkeypatch.setattr(Raft, "_call", lambda self, *_, **__: future)
 
     answer = service.client.put("/kv/a", data="1")
 
