@@ -74,7 +74,8 @@ def test_an_input_that_stands_others_still_is_noticed(
 ) -> None:
     """What the check is worth: here nobody counts the items before they are decoded."""
     monkeypatch.setattr("raft.codec.check_items", lambda *_: None)
-    many = b"\x9a" + (1 << 19).to_bytes(4, "big") + b"\x80" * (1 << 19)
+    count = 1 << 22  # a fast machine decodes half a million items within the limit
+    many = b"\x9a" + count.to_bytes(4, "big") + b"\x80" * count
     target = Target(random.Random(1))
 
     with pytest.raises(ViolationError, match="stood all threads still"):
