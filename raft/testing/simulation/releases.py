@@ -179,7 +179,9 @@ class ReleaseTrials(FaultGroup):
         self._installed[server.id] = program
         server.start()
         if server.fsm is not None and self._scheduler.pick(3) == 0:
-            server.fsm.delay = _MAX_FSM_DELAY * self._rng.random()
+            # However long the log is, its replay must fit into the time for the recovery.
+            most = _RECOVERY_SECONDS / 2 / (server.disk.last_entry().index + 1)
+            server.fsm.delay = min(_MAX_FSM_DELAY * self._rng.random(), most)
 
     def _finish(self) -> None:
         """Replace any release that ran on advice, and expect all members to serve the new one."""
