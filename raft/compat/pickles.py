@@ -42,7 +42,7 @@ def accepts_older_pickles(cls: C) -> C:
 
     setattr(cls, "__setstate__", set_state)  # noqa: B010 - mypy rejects direct assignment here
     if any(field.kw_only for field in fields(cls)):
-        setattr(cls, "__getstate__", get_state)  # noqa: B010 - as above
+        setattr(cls, "__getstate__", get_state)  # noqa: B010 - mypy rejects an assignment
     return cls
 
 
