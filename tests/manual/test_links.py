@@ -3,27 +3,46 @@
 import re
 import shutil
 from configparser import ConfigParser
-from pathlib import Path
+from glob import glob
+from pathlib import Path, PurePosixPath
+from unittest.mock import Mock
 
-from raft.cli.help import find_pages
+import pytest
+
+from raft.cli.help import find_pages, show
 from tests.manual.links import dead_links
 from tests.manual.tables import sources
 
 ROOT = Path(__file__).parents[2]
 
 
-def test_every_link_in_the_installed_manual_resolves(tmp_path):
+@pytest.fixture
+def installed(tmp_path):
+    """Copy the data files of the wheel as setup.cfg lists them, and return the manual's folder."""
     settings = ConfigParser()
     settings.read(ROOT / "setup.cfg")
-    ((folder, patterns),) = settings.items("options.data_files")
-    (installed := tmp_path / folder).mkdir(parents=True)
-    for pattern in patterns.split():
-        assert pattern in (ROOT / "MANIFEST.in").read_text().split()  # the wheel is built from it
-        for path in ROOT.glob(pattern):
-            shutil.copy(path, installed)
+    for folder, patterns in settings.items("options.data_files"):
+        (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+        for pattern in patterns.split(", "):
+            for path in glob(pattern, root_dir=ROOT):
+                shutil.copy(ROOT / path, tmp_path / folder)
+    return tmp_path / "share/doc/raft-threads"
 
-    assert {page.stem for page in installed.glob("*.md")} == find_pages().keys()
-    assert dead_links(installed.glob("*.md")) == []
+
+def test_every_link_in_the_installed_manual_resolves(installed):
+    assert dead_links(installed.rglob("*.md")) == []
+
+
+def test_the_wheel_has_every_page_and_example(installed, monkeypatch):
+    topics, examples = list(find_pages()), show(["examples"], {}).split()
+    page = Mock(match=PurePosixPath("../share/doc/raft-threads/docs/tutorial.md").match)
+    page.locate.return_value = installed / "docs/tutorial.md"
+    monkeypatch.setattr("raft.cli.help.files", lambda _: [page])
+    monkeypatch.setattr("raft.cli.help._is_source_checkout", lambda _: False)
+
+    assert find_pages()["tutorial"] == installed / "docs/tutorial.md"
+    assert list(find_pages()) == topics
+    assert show(["examples"], {}).split() == examples, "add the folder to data_files in setup.cfg"
 
 
 def test_a_dead_link_anchor_or_picture_is_found(tmp_path):

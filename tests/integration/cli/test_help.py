@@ -9,10 +9,17 @@ import pytest
 
 from raft.cli.help import CONTENTS, SECTIONS, find_pages, show
 from raft.cli.main import _parser, _usages, main
+from raft.cli.wrapping import wrap_markdown
 from raft.errors import RaftError
 from tests.manual.tables import sources
 
 ROOT = Path(__file__).resolve().parents[3]
+WIDTH = 80
+
+
+@pytest.fixture(autouse=True)
+def terminal(monkeypatch):
+    monkeypatch.setenv("COLUMNS", str(WIDTH))
 
 
 def test_every_page_is_listed_with_its_title():
@@ -44,6 +51,61 @@ def test_a_user_of_the_go_library_finds_a_section_by_a_name(word):
 
 def test_a_page_is_shown_by_its_name():
     assert show(["networks"], {}) == (ROOT / "docs/networks.md").read_text()
+
+
+def test_a_page_is_shown_by_its_title():
+    for topic in find_pages():
+        page = show([topic], {})
+        title = page.partition("\n")[0].removeprefix("# ")
+
+        assert show(title.lower().split(), {}) == page
+
+
+@pytest.mark.parametrize("link", ["porting.md#names", "docs/porting.md#names", "#names"])
+def test_the_target_of_a_link_is_a_topic(link):
+    assert show([link], {}).startswith("[porting] ## Names\n")
+
+
+@pytest.mark.parametrize("prefix", ["", "../"])
+def test_an_example_is_printed_unchanged(prefix, capsys):
+    assert main(["help", f"{prefix}examples/counter.py"]) == 0
+
+    assert capsys.readouterr().out == (ROOT / "examples/counter.py").read_text()
+
+
+def test_a_folder_of_examples_is_listed():
+    assert "examples/kv/node.py" in show(["examples/kv/"], {}).splitlines()
+
+
+@pytest.mark.parametrize("path", ["examples/elephants.py", "examples/../setup.cfg"])
+def test_an_unknown_example_leads_to_the_list(path):
+    with pytest.raises(RaftError, match="`raft help examples` lists them"):
+        show([path], {})
+
+
+def test_wrapping_keeps_the_words_and_the_code_of_every_page():
+    code = re.compile(r"```.*?```", re.DOTALL)
+    for path in find_pages().values():
+        page = path.read_text()
+        wrapped = wrap_markdown(page, WIDTH)
+
+        assert code.findall(wrapped) == code.findall(page)
+        assert set(re.findall(r"\w+", wrapped)) == set(re.findall(r"\w+", page)), path
+
+
+def test_paragraphs_and_lists_are_wrapped_outside_code_spans():
+    text = "Run `raft add n4` on\na voter.\n\n1. One two three four\n2. Five\n"
+
+    assert wrap_markdown(text, 15) == (
+        "Run\n`raft add n4`\non a voter.\n\n1. One two\n   three four\n2. Five\n"
+    )
+
+
+def test_a_table_that_is_too_wide_becomes_a_list():
+    table = "| case | action |\n|---|---|\n| lost | rebuild the server |\n"
+
+    assert wrap_markdown(table, 30) == table
+    assert wrap_markdown(table, 20) == "- case: lost\n    action: rebuild\n    the server\n"
 
 
 def test_a_section_is_found_by_words_of_its_heading():
@@ -89,7 +151,7 @@ def test_a_command_that_is_a_page_too_shows_both(capsys):
 
     text = capsys.readouterr().out
     assert text.startswith("usage: raft shared ")
-    assert (ROOT / "docs/shared.md").read_text() in text
+    assert wrap_markdown((ROOT / "docs/shared.md").read_text(), WIDTH) in text
 
 
 @pytest.mark.parametrize(
@@ -107,7 +169,7 @@ def test_the_help_of_watch_leads_to_the_page_of_that_name(capsys):
     assert capsys.readouterr().out.rstrip().endswith("raft help watch.md")
 
     assert main(["help", "watch.md"]) == 0
-    assert (ROOT / "docs/watch.md").read_text() in capsys.readouterr().out
+    assert capsys.readouterr().out == wrap_markdown((ROOT / "docs/watch.md").read_text(), WIDTH)
 
 
 def test_a_command_has_help_without_the_manual(capsys, monkeypatch):
@@ -151,6 +213,7 @@ def test_help_topics_named_in_released_messages_exist():
 
 
 TOPICS = {
+    "examples": "examples/",
     "a recovery script": "[backup] ## A recovery script\n",
     "damaged files": "[messages] ## Damaged files\n",
     "embedded": "# An embedded node inside the web server",
