@@ -5,7 +5,7 @@ one thread writes and another reads the latest write back, each with 20 ms betwe
 also holds a lock with a TTL of two seconds. An event lasts until all nodes have caught up, and each
 client is back at its own node. A client that is not back after five seconds counts as "away".
 
-The event "commit-view" runs the deployment script of the checkout's docs/install.md on a git
+The event "commit-view" runs the checkout's examples/deploy/deploy-node on a git
 repository whose `node-files` does not list the view. All events and rounds use one cluster.
 
 Exit status: 1 if a request failed or a lock was lost. The logs are then kept.

@@ -182,13 +182,20 @@ class Cluster:
 
     def deploy_view(self) -> None:
         """Commit a change to a view, and run the library's own deployment script on each host."""
+        script = self._deployment_script()
+        self._commit_view()
+        for host in self._hosts:
+            host.deploy(script)
+
+    def _deployment_script(self) -> str:
+        """Return the library's deployment script, which up to 0.8.0 is printed in its manual."""
+        if (path := Path(self._library, "examples", "deploy", "deploy-node")).exists():
+            return path.read_text()
         manual = Path(self._library, "docs", "install.md").read_text()
         script = re.search(r"^## Deploy new code$.*?^```sh\n(.*?)^```", manual, re.M | re.S)
         if script is None:
             raise BenchmarkError(f"the manual of {self._library} has no deployment script")
-        self._commit_view()
-        for host in self._hosts:
-            host.deploy(script[1])
+        return script[1]
 
     def measure(self, event: str) -> Figures:
         """Run an event under load, until the nodes have caught up and the clients are back."""

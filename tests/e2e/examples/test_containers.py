@@ -1,4 +1,4 @@
-"""Test examples/containers and the systemd units in docs/install.md without a container engine.
+"""Test examples/containers and the systemd unit of docs/install.md without a container engine.
 
 Nodes are started with the commands and environment variables from those files. Only addresses and
 paths are replaced with local ones. `make guest` runs the same files under systemd and Docker.
@@ -32,6 +32,7 @@ COMPOSE = yaml.safe_load((FOLDER / "compose.yaml").read_text())
 OBJECTS = list(yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text()))
 POD = OBJECTS[-1]["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
+UNIT = Section("install.md", "Run the node as a service").example("deploy/shop-raft.service")
 
 
 def of_image(word: str) -> list[str]:
@@ -54,10 +55,9 @@ def kubernetes() -> list[dict[str, str]]:
 
 
 def systemd() -> list[dict[str, str]]:
-    unit = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/install.md").read_text(), re.DOTALL)[0]
-    assert re.search(r"^ExecStart=.* exec \S+/raft serve'$", unit, re.MULTILINE)
-    assert "\nEnvironmentFile=/etc/shop/raft.env\n" in unit
-    assert "\nEnvironment=" not in unit, "a recovery in the shell would lack that variable"
+    assert re.search(r"^ExecStart=.* exec \S+/raft serve'$", UNIT, re.MULTILINE)
+    assert "\nEnvironmentFile=/etc/shop/raft.env\n" in UNIT
+    assert "\nEnvironment=" not in UNIT, "a recovery in the shell would lack that variable"
     page = (ROOT / "docs/install.md").read_text()
     given = assigned(re.findall(r"^ {3}([A-Z_]+=.*)$", page, re.MULTILINE))
     return [given | {"HOST": name, "RAFT_HEALTH": "added"} for name in ("n1", "n2", "n3")]
@@ -107,7 +107,7 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
 
 
 def test_the_unit_names_the_release_by_its_commit_and_fails_without_one(tmp_path):
-    line = re.search(r"^ExecStart=(.*serve')$", (ROOT / "docs/install.md").read_text(), re.M)[1]
+    line = re.search(r"^ExecStart=(.*serve')$", UNIT, re.M)[1]
     command = shlex.split(re.sub(r"\S+ serve", "printenv RAFT_RELEASE", line.replace("$$", "$")))
     run = partial(subprocess.run, cwd=tmp_path, capture_output=True, text=True)
     run(["git", "init"], check=True)
@@ -117,6 +117,15 @@ def test_the_unit_names_the_release_by_its_commit_and_fails_without_one(tmp_path
 
     assert run(command).stdout.strip() == run(["git", "rev-parse", "HEAD"]).stdout[:12]
     assert run(command, env=os.environ | {"RAFT_RELEASE": ""}).stdout == "\n"
+
+
+def test_a_shell_reads_all_members_of_the_variables_file_even_with_spaces():
+    variables = Section("install.md", "Install").code("RAFT_APP=").replace(",", ", ")
+
+    members = subprocess.check_output(["sh", "-ec", variables + 'echo "$MEMBERS"'], text=True)
+
+    assert members == "n1=10.0.0.1:7000, n2=10.0.0.2:7000, n3=10.0.0.3:7000\n"
+    assert all(re.fullmatch(r"\w+='[^']*'", line) for line in variables.splitlines())
 
 
 def test_the_image_cannot_be_built_without_a_release():

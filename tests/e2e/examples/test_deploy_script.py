@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, Section
 
-DEPLOY = Section("install.md", "Deploy new code").code("#!/bin/sh")
+DEPLOY = Section("install.md", "Deploy new code").example("deploy/deploy-node")
 BUILD = (ROOT / "examples/containers/build-node.sh").read_text()
 STAND_INS = """
 sudo() { echo "$2" >>/srv/calls; }

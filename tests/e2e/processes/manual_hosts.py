@@ -58,6 +58,10 @@ class Section:
                 return text
         raise AssertionError(f"{self._name} has no further code that begins with {start!r}")
 
+    def example(self, path: str) -> str:
+        """Read on to the name of a file in `examples/`, and return that file's text."""
+        return (ROOT / self.code(f"examples/{path}")).read_text()
+
     def says(self, words: str) -> None:
         """Read on to these words: a step that has no command, or a warning."""
         found = re.search(r"\s+".join(map(re.escape, words.split())), self._rest)
@@ -84,22 +88,24 @@ class ManualHost(Host):
         self._variables_file, variables = steps.code("/etc/"), steps.code("RAFT_APP=")
         if not has_application:
             variables = re.sub("RAFT_APP=.*\n", "", variables)
-        self._save(self._variables_file, variables.replace("HOST=n1", f"HOST={self.name}"))
+        self._save(self._variables_file, variables.replace("'n1'", f"'{self.name}'"))
         self.set_members(members)
         self.shell(steps.code("sudo install").replace("-o shop", f"-o {os.getuid()}"))
         self._login = steps.code("cd ")
 
         steps = Section("install.md", "Deploy new code")
-        self._save(steps.code("/usr/local/bin/"), steps.code("#!/bin/sh"))
+        script = steps.example("deploy/deploy-node")
+        self._save(steps.code("/usr/local/bin/"), script)
         steps = Section("install.md", "Run the node as a service")
+        unit = steps.example("deploy/shop-raft.service")
         self._unit, enable = steps.code("/etc/systemd/"), steps.code("systemctl enable")
-        self._save(self._unit, steps.code("[Unit]"))
+        self._save(self._unit, unit)
         self.shell(enable)
 
     def set_members(self, names: list[str]) -> None:
         path = self.path(self._variables_file)
         members = ",".join(f"{name}={self._addresses[name]}" for name in names)
-        path.write_text(re.sub("MEMBERS=.*", f"MEMBERS={members}", path.read_text()))
+        path.write_text(re.sub("MEMBERS=.*", f"MEMBERS='{members}'", path.read_text()))
 
     def _localize(self, text: str) -> str:
         text = _ADDRESS.sub(lambda found: self._addresses[f"n{found[1]}"], text)
@@ -172,7 +178,7 @@ class ManualHost(Host):
         service = unit["Service"]
         for parent, key in ("/var/lib/", "StateDirectory"), ("/run/", "RuntimeDirectory"):
             self.path(parent + service[key]).mkdir(parents=True, exist_ok=True)
-        lines = Path(service["EnvironmentFile"]).read_text().splitlines()
+        lines = shlex.split(Path(service["EnvironmentFile"]).read_text())
         self.environment = ENVIRONMENT | dict(line.split("=", 1) for line in lines)
         self.address = self.environment["RAFT_SOCKET"]
         self.directory = Path(service["WorkingDirectory"])

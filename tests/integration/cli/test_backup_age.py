@@ -3,10 +3,8 @@
 import io
 import json
 import os
-import re
 import subprocess
 import sys
-import textwrap
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -23,7 +21,7 @@ from raft.metrics import InmemSink
 from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import WAIT_TIMEOUT
 
-GUIDE = Path(__file__).parents[3] / "docs" / "install.md"
+ROOT = Path(__file__).parents[3]
 HOUR = 3600
 
 
@@ -169,8 +167,7 @@ def test_doctor_complains_once_when_the_last_backup_exceeds_the_limit(hosts):
 @pytest.mark.usefixtures("unit_release")
 def test_the_recipe_fetches_a_backup_from_a_host_that_is_up_and_keeps_48(hosts):
     hosts.form(1)
-    (script,) = re.findall(r"```sh\n( +#!/bin/sh.*?)```", GUIDE.read_text(), re.DOTALL)
-    script = textwrap.dedent(script).replace("/srv/backups", "backups")
+    script = (ROOT / "examples/deploy/fetch-backup").read_text().replace("/srv/backups", "backups")
     script = script.replace("/srv/shop/.venv/bin/raft", f"{sys.executable} -m raft")
     script = script.replace("/run/shop/raft.sock", hosts.socket("n1"))
     # This function replaces the program. It runs the command here, and only for the second host.
@@ -182,7 +179,7 @@ def test_the_recipe_fetches_a_backup_from_a_host_that_is_up_and_keeps_48(hosts):
         path.touch()
 
     def run(host):
-        variables = os.environ | {"UP": host, "PYTHONPATH": str(GUIDE.parents[1])}
+        variables = os.environ | {"UP": host, "PYTHONPATH": str(ROOT)}
         return subprocess.run(["sh", "-c", ssh + script], env=variables, timeout=60).returncode
 
     assert run("nobody") == 1

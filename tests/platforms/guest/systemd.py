@@ -109,13 +109,13 @@ class SystemdCluster(Cluster):
         add_checkout = manual.code("sudo install -d")
         for host in HOSTS:
             self._as_user(host, move_secret)
-            self._as_root(host, save(variables_file, variables.replace("HOST=n1", f"HOST={host}")))
+            self._as_root(host, save(variables_file, variables.replace("'n1'", f"'{host}'")))
             self._as_user(host, add_checkout)
 
     def _install_services(self) -> None:
         manual = Section("install.md", "Run the node as a service")
+        unit = manual.example("deploy/shop-raft.service")
         path, enable = manual.code("/etc/systemd/"), manual.code("systemctl enable")
-        unit = manual.code("[Unit]")
         for host in HOSTS:
             self._as_root(host, f"{save(path, unit)}\n{enable}")
 
@@ -134,7 +134,7 @@ class SystemdCluster(Cluster):
         self.release = self.commit()
         application = Section("functions.md", "Run a worker as a service").code("RAFT_APP=")
         manual = Section("install.md", "Deploy new code")
-        path, script = manual.code("/usr/local/bin/"), manual.code("#!/bin/sh")
+        script, path = manual.example("deploy/deploy-node"), manual.code("/usr/local/bin/")
         deploy = manual.code("deploy-node")
         for host in HOSTS:
             self._as_root(host, f"{save(path, script)}\nchmod +x {path}")
