@@ -161,6 +161,14 @@ def test_a_client_completes_the_future_although_the_whole_node_hangs(host, monke
     assert not (is_first and b"late" in host.machine.commands())
 
 
+def test_a_new_client_of_a_frozen_node_refuses_the_command_in_time(host, monkeypatch):
+    with hanging(monkeypatch, _Connection, "data_received"), RaftClient(host.path) as client:
+        assert isinstance(error_in_time(client, b"late"), EnqueueTimeoutError)
+
+    host.client.barrier().result(WAIT_TIMEOUT)
+    assert b"late" not in host.machine.commands()
+
+
 def test_a_client_without_a_node_refuses_the_command_in_time(tmp_path):
     with RaftClient(tmp_path / "s") as client:
         assert isinstance(error_in_time(client, b"x"), EnqueueTimeoutError)

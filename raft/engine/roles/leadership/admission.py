@@ -56,6 +56,7 @@ class Admission:
         self._unapplied: deque[int] = deque()  # the indexes of the commands that count
         self._progress = Progress()
         self._shedding_until = -math.inf  # because a member's call has timed out
+        self._last_arrival = -math.inf  # of a local command in the line
         self._timed_entry: tuple[int, float] | None = None  # an index, and when it was appended
         self._last_commit_seconds, self._commit_seconds = math.inf, 0.0
         self.deadline = math.inf  # for the next call of `take_due`
@@ -124,6 +125,8 @@ class Admission:
             if must_wait:
                 future, is_barrier = each.future, each.type is not _COMMAND
                 expires_at = future.expires_at if isinstance(future, ExpiringFuture) else math.inf
+                # Commands of one batch may join different lanes, and must not tie for the oldest.
+                now = self._last_arrival = max(now, math.nextafter(self._last_arrival, math.inf))
                 self.line.add(_APPLY_HOST, Waiting(each, now, expires_at, idle, is_barrier))
             else:
                 admitted.append(each)
