@@ -2,6 +2,11 @@
 
 The snapshot's second line lists the migrations that its state has had, and the shapes of its
 fields. Whether a migration runs depends only on that list, so all servers decide alike.
+
+The checks apply on the first host of a deployment, at the switch, and to a restored backup. Only
+the first host runs a migration twice, and checks the order. Two runs in one process miss a loop
+over a set, so the leader compares the servers' digests after a migration, unless `compare_interval`
+is 0. If a machine overrides `restore`, types are checked after that method.
 """
 
 from __future__ import annotations

@@ -82,6 +82,29 @@ class StateMachine(WithStatus):
 
     Mark the methods that change it with `@command`, and those that read it with `@query`. Creating
     an object raises `TypeError` if the class has something that cannot be saved.
+
+    These are refused, because a restored machine would differ from the saved one:
+
+    - A set, a `defaultdict`, a `NamedTuple`, a `Flag`, a model, or a mutable dataclass with a hash.
+    - An attribute that is not a field, a `cached_property`, or a mutable class attribute. Mark a
+      constant with `ClassVar`.
+    - A default that differs between servers, such as the factory `uuid4`, or a mutable default that
+      objects or calls share.
+
+    A marked method cannot have `*args` or `**kwargs`, or be a coroutine or a generator. No field or
+    marked method may be named `apply`, `apply_batch`, `connect`, `digest`, `now`, `query`,
+    `renamed`, `restore`, `restore_legacy`, `snapshot` or `store_configuration`.
+
+    After each command, the library checks the fields, the last item of each container, and the
+    items whose key is an argument. If one cannot be stored, a direct call raises. On a node the
+    command succeeds, and the node's log and `raft doctor` name the value. A snapshot, a digest and
+    `RAFT_TEST_REPLAY` check the whole state. A value that merely contradicts its annotation is
+    stored as it is.
+
+    A restore keeps shared objects and reference cycles. It copies constants, so `is` works only for
+    enums, None, True and False. The garbage collector waits during a snapshot, a restore or a
+    digest. One very large string or tuple is encoded in one piece, which holds up the node's other
+    threads.
     """
 
     __slots__ = ()
@@ -203,7 +226,10 @@ class StateMachine(WithStatus):
         self._raft_status.needs_rehearsal = _define(type(self)).has_own_snapshot_code
 
     def restore_legacy(self, reader: BinaryIO, /) -> None:
-        """Override this to load a hand-written snapshot. The fields begin with their defaults."""
+        """Override this to load a hand-written snapshot. The fields begin with their defaults.
+
+        It runs only once, and fills today's fields, so no migration follows it.
+        """
         raise ValueError(
             f"the snapshot is from a hand-written state machine. Give {type(self).__name__} that"
             " machine's `restore` method, under the name `restore_legacy`. If only raft.shared has"
@@ -212,7 +238,12 @@ class StateMachine(WithStatus):
 
 
 def command(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
-    """Mark a method that changes the state. An exception does not undo its changes."""
+    """Mark a method that changes the state. An exception does not undo its changes.
+
+    While its state is under 16 KB, the development node warns of a command that raises after a
+    change. A result includes every object that it refers to, and may be nested 130 levels deep.
+    Even a direct call uses Python's default decimal context.
+    """
     return Method(function, _COMMAND)
 
 
@@ -227,6 +258,21 @@ def migration(function: _F) -> _F:
     Migrations run once, in the order of the class, on a snapshot that does not list their names: at
     a switch of releases, or when an old backup is restored. A new cluster skips them. A migration
     must be deterministic, and must stay in the class under its name.
+
+    Once you keep no older backup, its body may be `pass`. It may call commands and queries, which
+    take and return the real records, but `self.now` does not exist there. Removed fields are
+    dropped after the last migration.
+
+    The first host of a deployment refuses to start in these cases:
+
+    - A migration raises, leaves what cannot be saved, or gives two different states in two runs.
+    - A new migration is above one that has run. Those of a base class count as above.
+    - The code lacks a migration that has run, or has a new one without a new release name.
+    - A field's annotation has changed, and a value does not fit, also inside containers. Values
+      that already contradicted the old annotation are not checked. Nor are the parameters of a
+      generic dataclass, or missing keys of a `TypedDict`.
+
+    The development node always starts, and prints what it could not convert.
     """
     is_plain = inspect.isfunction(function) and not any(check(function) for check in IS_DEFERRED)
     if not is_plain or len(inspect.signature(function).parameters) != 1:
@@ -264,7 +310,18 @@ class Method(Generic[_P, _R]):
         return partial(self, machine)
 
     def encode(self, /, *args: _P.args, **kwargs: _P.kwargs) -> bytes:
-        """Return the bytes for a node's `apply`, `call` or `query`, or raise `TypeError`."""
+        """Return the bytes for a node's `apply`, `call` or `query`, or raise `TypeError`.
+
+        Each argument must be storable, and its outermost type must match its annotation. In a class
+        with a migration, the node also compares items and the fields of records. It refuses a
+        mismatch, unless the value is the declared default, and a record that has a removed field.
+
+        A form's `cleaned_data`, `timezone.now()` and freezegun's dates arrive as equal values. A
+        member of `TextChoices` or `IntegerChoices` arrives as that member if an annotation of the
+        machine names its class, and otherwise as its plain value. A `SafeString`, or another
+        subclass of `str`, arrives as plain text. Models, lazy translations, a `QueryDict` and
+        uploaded files are refused.
+        """
         definition = _define(self._owner)
         ENCODERS[f"@{self._name}".encode()] = definition.admission
         return definition.operations[self._name].encode(args, kwargs)

@@ -1,6 +1,9 @@
 """Turns the call of a marked method into a request such as `@buy {"item":"tea"}`, and back.
 
 Old and new servers apply the same log, so the rules by which a request is refused must not change.
+
+An unknown method, wrong parameters or malformed bytes give a `TypeError` on every server, and
+change nothing.
 """
 
 from __future__ import annotations

@@ -1,6 +1,21 @@
 """Compares a caller's classes with those of another release, by declared names and types alone.
 
 A *gap* is something that a call needs, and that release lacks. `admission.py` holds such calls.
+
+- A call that passes and returns nothing that has changed is sent.
+- New fields and parameters that all have their default values are left out. A call with an
+  `operation_id` waits instead, because a retry must send the same bytes.
+- A call waits if an argument has a new class, enum member or type, or a renamed field. So does one
+  that passes or returns a class that has changed along with a new migration.
+- If a result lacks a new field of a class that the state stores, the field gets its default, unless
+  a migration is pending. If it lacks a new field of another class, or has an unrelated type, the
+  call waits.
+- If the release has stored fields that the caller lacks, the caller is probably behind. A call that
+  would wait then raises `NotAppliedError` at once.
+- If the release has a migration that the caller lacks, or the node has no release name, every call
+  is sent, and the node may refuse it with `TypeError`.
+
+A call that waits adds nothing to the log, and does not use up its operation id.
 """
 
 from __future__ import annotations

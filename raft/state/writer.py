@@ -1,4 +1,4 @@
-"""Turns values into JSON trees, and a state into lines. docs/dataclass-reference.md has the format.
+"""Turns values into JSON trees, and a state into lines. docs/formats.md has the format.
 
 Servers compare hashes of these lines. So even the places at which lines end must never change.
 """

@@ -28,15 +28,8 @@ PROGRAMS = {
         "state-machines.md": ["# counter.py"],
     },
     "e2e/examples/views_in_transfers.py": {"README.md": ["# add to web.py"]},
-    "integration/cluster/test_deadlines_guide.py": {
-        "dataclasses.md": ["# auctions.py", "# closer.py", "# test_auctions.py"]
-    },
     "integration/cluster/test_dataclass.py": {
-        "dataclasses.md": ["# store.py", "# buy.py", "# flags.py"],
-        "dataclass-reference.md": ["# bank.py", "# converted.py"],
-    },
-    "integration/contrib/test_on_commit.py": {
-        "dataclass-reference.md": ["# sales/models.py", "# add to Store"]
+        "dataclasses.md": ["# store.py", "# buy.py", "# flags.py"]
     },
     "e2e/examples/test_other_programs.py": {
         "interop.md": ["HashicorpTransport"],

@@ -21,13 +21,12 @@ from tests.unit.state.graphs import entry, restored
 from tests.unit.state.versions import load
 
 ROOT = Path(__file__).parents[3]
-PAGE = "".join(
-    (ROOT / "docs" / page).read_text() for page in ("dataclasses.md", "dataclass-reference.md")
-)
-STORE, BUY, FLAGS, BANK, CONVERTED = (
+PAGE = (ROOT / "docs/dataclasses.md").read_text()
+STORE, BUY, FLAGS = (
     re.search(rf"```python\n(# {name}\.py\n.*?)```", PAGE, re.DOTALL)[1]
-    for name in ("store", "buy", "flags", "bank", "converted")
+    for name in ("store", "buy", "flags")
 )
+BANK, CONVERTED = ((ROOT / f"examples/{name}.py").read_text() for name in ("atomic", "converted"))
 
 
 @dataclass

@@ -1,38 +1,31 @@
-"""Run the programs under "Deadlines" in "dataclasses.md", also with a failover and wrong clocks."""
+"""Run `examples/auctions.py`, also with a failover and wrong clocks."""
 
-import re
-import sys
+import runpy
 import threading
 import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 
 import pytest
 from freezegun import freeze_time
 
+from examples import auctions as example
+from examples.testing import test_auctions
 from raft import ExactlyOnce, RaftError
 from raft.state import command, query
 from raft.testing.cluster import Cluster, wait_for
 
-PAGE = (Path(__file__).parents[3] / "docs" / "dataclasses.md").read_text()
 TIMEOUT = 30.0
 
 
-def program(name):
-    return re.search(rf"```python\n# {name}\.py\n(.*?)```", PAGE, re.DOTALL)[1]
-
-
 @pytest.fixture
-def machine(monkeypatch):
-    """Return the manual's class, with the methods that the manual leaves to the reader."""
-    monkeypatch.setitem(sys.modules, "auctions", module := ModuleType("auctions"))
-    exec(program("auctions"), vars(module))
+def machine():
+    """Return the example's class, with the methods that it leaves to the reader."""
 
     @dataclass
-    class Auctions(module.Auctions):
+    class Auctions(example.Auctions):
         prices: dict[str, int] = field(default_factory=dict)
 
         @command
@@ -46,13 +39,12 @@ def machine(monkeypatch):
         def final_price(self, lot: str) -> int | None:
             return self.prices.get(lot, 0) if lot in self.closed else None
 
-    module.Auctions = Auctions
     return Auctions
 
 
 @contextmanager
 def closer(node, clock_error=0.0):
-    """Run the manual's loop on a node, 25 times as fast."""
+    """Run the example's loop on a node, 25 times as fast."""
     is_over = threading.Event()
 
     def sleep(seconds):
@@ -60,10 +52,11 @@ def closer(node, clock_error=0.0):
             raise SystemExit
 
     def run():
-        source = program("closer").replace("import time\n", "").replace("RaftClient()", "node")
+        close_lots = runpy.run_path(example.__file__)["close_lots"]  # a copy with its own clock
         clock = SimpleNamespace(sleep=sleep, time=lambda: time.time() + clock_error)
+        close_lots.__globals__.update(time=clock, Auctions=example.Auctions)
         with suppress(SystemExit):
-            exec(source, {"time": clock, "node": node})
+            close_lots(node)
 
     thread = threading.Thread(target=run)
     thread.start()
@@ -74,11 +67,8 @@ def closer(node, clock_error=0.0):
         thread.join()
 
 
-@pytest.mark.usefixtures("machine")
-def test_the_printed_test_passes():
-    exec(program("test_auctions"), names := {})
-
-    names["test_a_lot_closes_at_its_end"]()
+def test_the_test_of_the_example_passes():
+    test_auctions.test_a_lot_closes_at_its_end()
 
 
 def test_an_announced_price_is_final_although_the_leader_fails(machine):

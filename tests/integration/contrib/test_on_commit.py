@@ -1,11 +1,9 @@
-"""`call_on_commit` and the manual's outbox, in a Django process that is ahead of its node."""
+"""`call_on_commit` and `examples/outbox`, in a Django process that is ahead of its node."""
 
 import os
-import re
 import subprocess
 import sys
 import tempfile
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -18,10 +16,7 @@ from tests.unit.state.versions import load
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
-PAGE = "".join(
-    (ROOT / "docs" / page).read_text() for page in ("dataclasses.md", "dataclass-reference.md")
-)
-BLOCKS = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
+OUTBOX = ROOT / "examples/outbox"
 SETUP = """
 from unittest import TestCase, mock
 import django, raft
@@ -48,14 +43,15 @@ def run(program):
     def configure(config):
         config.release = "a"
 
-    store = BLOCKS["store.py"] + textwrap.indent(BLOCKS["add to Store"], "    ")
+    store = (OUTBOX / "store.py").read_text()
+    models = (OUTBOX / "models.py").read_text().replace("examples.outbox.store", "store")
     cluster = Cluster(1, make_fsm=lambda: ExactlyOnce(load(store).Store()), configure=configure)
     with cluster, tempfile.TemporaryDirectory() as folder:
         node, socket = cluster.leader().node, f"{folder}/s"
         cluster.wait_for(lambda: node.stats()["release_state"] == "active")
         Path(folder, "store.py").write_text(store.replace("str)", "str, count: int = 1)"))
         Path(folder, "sales").mkdir()
-        Path(folder, "sales/models.py").write_text(BLOCKS["sales/models.py"])
+        Path(folder, "sales/models.py").write_text(models)
         variables = {"PYTHONPATH": str(ROOT), "RAFT_SOCKET": socket, "RAFT_TEST_SOCKET": socket}
         with Endpoint(node, socket):
             return subprocess.check_output(

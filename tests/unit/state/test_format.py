@@ -56,7 +56,7 @@ class Shop(StateMachine):
 
 
 def test_the_example_of_the_reference_is_a_snapshot():
-    page = (ROOT / "docs/dataclass-reference.md").read_text("utf-8")
+    page = (ROOT / "docs/formats.md").read_text("utf-8")
     (example,) = re.findall(r"```text\n(.*?)```", page, re.DOTALL)
 
     assert restored(Shop(), example.encode()).orders == [Order("tea"), Order("rye")]

@@ -1,0 +1,1 @@
+"""A Django application whose writes reach the cluster through an outbox."""
