@@ -33,7 +33,7 @@ from raftsqlite import SQLiteStore
 
 _NEEDS_PEERS = (
     "add --peers FILE --yes if the state machine is complete when Raft(...) gets it, and otherwise"
-    " run a script that calls recover_cluster (see `raft help backup`)"
+    " run a script that calls recover_cluster (see `raft help a recovery script`)"
 )
 
 

@@ -4,6 +4,9 @@ The first election waits only for voters that accept connections (`disk_loss/fir
 But an application that builds its own node may bind the port itself, and only its import shows
 that. So the file `raft.app` names the application for which the library last built the node. The
 file is only a hint: it is not synced, and an error is ignored.
+
+This needs `HOST` and `MEMBERS` before the import. It cannot cover imports that precede the call, as
+with `embed(Shop)` or `manage.py`.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from raft.util.stable_keys import read_key
 
 _VERSION = 1
 _SEGMENT_FILE_NAME = re.compile(r"(\d+)-(\d+)\.log")
-_REBUILD_ADVICE = "Rebuild this server from its peers (`raft help backup`)"
+_REBUILD_ADVICE = "Rebuild this server from its peers (`raft help rebuilding a server`)"
 
 Segments = tuple[Segment, ...]
 """Segments in index order. Each supersedes earlier segments from its own first index on."""

@@ -7,6 +7,9 @@ terms, even after compaction. A leader sends its own summary with every probe an
 
 The summary is stored as the *commit record*. That record is rewritten before each batch is applied,
 but not synced. A record that is stale or missing can hide a conflict, but it cannot invent one.
+So a loss can go unreported if this server lost power within about 30 seconds of the write, never
+began to apply it, or crashed with neither a `FileSnapshotStore` nor `restore_committed_logs`. The
+same holds if the leader runs Go, has lost its own record, or is more than 32 terms ahead.
 """
 
 from __future__ import annotations

@@ -21,7 +21,11 @@ from raft.types import NO_INDEX, Log, LogType, SnapshotMeta
 
 
 def scan_with_types(core: Core, first: int) -> Iterator[tuple[Log, str]]:
-    """Yield each stored entry from `first` on, with its `type` as docs/messages.md describes it.
+    """Yield each stored entry from `first` on, with its `type` for a file of lost entries.
+
+    A `command` is for the application's `apply`, and `shared` is for `raft.shared`. `ExactlyOnce`
+    has skipped a `retry` or a `refused` entry. An `unknown` entry is corrupt, or too old to tell
+    whether it was skipped. Any other type is the library's own.
 
     Disk thread only.
     """

@@ -3,6 +3,8 @@
 A leader lacks committed entries only if a disk was rolled back and no server noticed. A follower
 that has such entries first saves them to a file. If its state machine or snapshot already contains
 them, it then rejects the leader. Otherwise it follows the leader, which replaces the entries.
+It also rejects the leader if the entries change the membership, or if it has no `FileSnapshotStore`
+and so no place for the file. Neither a restore nor a recovery removes the file.
 
 Main thread only, unless a function says otherwise.
 """
@@ -181,7 +183,16 @@ def _status(log: Log, conflict: Conflict, last_committed: int) -> str:
 
 
 def _encode(log: Log, status: str, kind: str) -> bytes:
-    """Return one line of a file of lost entries, as docs/messages.md describes it."""
+    """Return one line of a file of lost entries.
+
+    `data` and `text` are the command in hex and as text, and `appended_at` is in nanoseconds since
+    1970. `scan_with_types` describes `type`. The `status` is one of these:
+
+    - `lost`: the entry was committed, and the leader lacked it.
+    - `maybe_committed`: the leader lacked it, but it may not have been committed.
+    - `maybe_lost`: it was committed, but the leader may have it.
+    - `corrupt`: its checksum is wrong.
+    """
     fields = {
         "index": log.index,
         "term": log.term,
@@ -214,7 +225,7 @@ def describe_lost_writes(core: Core) -> Iterator[Finding]:
             f"{lost} {own} saved them in {', '.join(files[:_MAX_FILES_NAMED])}{more}.",
             steps=[
                 "Repeat the writes that you need, and then move the file out of that folder (`raft"
-                " help backup`).",
+                " help acknowledged writes are lost`).",
                 "If it lacks some, they were only in a snapshot, as after a recovery: keep the"
                 " folder.",
             ],

@@ -1,9 +1,12 @@
 """Reduces a result to a *mark* of 64 bits, by which it is compared with other results.
 
 A mark ignores what correct programs vary: the order of a set or a dict, and the class and text of
-an exception. From the lowest bit, it has 32 bits for the value, `HAS_VALUE`, the number of fields,
-and a Bloom filter of their names and boolean values. Servers exchange marks, so a released mark
-must never change.
+an exception. So `"ab"` equals `"ba"`, and the values under a dict's additional keys do not count.
+A result with many items is compared only if `ExactlyOnce` has encoded it for a `call`.
+
+From the lowest bit, it has 32 bits for the value, `HAS_VALUE`, the number of fields, and a Bloom
+filter of their names and boolean values. Servers exchange marks, so a released mark must never
+change.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ the entry, and the state confirms it:
 
 A server whose code was edited under the old release name asks for one check, whatever its results.
 If servers with the same code have different states there, the check itself is the disputed entry.
+A second restart cancels that request. Without `digest`, only sizes are compared, for a forecast.
+
+Go servers take no part. Results that always vary can delay a real finding by a minute.
 
 These entries are barriers, which other releases skip. None changes a state or a decision.
 """

@@ -2,6 +2,9 @@
 
 The hash is that of `digest`, or else of a snapshot. All servers hash at the same entry, and one
 long call such as `json.dumps` stops their heartbeats. So a large state needs `digest`.
+
+A node hashes when results differ, after an edit, when it stops or its process exits, and at the
+start after a crash. A snapshot's hash cannot show a field that `snapshot` leaves out.
 """
 
 from __future__ import annotations

@@ -235,7 +235,7 @@ def _handle_lost_snapshot(core: Core, lost: EntryID) -> None:
             f"the snapshot of term {lost.term} at {lost.index} is gone or cannot be restored, and"
             " neither the log nor any known voter has its entries. Check that the snapshot"
             " directory has not moved, and see the earlier log messages. Otherwise rebuild this"
-            " node from its peers (`raft help backup`), or restore a backup"
+            " node from its peers (`raft help rebuilding a server`), or restore a backup"
         )
     core.corruption.record_former_end(lost)
     core.logger.error("snapshot is lost, waiting for a leader to resend it upto=%d", lost.index)
@@ -410,5 +410,5 @@ def restore_newest(
         )
     raise SnapshotError(
         f"{problem}: see the earlier log messages for the cause. If you cannot fix it, rebuild"
-        " this node from its peers (`raft help backup`)"
+        " this node from its peers (`raft help rebuilding a server`)"
     )

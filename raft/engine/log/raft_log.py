@@ -494,7 +494,7 @@ class RaftLog:
             raise LogGapError(
                 f"the log begins at {self._first_index} but the newest snapshot ends at"
                 f" {boundary.index}: entries are missing. Restore the snapshot, or rebuild this"
-                " node from its peers (`raft help backup`)"
+                " node from its peers (`raft help rebuilding a server`)"
             )
         if self._first_index == boundary.index + 1:
             return False

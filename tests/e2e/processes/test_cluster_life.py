@@ -343,7 +343,7 @@ def recover_across_a_migration(site):
     survivor.kill()
     site.lose(*others)
 
-    steps = Section("messages.md", "Recovering across a deployment")
+    steps = Section("backup.md", "Recovering across a deployment")
     advice = survivor.run(steps.code("raft recover --yes"), check=False)
     named = re.search(r"belongs to release (\w+)", advice)[1]
     survivor.shell("git -C /srv/shop pull")
@@ -362,7 +362,7 @@ def lose_two_and_recover(site):
     site.lose(*others)
     survivor.boot()
 
-    steps = Section("messages.md", "When a majority is lost")
+    steps = Section("backup.md", "When a majority is lost")
     steps.says("Writes that only the lost servers had are lost")
     site.ledger.rows.pop()
     steps.says("Stop the service")

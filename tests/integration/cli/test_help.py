@@ -109,9 +109,7 @@ def test_a_table_that_is_too_wide_becomes_a_list():
 
 
 def test_a_section_is_found_by_words_of_its_heading():
-    assert show(["majority", "is", "lost"], {}).startswith(
-        "[messages] ## When a majority is lost\n"
-    )
+    assert show(["majority", "is", "lost"], {}).startswith("[backup] ## When a majority is lost\n")
 
 
 @pytest.mark.parametrize(
@@ -215,6 +213,9 @@ def test_help_topics_named_in_released_messages_exist():
 TOPICS = {
     "examples": "examples/",
     "a recovery script": "[backup] ## A recovery script\n",
+    "bootstrap_cluster": "[backup] ### `bootstrap_cluster` and `peers.json`\n",
+    "rebuilding a server": "[messages] ## Rebuilding a server\n",
+    "acknowledged writes are lost": '[messages] ### "Acknowledged writes are lost"\n',
     "damaged files": "[messages] ## Damaged files\n",
     "embedded": "# An embedded node inside the web server",
     "containers": "# Containers and Kubernetes\n",
@@ -224,15 +225,15 @@ TOPICS = {
     "rolled-back servers": "[limits] ## Servers started from an old copy\n",
     "change the secret": "[security] ### Change the secret\n",
     "change": "[security] ### Change the secret\n",
-    "recovering across a deployment": "[messages] ### Recovering across a deployment\n",
+    "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
     "recovering in containers": "[containers] ## Recovering in containers\n",
     "fixing a broken release": "[messages] ## Fixing a broken release\n",
     "getting forgotten data back": "[messages] ## Getting forgotten data back\n",
     "restoring a backup": "[backup] ## Restoring a backup\n",
     "when a command raises": "[dataclass-reference] ## When a command raises\n",
-    "undoing a recovery": "[messages] ### Undoing a recovery\n",
+    "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "reverting a mistake": "[messages] ## Reverting a mistake\n",
-    "undoing": "[messages] ### Undoing a recovery\n",
+    "undoing": "[backup] ### Undoing a recovery\n",
     "references": "# References\n",
 }
 
