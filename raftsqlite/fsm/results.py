@@ -34,7 +34,8 @@ def pack_value(value: Any) -> bytes:
     except (ValueError, ProtocolError) as error:
         raise TypeError(
             f"the command was rolled back, because its result, a {type(value).__name__}, cannot be"
-            " stored. Return plain data, such as table.last_pk, list(rows) or dict(row)"
+            " stored. Return plain data, such as table.last_pk, list(rows) or dict(row). The keys"
+            " of a dict and the members of a set must be strings, bytes or 64-bit numbers"
         ) from error
     return packed
 

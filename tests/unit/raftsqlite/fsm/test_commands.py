@@ -67,6 +67,8 @@ def drop_while_reading(db):
         (lambda db: db.execute("select 1"), TypeError, "Cursor, cannot be stored"),
         (lambda db: db["t"].rows, TypeError, "generator, cannot be stored"),
         (lambda db: {(1, 2): 3}, TypeError, "dict, cannot be stored"),
+        (lambda db: {db.now.date(): 3}, TypeError, "keys of a dict"),
+        (lambda db: [{db.now.date()}], TypeError, "members of a set"),
     ],
 )
 def test_a_failed_command_leaves_nothing_and_spares_its_batch(start, command, kind, words):
