@@ -245,6 +245,8 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
 
     Return a dict with the fields of `SQLResult` for each statement. A command whose rows exceed
     16 MiB, counting 32 bytes more for each row and each value, raises `sqlite3.DataError`.
+
+    A statement cannot use `EXPLAIN`.
     """
     statements, runner = _decode(command), _Runner(db.conn)
     if change_foreign_keys(db.conn, [each.sql for each in statements]):

@@ -6,6 +6,15 @@ cached, by up to one interval for each. A command that comes near its budget the
 a new connection, where all servers with one version of SQLite count alike.
 
 Since `PAUSING_RULES`, the count only pauses a command, and the leader decides on its outcome.
+
+Versions of SQLite count steps differently. If any server has completed the command, all servers
+complete it. Otherwise it is aborted, and fails on all servers. A server that replays its log may
+complete a command before it learns that the command was aborted. The leader then repairs that
+server's state with a snapshot.
+
+A recovery and `raft backup --before` have no leader. They follow the decisions that are in the log,
+and complete every command that this server is known to have completed. Any other command may be
+endless, so they roll it back if it exceeds the budget.
 """
 
 from __future__ import annotations

@@ -51,6 +51,22 @@ class Database(StateDatabase):
     """The `db` of a command or a migration. Its time and random numbers are equal on all servers.
 
     Attributes that a command sets on it are gone in the next command.
+
+    `db.log` is the command's entry. A table's `transform()` keeps its triggers, and makes an `int`
+    primary key the rowid. It raises if it would convert values that you did not name, or lose a
+    clause, a generated column, or a column that a trigger or view mentions.
+
+    These raise `sqlite3.NotSupportedError`:
+
+    - `ROLLBACK`, because a command is one transaction.
+    - `ATTACH`, `create_collation`, and other settings of the connection such as
+      `case_sensitive_like`, which a restart would lose on one server.
+    - The modifiers `localtime` and `utc`, `sqlite_version()`, `total_changes()`, `dbstat`, `PRAGMA
+      page_count` and similar, which differ between servers.
+    - `'now'` in a write to a table whose index or generated column uses the same date function, and
+      replacing a built-in function that the schema uses. Both could corrupt an index.
+    - `_raft_state`, `_raft_results`, `writable_schema`, setting `application_id`, `blobopen` and
+      `set_authorizer`, which could break the library's tables.
     """
 
     log: Log
@@ -114,7 +130,10 @@ class Database(StateDatabase):
 
     @contextmanager
     def atomic(self) -> Iterator[Self]:
-        """Undo the block's changes if it raises."""
+        """Undo the block's changes if it raises.
+
+        Undoing the creation of a virtual table may fail the whole command.
+        """
         # The inherited method names each savepoint differently, which defeats the statement cache.
         with self.conn:
             yield self

@@ -1,6 +1,9 @@
 """Hashes the schema and the rows of a state on a background thread, for `raft compare`.
 
 The layout of pages and of full-text indexes may differ between equal states, so it is left out.
+
+So are the tables `sqlite_stat*` and an R-tree's float coordinates. A command's number of changed
+rows is compared like its result, but only a digest finds a changed value that shows in no result.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Checks the list of migrations, and runs them."""
+"""Checks the list of migrations, and runs them.
+
+Migrations must not increase the number of rows that break a foreign key. To check that, the node
+scans all tables that have one.
+
+Normally every voter must rehearse a migration first. While the database is empty, only the voters
+that respond have to do so, and no command runs until their rehearsals have succeeded. The leader
+retries a failed migration when a server on which it failed has restarted, and otherwise after 100
+times as long as the attempt took.
+
+A node refuses to start if a migration that has run has moved to a later position in the list. It
+warns if such a migration's script was edited, or its function was renamed. A function is recognized
+by its name, so two lambdas are refused.
+"""
 
 from __future__ import annotations
 

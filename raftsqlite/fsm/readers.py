@@ -139,6 +139,11 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
         with reading("data/n1") as db:
             print(db["orders"].count)
 
+    Once the write-ahead log exceeds 32 MiB, commands pause for up to 0.25 s whenever its size
+    doubles, so that readers can finish. The folder has no state until the first command or
+    migration has run. While a backup is being restored, the block can show that backup even if the
+    restore then fails.
+
     Raises:
         StoreError: The folder has no state yet, or the state cannot be read.
         ForkedProcessError: This process was forked during a `reading` block, or during a snapshot's
