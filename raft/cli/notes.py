@@ -32,6 +32,34 @@ has only Windows line ends, a CR LF inside a quoted text becomes LF, with a warn
 kept. `raft sql` decodes a script in the same way.
 """
 
+LOCK = """
+The exit status is that of the command, or 128 + N if signal N killed it. It is 75 if the lock was
+not free within --wait seconds, 126 if the command is not executable, 127 if it was not found, and 1
+if the lock was lost. No shell is involved, so a script needs a #! line.
+
+The command runs in a process group. If it is aborted, the lock is released only when the whole
+group has ended. If it exits and leaves background processes, `raft lock` warns after a second, and
+releases the lock. `raft lock` cannot signal another user's process, or one that leaves the group,
+as under `setsid`, or `timeout` without --foreground.
+
+On SIGTERM or SIGHUP, `raft lock` sends SIGTERM to the group, and SIGKILL as --kill-after says. It
+passes SIGINT and SIGQUIT on, and ends the group in the same way if the command then exits.
+
+If renewals fail, it sends SIGTERM when a fifth of --ttl is left, and SIGKILL before the lock
+expires. If an operator frees the lock, it sends SIGTERM at its next renewal, and SIGKILL within a
+fifth of --ttl.
+
+If `raft lock` is stopped, as by Ctrl-Z, a separate watchdog process kills the group before the lock
+expires. After a SIGKILL, the watchdog also kills the group, but the node frees the lock without
+waiting for that.
+"""
+
+SHARED = """
+Freeing a queue moves all its leased items to the end of the queue, including those that wait for a
+retry. They count as new items, so their tries start again. An item may be processed twice if its
+owner is still working, or if this command is interrupted.
+"""
+
 
 def add_notes(parser: argparse.ArgumentParser, notes: str) -> None:
     """Append `notes` to a command's help. argparse alone would join the paragraphs into one."""

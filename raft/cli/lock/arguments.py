@@ -14,6 +14,7 @@ from functools import partial
 from math import inf, isnan
 from typing import NoReturn
 
+from raft.cli import notes
 from raft.types import check_name, escape_unprintable
 
 _EXIT_USAGE = 2
@@ -29,6 +30,7 @@ _TRAILING_OPTIONS = {
 
 def add_lock_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `raft lock` to its subparser."""
+    notes.add_notes(parser, notes.LOCK)
     parser.add_argument("name", help="name of the lock")
     text = "maximum concurrent holders, as in a semaphore (default: 1)"
     parser.add_argument("--places", type=int, default=1, help=text)
