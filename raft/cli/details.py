@@ -1,6 +1,33 @@
 """The paragraphs that end the commands' `--help`: facts that concern only one command."""
 
+_REFUSALS = (
+    "The leader refuses a change that would stop the cluster, or if the wrong server answers at the"
+    " address. It also refuses a new address for a server that still runs at its old one. A refusal"
+    " changes nothing. `raft doctor` lists the changes that wait for a server to answer."
+)
+
 DETAILS = {
+    "status": "LAST CONTACT is the time since a server last answered the leader. PROBLEM labels a"
+    " finding at the end of the output. A voter with a failed disk or a blocked port does not count"
+    " as a spare. Most values come from the leader, and are unknown (null in JSON) if this host"
+    " reaches none, or if the leader serves no socket. Above ten servers, non-voters are summed up,"
+    " except with --json, where each of `servers` also has is_ready, version, uptime and"
+    " clock_offset.",
+    "doctor": "If writes are slow, this times each stage of one write. It also reports an"
+    " unfinished deployment, because nothing else would report a stuck one. Forecasts include a"
+    " snapshot, restore or digest that is slow enough to risk an election, or to keep commands"
+    " waiting for 2.5 s. Different timeouts show only if you compare several nodes. Forward the"
+    " other hosts' sockets, as with `ssh -N -L /tmp/n2.sock:/run/shop/raft.sock shop@n2`, and pass"
+    " them all.",
+    "serve": "The node uses MEMBERS to find the others only when it has no data, when it is the"
+    " only voter, and in a recovery. It exits with 0 on SIGTERM or Ctrl-C, once the application's"
+    " own non-daemon threads have ended. It does so even if the state machine hangs, whose open"
+    " files are then not flushed. --reload also works with the only server of a cluster.",
+    "web": "To keep the page running, make this command a service, with RAFT_WEB_TOKEN in an"
+    " EnvironmentFile that only root can read.",
+    "add": _REFUSALS,
+    "move": _REFUSALS,
+    "remove": "The command refuses unless a majority of the remaining servers answers.",
     "log": "The outcome is `returned` (`ok` in a terminal), `raised`, `skipped` or `unknown`. A"
     " skipped command was not applied, for example because it was a retry. The outcome is unknown"
     " if the entry is older than the recorded results, or if this server received a snapshot"

@@ -7,6 +7,8 @@ Enable it when opening the node:
 An application that constructs `Raft` itself calls this periodically on every server:
 
     remove_dead_server(node, 86400)
+
+A voter that is catching up on a new disk is removed only if three other voters remain.
 """
 
 from __future__ import annotations

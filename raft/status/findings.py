@@ -18,7 +18,48 @@ NONVOTER_ADVICE = "Add `--nonvoter` for a host that is not to vote."
 
 
 class Kind(StrEnum):
-    """The category of a finding. Scripts rely on these values, which docs/operating.md lists."""
+    """The category of a finding. Scripts rely on these values, which the API reference shows:
+
+    - `no_leader`: this host knows no leader.
+    - `no_majority`: too few voters are left to elect a leader.
+    - `no_spare`: one more failure would stop the cluster. Usually the headline says so instead.
+    - `elections`: leaders keep changing.
+    - `slow_commits`: writes are slow, or do not commit.
+    - `unreachable`: a server does not answer the leader.
+    - `refusing`: a server answers with errors.
+    - `connection`: running servers cannot open new connections to each other. Each voter checks
+      that every ten seconds, if its transport has `check_peer`.
+    - `lagging`: a server lacks many entries.
+    - `not_a_member`: this server is not in the cluster.
+    - `members`: `MEMBERS` or an address is wrong.
+    - `stray_server`: a removed or replaced server still runs.
+    - `second_cluster`: a server belongs to another cluster.
+    - `held_change`: a change of membership waits.
+    - `lost_writes`: a leader lacked committed entries.
+    - `lost_data`: a server came back with an empty or older folder.
+    - `disk_failed`, `disk_full`, `disk_slow`, `log_damaged`: a server's storage has that problem.
+    - `backup_overdue`: a backup is due.
+    - `diverged`: the servers' states differ.
+    - `changed_results`: a replay has given other results.
+    - `halted`: a state machine has halted its node.
+    - `stuck`: a state machine does not return.
+    - `backlog`: a state machine cannot keep up, or sheds load.
+    - `snapshot_failed`, `restore_failed`, `migration_failed`: that step has failed.
+    - `wrong_code`: a server's code cannot apply the log.
+    - `switch_blocked`: a change of release waits or has failed.
+    - `functions`: durable functions wait for a worker, a key or other code.
+    - `stopped`: a node does not run.
+    - `crash_loop`: a node has crashed three times in 30 minutes.
+    - `paused`: a node was paused in the last ten minutes.
+    - `not_ready`: a start takes long.
+    - `no_clients`: a node refuses clients.
+    - `no_descriptors`: a node's process cannot open files.
+    - `clock`: a clock is more than 5 s off.
+    - `certificate`: a certificate needs replacing.
+    - `settings`: settings are unsafe, or differ between servers.
+    - `other`: the text comes from an older version, or from your own transport.
+    - `deployment`, `standby`, `transfer`, `forecast`: these four are not faults.
+    """
 
     NO_LEADER = auto()
     NO_MAJORITY = auto()

@@ -325,6 +325,8 @@ class TLSTransport(NetworkTransport):
     side must present a certificate that contains its own server id. A peer that does not is
     rejected before any of its requests are read.
 
+    The key exchange is post-quantum if both servers have at least Python 3.15 and OpenSSL 3.5.
+
     `authorize` restricts which certified server ids are allowed, for both inbound and outbound
     connections. It is either a set of ids or a predicate that takes an id. The predicate is called
     after each handshake, on the thread that performed it, and must not block; if it raises, the id

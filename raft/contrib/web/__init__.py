@@ -72,7 +72,9 @@ def make_page(
     """Create the admin web page as a Flask application.
 
     A user is an operator if `is_operator` returns True for the request or, without `is_operator`,
-    after logging in with `token`. Changing the token ends all login sessions.
+    after logging in with `token`. Changing the token ends all login sessions. A logout invalidates
+    copies of the cookie only in the process that handled it, until that process restarts. The page
+    rejects cross-site requests, and a cookie that was set over HTTPS is never sent over HTTP.
 
     Operators see everything, including the arguments and results of runs. They can change the
     cluster's membership, free locks, control runs and remove schedules. Other users can access only
@@ -81,7 +83,16 @@ def make_page(
     `/runs` lists runs, `/runs?find=order+17` finds one by id or number, `/runs/NUMBER` shows one,
     and `/locks` lists locks. The page refreshes every two seconds, and responds with 503 while its
     node does not respond. Due times are in the schedule's zone, and other times in the host's.
-    Deleting a run does not free its id.
+    Deleting a run does not free its id. The page reads from its own host's node, so it also loads
+    without a leader, and then warns that its data may be stale.
+
+    Three buttons need care:
+
+    - "Free" takes a lock from its owner, which may keep working until it next renews the lock.
+    - "Cancel run" lets the current step finish, and fails the run. Its `finally` blocks run only if
+      you tick "with its cleanup steps".
+    - "Discard and repeat" runs the chosen step and all later ones again, with the same
+      `step_key()`.
 
     Raises:
         InvalidConfigError: `is_operator` is not given, and `token` is shorter than 16 characters.

@@ -4,7 +4,6 @@ import json
 import random
 import re
 from itertools import combinations, permutations
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -51,12 +50,10 @@ def follower():
     return core
 
 
-def test_the_manual_lists_every_kind():
-    page = (Path(__file__).parents[3] / "docs/operating.md").read_text()
-    table = page.partition("## Kinds of findings")[2].partition("\n## ")[0]
-    first_cells = " ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE))
+def test_the_reference_describes_every_kind():
+    described = " ".join(re.findall(r"^ *- (.*?): ", Kind.__doc__, re.MULTILINE))
 
-    assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted(Kind)
+    assert sorted(re.findall(r"`(\w+)`", described)) == sorted(Kind)
 
 
 def test_an_exception_neither_becomes_a_step_nor_blames_the_servers_that_it_names():

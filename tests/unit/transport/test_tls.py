@@ -825,14 +825,13 @@ def test_opening_and_closing_leaves_nothing_behind(authority):
 
 # ---- docs/security.md ----
 
-GUIDE = Path(__file__).parents[3] / "docs" / "security.md"
+RECIPE = Path(__file__).parents[3] / "examples/deploy/openssl-certificates"
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="the recipe is for openssl")
 def test_certificates_made_by_the_recipe_are_good(make, inbox, tmp_path):
-    recipe = re.search(r"```sh\n(openssl.*?)```", GUIDE.read_text(), re.DOTALL)[1]
-    subprocess.run(["sh", "-euc", recipe], cwd=tmp_path, check=True, capture_output=True)
+    subprocess.run(["sh", RECIPE], cwd=tmp_path, check=True, capture_output=True)
     node1, node2 = (
         make(
             name,
