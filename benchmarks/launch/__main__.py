@@ -162,8 +162,7 @@ def report(
         place = f"{name}, which was killed" if name == killed else name
         print(f"a lock with ttl={LOCK_TTL:g} through {place}: {'lost' if name in lost else 'kept'}")
     print(f"503s in the state: {refused}; 200s not in it: {missing}; duplicates: {repeated}")
-    # The killed node replays its log, which may take longer than a lock lasts.
-    return share >= _MIN_SERVED and not (lost - {killed} or refused or missing or repeated)
+    return share >= _MIN_SERVED and not (lost or refused or missing or repeated)
 
 
 def measure(stack: ExitStack, processes: Processes, options: argparse.Namespace) -> bool:

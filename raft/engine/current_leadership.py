@@ -21,6 +21,8 @@ class HeartbeatReport(NamedTuple):
     round_trip: float = 0.0  # of that heartbeat
     answered_for: float = 0.0  # the seconds since heartbeats have begun to succeed
     error: type[BaseException] | None = None  # of the latest heartbeat
+    replay_seconds: float = 0.0  # more than 0 until the peer has caught up after its start
+    wants_snapshot: int = 0  # see `AppendEntriesResponse`
 
 
 class Leadership(Protocol):

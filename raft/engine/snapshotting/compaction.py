@@ -50,6 +50,7 @@ class Compaction:
         self._pending_restore = pending_restore
         # The size limit, in MiB, for the entries that are kept although a snapshot covers them.
         self._retained_mib = _MIN_RETAINED_MIB
+        self.snapshot_size = 0  # of the newest snapshot, in bytes
         # When to try again to free disk space, or None if the disk is not full.
         self._free_space_at: float | None = None
 
@@ -58,6 +59,7 @@ class Compaction:
 
         If a peer is missing more than that, sending the snapshot is faster than sending entries.
         """
+        self.snapshot_size = meta.size
         self._retained_mib = max(_MIN_RETAINED_MIB, meta.size // MIB)
 
     def compact(self, snapshot_index: int, leadership: Leadership | None) -> None:

@@ -73,6 +73,7 @@ class Snapshotter:
         self._current: SnapshotFuture | None = None  # the request that is being served
         self.failure = ""  # the error of the latest snapshot, or empty if it succeeded
         self.written_bytes = 0  # of all snapshots, to show progress
+        self._captured_bytes = 0  # `FsmRunner.applied_bytes` at the latest snapshot
         self._reloaded = False
         self._stopped = False
         self.is_taking = False
@@ -115,6 +116,10 @@ class Snapshotter:
         return bool(
             self._requests or (self._current and not self._current.done()) or self.is_taking
         )
+
+    def bytes_since_capture(self) -> int:
+        """Return the size of the entries applied since the last snapshot, or since the start."""
+        return self._fsm.applied_bytes - self._captured_bytes
 
     def reset_timer(self) -> None:
         """Restart the interval timer with the current `snapshot_interval`. Thread-safe."""
@@ -299,6 +304,7 @@ class Snapshotter:
 
     def _capture_and_write(self) -> SnapshotMeta:
         view = self._capture()
+        self._captured_bytes = self._fsm.applied_bytes
         self.persisting = self._runtime.current()
         try:
             meta = self._write(view)

@@ -1,4 +1,4 @@
-"""Test the field `line` of forwarded and relayed messages, which servers up to 0.8.0 lack."""
+"""Test the fields that servers up to 0.8.0 lack, above all `line` in forwarded messages."""
 
 import copy
 import math
@@ -31,6 +31,10 @@ _TICKETS = (
 )
 # These move to `tests/vectors/wire` with the next release.
 VECTORS = {
+    "heartbeat answer, of a server that replays its log": (
+        64,
+        f"8e {_HEADER_B} 0c 186b f5 f4 00 00 40 00 f4 40 00 191194 186a",
+    ),
     "forward, which may wait": (5, f"84 {_HEADER_A} {_COMMANDS} 00 {_MAY_WAIT}"),
     "forward answer, with a ticket and receipts": (69, f"86 {_HEADER_B} 0c 00 60 80 {_TICKETS}"),
     "relay, which may wait": (9, f"88 {_HEADER_A} {_COMMANDS} 0c 50{'04' * 16} 038080 {_MAY_WAIT}"),
@@ -64,7 +68,7 @@ pickle.dump(echoes, sys.stdout.buffer)
 
 
 @pytest.mark.parametrize("name", VECTORS)
-def test_the_line_is_the_last_field_on_the_wire(name):
+def test_the_new_fields_are_the_last_on_the_wire(name):
     code, payload = VECTORS[name][0], bytes.fromhex(VECTORS[name][1])
 
     assert encode_message(MESSAGES[name]) == (code, payload)

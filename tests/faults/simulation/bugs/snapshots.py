@@ -34,8 +34,8 @@ BUGS = (
             ),
             Change(
                 "SnapshotReceiver._advance_to",
-                "        core.fsm.restore(meta, allow_rollback=may_go_back)\n",
-                "        core.fsm.restore(meta)\n",
+                "core.fsm.restore(meta, allow_rollback=may_go_back, ",
+                "core.fsm.restore(meta, ",
             ),
         ),
         caught_by="tests/unit/engine/test_install_snapshot.py::test_a_snapshot_of_what_is_committed_is_acknowledged_and_not_installed",
@@ -174,5 +174,21 @@ BUGS = (
             ),
         ),
         caught_by="tests/unit/engine/test_pending_restore.py::test_readers_do_not_see_it",
+    ),
+    bug(
+        "starting server never asks for a snapshot",
+        "0.8.0: a server that restarted in a peak stayed behind until the peak had ended",
+        "StartupReplay.report",
+        "int(self._goal) if is_asking else NO_INDEX",
+        "NO_INDEX",
+        caught_by="tests/faults/simulation/test_catching_up.py::test_each_further_restart_takes_no_longer_than_the_first",
+    ),
+    bug(
+        "snapshot covers the calls of a starting server",
+        "without a session, the results of those calls are lost",
+        "StartupReplay.holds_calls",
+        "return self._may_skip or bool(self._incoming)",
+        "return False",
+        caught_by="tests/faults/simulation/test_catching_up.py::test_the_calls_of_a_starting_host_keep_their_results",
     ),
 )

@@ -247,6 +247,7 @@ class World:
         self._requests: list[Request] = []
         self._imports: list[Group] = []
         self._tasks: list[SimTask] = []
+        self._stores: dict[str, tuple[InmemStore, InmemSnapshotStore]] = {}
         servers = [Server(f"n{i}", f"n{i}:1", ServerSuffrage.VOTER) for i in PLACES]
         self.hosts = [self._start_host(each, Configuration(servers)) for each in servers]
         self._wait_for(lambda: any(map(_is_leader, self.hosts)), "a leader")
@@ -258,9 +259,22 @@ class World:
         return self._setup.latency * self.scheduler.rng.uniform(1 - jitter, 1 + jitter)
 
     def _start_host(self, server: Server, configuration: Configuration) -> Host:
-        process, config = SimRuntime(self.scheduler, server.id), Config(server.id)
-        store, snapshots = InmemStore(), InmemSnapshotStore()
-        bootstrap_cluster(config, store, store, snapshots, configuration, _CLUSTER_ID)
+        store, snapshots = self._stores[server.id] = InmemStore(), InmemSnapshotStore()
+        bootstrap_cluster(Config(server.id), store, store, snapshots, configuration, _CLUSTER_ID)
+        return self._start_node(server.id)
+
+    def stop(self, place: int) -> None:
+        """Shut a host's node down. Its stores remain."""
+        host = self.hosts[place]
+        host.process.spawn("stop", lambda: host.node.shutdown().result()).join()
+
+    def start_again(self, place: int) -> None:
+        """Start a stopped host with an empty state machine."""
+        self.hosts[place] = self._start_node(self.hosts[place].node._core.local_id)
+
+    def _start_node(self, server_id: str) -> Host:
+        process, config = SimRuntime(self.scheduler, server_id), Config(server_id)
+        store, snapshots = self._stores[server_id]
         if self._setup.batch_cost is None:
             machine = Machine(self.scheduler)
         else:
@@ -269,7 +283,7 @@ class World:
         nodes = []
 
         def start() -> None:
-            transport = SimTransport(self._network, process, server.address)
+            transport = SimTransport(self._network, process, f"{server_id}:1")
             nodes.append(Raft(config, fsm, store, store, snapshots, transport, runtime=process))
 
         process.spawn("start", start).join()
