@@ -61,13 +61,7 @@ PROGRAMS = {
     "released/test_repair_script.py": {"backup.md": ["# repair.py"]},
     "integration/contrib/test_pytest.py": {
         "testing.md": ["# conftest.py", "# test_web.py", "# test_determinism.py"],
-        "testing-shared.md": [
-            "# conftest.py",
-            "# test_shop.py",
-            "# test_refunds.py",
-            "# test_subscriptions.py",
-            "# test_offers.py",
-        ],
+        "testing-shared.md": ["# conftest.py", "# test_shop.py", "# test_subscriptions.py"],
     },
 }
 

@@ -126,7 +126,11 @@ class _BlockingFunction(Protocol[P, T]):
 
 
 class AsyncFunction(AsyncStarter[P, T]):
-    """The awaitable methods of a durable function. Returned by `Function.aio`."""
+    """The awaitable methods of a durable function. Returned by `Function.aio`.
+
+    These calls share a few threads, so use `start_many` for a burst. A cancelled `start` may still
+    start its run.
+    """
 
     def __init__(self, function: _BlockingFunction[P, T]) -> None:
         super().__init__(function.using())

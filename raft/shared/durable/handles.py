@@ -286,6 +286,9 @@ class Run(Generic[T]):
         Dataclasses and Pydantic models are rebuilt from the function's return annotation. If this
         `Shared` does not have the function, they are returned as dicts.
 
+        If runs wait for each other without a timeout, the run whose wait completes the cycle fails
+        with `StepError`.
+
         Raises:
             RunFailedError: the run failed permanently or was cancelled. Its last error is the
                 cause.
@@ -489,6 +492,8 @@ class Run(Generic[T]):
         the error leaves the function. This raises `NotAppliedError` if a server is too old for it.
         The function never gets the error inside `finally` or `__exit__`. A plain `cancel()` ends a
         cleanup that hangs.
+
+        Begin the `try` before the step that the cleanup undoes. The run's children continue.
         """
         result = pack_error(RaftError(CANCELLED_MESSAGE))
         fields = self.number, result, CANCELLED_MESSAGE, nanoseconds(FAILED_RUN_RETENTION)
@@ -524,6 +529,9 @@ class Run(Generic[T]):
         parent to before it handled the failure.
 
         Returns False if the run is executing, sleeping, waiting for an answer, or done.
+
+        The run keeps its answers and messages. A rewound parent gets its earlier children back,
+        unless you delete them with `free_id=True`.
         """
         command: RetryRun | RewindRun = RetryRun(self.number, steps_to_keep=None)
         if after is not None:

@@ -71,6 +71,9 @@ def _using(
     key. If the function does not catch the error of the last try, the run fails. Neither `final`
     nor `timeout` applies to `SystemExit` or `CancelledError`.
 
+    After a crash in the step's last try, the step raises a `StepError` that you may catch, if the
+    function itself has tries left.
+
     Args:
         tries: the maximum number of tries, including crashes; the function's `tries` by default.
         pause: seconds before the first retry; the durable function's `pause` by default.
@@ -107,6 +110,18 @@ def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
     Do not hold a `threading.Lock` across an `await` in an async step. For an event loop of its own,
     call `asyncio.run` in a plain step. A `with` block that may swallow a step's error counts as an
     `except`. In a forked process, `step` raises `StepError`.
+
+    `step` also raises it on another thread, and if it gets an iterator that a recorded step has
+    read, because in a replay that iterator is at its first item again. Context variables that the
+    function sets are visible in its steps, but never in another run.
+
+    A replay repeats a step's changes to its arguments. Each step may record 128 KiB of changes, in
+    which a single value may take up to 64 KiB. For changes beyond these sizes, each run has a
+    further 1 MiB in all.
+
+    Pydantic models need version 2.10 or later. Import an annotated class at run time, and not only
+    under `TYPE_CHECKING`. An annotated result keeps its enums, time zones, paths and durations. A
+    value that would come back changed, such as a `SecretStr`, is refused.
     """
     return _run_step(function, args, named, None)
 
@@ -258,6 +273,8 @@ def wait_for(name: str, timeout: float | timedelta | None = None) -> Value:
 
     Returns the answer's value, or None if `timeout` seconds pass first. Each later call returns the
     same answer at once. To wait for a new value each time, use `receive`.
+
+    An answer must be plain data, and so must a message.
     """
     check_name("the name of an answer", name)
     context = _require_context("wait_for")

@@ -170,15 +170,14 @@ def test_the_module_of_the_workers_unit_can_lie_beside_that_of_the_state_machine
     """`shop.app` cannot be imported where `shop.py` is."""
     manual = Section("functions.md", "Run a worker as a service")
     manual.says("need a worker")
-    file, unit = manual.code("tasks"), manual.code("[Unit]")
+    file, unit = manual.code("tasks"), manual.example("deploy/shop-work.service")
 
     assert f"/raft work {file.removesuffix('.py')}:shared\n" in unit
 
 
 def test_systemd_signals_only_the_main_process_of_a_worker():
     """The default, control-group, would end the child processes of the running steps."""
-    units = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/functions.md").read_text(), re.DOTALL)
-    (unit,) = (each for each in units if "/raft work " in each)
+    unit = (ROOT / "examples/deploy/shop-work.service").read_text()
 
     assert "\nKillMode=mixed\n" in unit
 

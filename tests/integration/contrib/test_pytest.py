@@ -66,6 +66,9 @@ def programs_of(page: str) -> dict[str, str]:
 @pytest.mark.parametrize(("page", "count"), [("testing", 3), ("testing-shared", 11)])
 def test_each_test_of_the_guide_has_a_fresh_node(tmp_path: Path, page: str, count: int) -> None:
     more = programs_of("servers") if page == "testing" else {"test_more.py": MORE}
+    if page == "testing-shared":
+        for name in ("test_refunds.py", "test_offers.py"):
+            more[name] = (ROOT / "examples/testing" / name).read_text()
     for name, content in (more | programs_of(page)).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)

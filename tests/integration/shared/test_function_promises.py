@@ -27,21 +27,14 @@ PAGES = "docs/functions.md", "docs/replay-rules.md", "docs/django-tasks.md"
 PROMISES = {
     "a recorded step never runs again": "test_a_recorded_step_never_runs_again",
     "That step runs once": "test_a_step_in_finally_runs_once_at_the_end",
-    "never in another run": "test_a_context_variable_does_not_reach_the_next_run",
     "The cleanup runs once": "test_a_cleanup_step_runs_once_after_the_last_try",
-    "never gives a string in its place": "test_a_handler_cannot_swallow_an_unrecorded_attribute",
     "once and in order": "test_receive_returns_each_message_once_and_a_timeout_stays_a_timeout",
-    "`asyncio.CancelledError` once": (
-        "test_cleanup_runs_once_and_a_late_answer_does_not_move_the_cancellation"
-    ),
     "Each child run starts only once": (
         "test_children_start_once_and_their_parent_waits_without_a_thread"
     ),
     "never begins before the previous one has ended": (
         "test_a_run_begins_only_after_the_previous_one_has_ended"
     ),
-    "never tried a second time": "test_with_one_try_neither_an_error_nor_a_crash_is_retried",
-    "or starts only once": "test_a_time_of_day_comes_once_in_nights_when_clocks_change",
     "decides once for each name": "test_an_old_run_keeps_the_old_branch_to_its_end",
 }
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -70,7 +69,6 @@ def test_each_program_of_the_guide_to_functions_runs(known, capsys):
         exec(program, known)
     with known["shared"].work():
         assert known["all_reports"].start([1, 2]).result(20) == [2, 4]
-        assert asyncio.run(known["view"]("9")) == "99"
 
     assert "sending 17\npayment for 17\n" in capsys.readouterr().out
     known["test_an_approved_order_is_paid"]()

@@ -151,8 +151,8 @@ class SystemdCluster(Cluster):
     def add_workers(self) -> str:
         manual = Section("functions.md", "Run a worker as a service")
         manual.says("need a worker")
+        unit = manual.example("deploy/shop-work.service")
         path, enable = manual.code("/etc/systemd/"), manual.code("sudo systemctl enable")
-        unit = manual.code("[Unit]")
         for host in HOSTS:
             self._as_root(host, save(path, unit))
             self._as_user(host, enable)

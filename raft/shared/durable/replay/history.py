@@ -10,6 +10,13 @@ build on each other.
 In a loop over a set that had another order when it was recorded, a record is *unproven* unless its
 digest matches and covers the loop's item. The run then stops if the loop goes on or may have ended
 early. Results that differ get only a warning, because a function that adds them up is right.
+
+A step's record holds its name and a hash of its arguments. Of a long list or dict, the worker may
+compare only the length and the first and last items. Other arguments, or a step that has moved to
+another module, only cause a warning, because the difference may be a timestamp. But the run waits
+for other code if the new order of calls would make a step act twice. That can follow from changed
+arguments alone: if a weekly reminder counts down from 28 days, and new code counts from 35, the
+next call may equal a recorded one.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A replay may print or log a stand-in, and read the few facts that were recorded about the object.
 Any other use stops the run with a `StepError`, because the replay cannot know the answer.
+
+A caught exception keeps its class, cause, text, and those attributes that are data. The others
+become stand-ins. So `error.response.status_code` works, but `error.response.json()` raises, and
+never gives a string in its place.
 """
 
 from __future__ import annotations

@@ -4,6 +4,12 @@ Such a *typed value* is flattened to plain data, and rebuilt from an annotation 
 It is accepted only if that gives the same value. A value that CBOR can encode by itself is never
 typed, whatever its annotation says, but see `exact_results`. The record says which values are
 typed: a result in its mark, and arguments under an extra keyword.
+
+If new code adds a field with a constant default, or with `default_factory=list`, old runs get the
+default, and new runs wait for a worker that knows the field. A client's `result()` raises
+`TypeError` for a field that it does not know. After a changed default or a renamed class, the same
+arguments may no longer be recognized, so starting a run with an old id may raise
+`OperationIDError`.
 """
 
 from __future__ import annotations

@@ -108,7 +108,25 @@ class _SuspectSlot:
 
 
 class Worker:
-    """Executes the durable functions defined in this process. `Shared.work` creates one."""
+    """Executes the durable functions defined in this process. `Shared.work` creates one.
+
+    Another worker continues this one's runs:
+
+    - Immediately if its process dies. That takes two seconds if the node cannot see the process
+      end: over TCP, on macOS or on an old Linux kernel.
+    - After two seconds, plus any election, if its host is lost or its node does not answer.
+    - After 10 to 15 seconds if its node stops cleanly and does not return, or if its host is lost
+      within seconds of any node's clean stop.
+    - After 15 seconds if it is paused, or a call holds the GIL. It may then finish its step, but
+      records nothing.
+
+    A run that keeps crashing its worker becomes a suspect: after two crashes at its current step,
+    or after one if it has only one try left. A worker executes only one suspect at a time.
+
+    A worker stops a run only if something is certainly wrong. Code that is probably wrong, such as
+    a loop around `wait_for`, or cleanup that acts at each wait, gets a *remark*. A worker logs
+    remarks when it starts, and `check_replay` fails on them.
+    """
 
     def __init__(
         self, parts: SharedConnection, threads: int, *, is_whole_process: bool = False
