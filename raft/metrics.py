@@ -1,7 +1,7 @@
 """The metric definitions, the sink interface, and helpers that emit metrics.
 
 `METRICS` lists each metric with its kind, unit and description. Names follow hashicorp/raft, and
-are documented in docs/metrics.md.
+are documented in docs/metrics.md and in the API reference.
 
 Without a sink (`Config.metrics`), metrics cost nothing: no clock is read and no object is
 allocated. Code that emits a metric must first check that its `Metrics` is not None, or use `count`,

@@ -53,6 +53,9 @@ class SQLiteStore:
     collected, but no data is lost.
 
     After a write fails with a disk error or is interrupted, all writes are rejected until `reopen`.
+    The store also refuses to write if its files were removed or replaced, which it checks at most
+    once in 20 ms. In a forked child, every call raises `ForkedProcessError`. The child leaves the
+    connection open, because closing it would delete the parent's write-ahead log.
 
     Args:
         path: the database file. It is created if needed, along with its parent directories.

@@ -1,6 +1,10 @@
 #!/bin/sh
 # Build the nodes' image from the last commit that changed a path in `node-files`, and print its tag.
 # Run this in the root of your repository. See docs/containers.md.
+#
+# `node-files` lists everything that the state machine imports or reads, one file or directory on
+# each line. The tag changes only with those or the Containerfile, so other commits restart no node.
+# Build your web servers' image from the latest commit, under another name.
 set -euf
 commit=$(git rev-parse --verify "${1:-HEAD}^{commit}")
 files=$(git show "$commit:node-files" 2>/dev/null | tr -d '\r')

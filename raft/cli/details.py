@@ -44,6 +44,11 @@ DETAILS = {
     " completes even after SIGTERM. The old state is saved beside the backup, or for a pipe in the"
     " working directory. It has every acknowledged write, unless the command says what it lacks."
     " A pipe or a SQLite file needs room for a copy in TMPDIR.",
+    "export": "An existing file is never overwritten. The database has mode 0600, a rollback"
+    " journal and auto_vacuum=FULL. If the command is killed, delete its temporary"
+    " raft-export-*.tmp. In JSON, a lone surrogate is written as six characters, such as \\ud800."
+    " With --from, no node needs to run.",
+    "rehearse": "The copy needs room in TMPDIR. With --from, no node needs to run.",
     "recover": "With --peers, run this on each listed server whose log ends at the same entry,"
     " before you start any. Start the other members with empty folders. The recovery refuses if a"
     " command that had succeeded now raises, unless it still ends with the state that the node last"

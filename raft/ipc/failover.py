@@ -5,7 +5,12 @@ has reached a ready node, and never just because the cluster is electing a leade
 first address costs nothing, because the node that is left finishes its requests.
 
 An address may pass to a node of another cluster. The client uses such a node only if none of its
-own cluster responds. It cannot refuse altogether, because a recovery changes the cluster id.
+own cluster responds. It cannot refuse altogether, because a recovery changes the cluster id. It
+then stays with the new cluster.
+
+Watches, copies of dicts, workers and locks survive a move. The client goes back to its first
+address once that node is ready, or up to 30 seconds later if the node is slow, unless it has used
+`apply`, `barrier` or an admin request meanwhile. No request fails for that.
 """
 
 from __future__ import annotations

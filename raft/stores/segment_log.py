@@ -72,6 +72,11 @@ class SegmentLog:
     must lock out other processes, as `SQLiteStore` does. If it holds log entries, they are migrated
     to this log. Gaps are not allowed: an operation that would leave one raises `ValueError`.
 
+    If the migration fails, the entries stay in the stable store, and the next start tries again.
+    Afterwards, that store refuses to act as a log store. The node fetches a corrupt entry from the
+    leader. But if the end of the log is unreadable, or its newest file is missing, the log refuses
+    to open, and you must rebuild the server.
+
     After a write fails or is interrupted, all writes are rejected until `reopen`.
 
     Args:

@@ -336,6 +336,14 @@ class HashicorpTransport(NetworkTransport):
 
     The address must match the cluster configuration exactly, because Go servers compare addresses
     as strings. `Raft.call` and `Raft.read_barrier` work only on the leader.
+
+    The protocol has further limits:
+
+    - `read_barrier(lease=True)` always contacts the other servers, because there are no leases.
+    - `raft config set-all` changes only the leader. Run `raft config set` on the other hosts.
+    - A server that has been away for a long time may need ten seconds to accept a leader that it
+      does not know.
+    - The timestamp of an entry loses its time zone, but denotes the same instant.
     """
 
     # Setting an inherited method to None tells the node that the feature is unsupported.

@@ -24,7 +24,7 @@ from raft.prometheus import prometheus_name
 from raft.transport.secret import MIN_SECRET_BYTES
 
 ROOT = Path(__file__).parents[2]
-PAGES = ROOT / "docs/commands.md", ROOT / "docs/metrics.md"
+PAGES = ROOT / "docs/commands.md", ROOT / "docs/metrics.md", ROOT / "docs/site/timings.md"
 REGION = re.compile(r"^(<!-- (\w+): make tables -->\n).*?^(<!-- end -->)$", re.M | re.DOTALL)
 
 # The arguments in a command's row. `raft help COMMAND` prints its rows as examples.

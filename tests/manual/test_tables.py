@@ -28,7 +28,8 @@ def test_a_changed_table_is_restored():
 
 
 def test_each_metric_has_one_row():
-    rows = re.findall(r"^\| `(raft\.\S+)`.* \| `raft_", tables.PAGES[1].read_text(), re.MULTILINE)
+    text = "".join(page.read_text() for page in tables.PAGES)
+    rows = re.findall(r"^\| `(raft\.\S+)`.* \| `raft_", text, re.MULTILINE)
 
     assert sorted(rows) == sorted(METRICS)
 
