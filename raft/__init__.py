@@ -3,14 +3,14 @@
 Write a state machine (`FSM`), build a node, and replicate commands through the leader:
 
     node = Raft(Config("n1"), machine, store, store, snapshots, transport)
-    node.bootstrap_cluster(Configuration([Server("n1", address)])).result()  # first start only
-    node.wait_for_leader()
-    result = node.apply(b"command").result()
+    node.bootstrap_cluster(Configuration([Server("n1", address)])).result(10)  # first start only
+    node.wait_for_leader(10)
+    result = node.apply(b"command", within=5).result()
 
 To run that state machine as a service, name it: `raft serve shop:Shop`. Your web workers then use
-`RaftClient()`. The command `raft help tutorial` shows complete programs.
+`RaftClient()`. The command `raft help servers` shows complete programs for Flask and Django.
 
-The library:
+The core:
 
 - `raft`: `Raft`, `Config`, `bootstrap_cluster`, `recover_cluster`, the errors, and the interfaces
   of state machines, stores and transports;
@@ -24,8 +24,9 @@ The library:
 - `raft.contrib`, `raft.prometheus`: Flask, Django, pytest and monitoring;
 - `raft.testing`: clusters in memory, and simulated faults.
 
-Built on top:
+Optional add-ons:
 
+- `raftsqlite.SQLiteFSM`: a replicated SQL database;
 - `raft.shared`: locks, dicts, queues and durable functions.
 
 docs/upgrading.md says which names are public, and what later versions promise.
@@ -195,13 +196,11 @@ if TYPE_CHECKING:
 
 # These are imported on first use, because a client does not need the engine, and because some of
 # them import `raftsqlite`, which imports `raft`.
-_ENGINE_MODULES = {
+_LAZY_MODULES = {
     "Raft": "raft.node",
     **dict.fromkeys(("bootstrap_cluster", "recover_cluster"), "raft.bootstrap"),
     **dict.fromkeys(("get_configuration", "has_existing_state"), "raft.bootstrap"),
     **dict.fromkeys(("read_config_json", "read_peers_json"), "raft.bootstrap"),
-}
-_LAZY_MODULES = _ENGINE_MODULES | {
     "ExactlyOnce": "raft.sessions",
     "FileSnapshotStore": "raft.snapshots",
     "RaftClient": "raft.client",
@@ -243,7 +242,7 @@ if not TYPE_CHECKING:  # type checkers would otherwise accept any name
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:
-        return list({*globals(), *_ENGINE_MODULES})
+        return list({*globals(), *_LAZY_MODULES} - {"TYPE_CHECKING", "import_module"})
 
 
 __all__ = [

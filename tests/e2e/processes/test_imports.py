@@ -87,7 +87,7 @@ from raft import RaftClient
 import raft
 
 assert "raft.engine" not in sys.modules
-assert {"Raft", "recover_cluster"} <= set(dir(raft))
+assert set(raft.__all__) <= set(dir(raft)) and "import_module" not in dir(raft)
 assert raft.node.Raft is raft.Raft and raft.bootstrap.recover_cluster is raft.recover_cluster
 assert raft.shared.Shared and not hasattr(raft, "missing") and not hasattr(raft, "__main__")
 from raft import *
