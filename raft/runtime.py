@@ -179,6 +179,9 @@ class Runtime(Protocol):
 class ThreadRuntime:
     """The production `Runtime`, which uses the standard library's threads and clocks."""
 
+    def __repr__(self) -> str:
+        return "ThreadRuntime()"  # `help` shows this in the signature of `Raft`
+
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
         thread = threading.Thread(target=target, name=name, daemon=True)
         # Free-threaded Python passes the caller's context on, and with it the rounding of decimals.
