@@ -80,7 +80,12 @@ class Watch(Generic[T]):
 
     A call that waits raises `ResultTimeoutError` once no leader has confirmed the result for ten
     seconds. The watch stays usable. It connects on first use, works in any thread and after a fork,
-    and ends when it is garbage collected.
+    and ends when it is garbage collected. A pause of its own process does not count toward the ten
+    seconds. Closing the client makes it raise at once.
+
+    Results never go back in time, even in a failover. A restored backup arrives as an ordinary
+    change. A node watches at most 10,000 distinct questions, and further ones raise
+    `NotAppliedError`. All questions of one client together must fit in `max_command_bytes`.
     """
 
     def __init__(self, source: Source, question: bytes | None) -> None:
@@ -101,6 +106,10 @@ class Watch(Generic[T]):
         been without a leader for ten seconds, or without the release that the query needs, such
         calls raise at once until that changes. Pass `math.inf` to keep serving through an outage.
         All callers get the same object, so do not change it.
+
+        A worker that starts during an outage has no result yet, and can fall back to a query with
+        `is_consistent=False`. A script that must wait longer repeats `wait_for(lambda _: True)`.
+        With a test's fresh node, the result always has the test's own writes.
         """
         if isinstance(cast(object, max_age), str):
             raise TypeError(f"max_age must be seconds. For a key, write `get()[{max_age!r}]`")

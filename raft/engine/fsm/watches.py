@@ -3,6 +3,9 @@
 In one *round*, each distinct question runs at most once, and then the polls are answered. A round
 pauses for commands, and whenever it has used up its share of the FSM thread. New and costly
 questions have budgets of their own, and skip a round instead of delaying it. Nothing is stored.
+
+Watched queries get 5 % of the FSM thread's time, and up to 20 % more if they are new or slow. A
+running query still delays commands. The metric `raft.watches.delay` shows how late the results are.
 """
 
 from __future__ import annotations

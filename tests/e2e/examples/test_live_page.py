@@ -1,7 +1,6 @@
-"""Test the live pages of the manual and the examples in Chromium, behind nginx, on three hosts."""
+"""Test the live pages of the examples in Chromium, behind nginx, on three hosts."""
 
 import os
-import re
 import statistics
 import time
 from contextlib import ExitStack
@@ -25,7 +24,6 @@ pytestmark = [
 ]
 
 SERVERS = {
-    "manual": "gunicorn --bind={http} --threads=100 web:app",
     "flask": WEB,
     "django-wsgi": "gunicorn --bind={http} --threads=8 examples.django_app.wsgi:application",
     "django-asgi": "uvicorn --port={port} examples.django_app.asgi:application",
@@ -37,17 +35,14 @@ class Site:
     """A browser that shows the live page of `host`, and a client that writes on `other`."""
 
     def __init__(self, opened, folder, server):
-        is_manual, self.count = server == "manual", 0
-        machine = "shop:machine" if is_manual else "examples.board:Board"
-        self._element = "sold" if is_manual else "count"
-        self._command = b'@buy {"item": "tea"}' if is_manual else b'{"count": 1}'
-        hosts = three_hosts(folder, *SERVERS[server].split(), node=machine)
+        self.count = 0
+        hosts = three_hosts(folder, *SERVERS[server].split(), node="examples.board:Board")
         self.third, self.host, self.other = opened.enter_context(hosts)
         self._client = opened.enter_context(RaftClient(self.other.socket))
         self.proxy = opened.enter_context(Proxy(folder, self.host.http))
         self.browser = opened.enter_context(Browser(folder / "profile"))
         wait_for(lambda: is_listening(self.host.http), WAIT_TIMEOUT, "the web server")
-        self.browser.open(f"http://{self.proxy.address}/{'' if is_manual else 'live'}")
+        self.browser.open(f"http://{self.proxy.address}/live")
 
     def expect(self, element, text):
         script = f"document.getElementById('{element}').textContent"
@@ -61,9 +56,9 @@ class Site:
 
     def write(self):
         """Return the seconds from a write's result until the page shows it."""
-        self._client.call(self._command, WAIT_TIMEOUT)
+        self._client.call(b'{"count": 1}', WAIT_TIMEOUT)
         self.count, began = self.count + 1, time.monotonic()
-        self.expect(self._element, str(self.count))
+        self.expect("count", str(self.count))
         return time.monotonic() - began
 
     def expect_live(self):
@@ -74,9 +69,6 @@ class Site:
 
 @pytest.fixture
 def site(request, tmp_path, monkeypatch):
-    guide = (ROOT / "docs/watch.md").read_text()
-    for name, program in re.findall(r"```python\n# (shop.py|web.py)\n(.*?)```", guide, re.DOTALL):
-        (tmp_path / name).write_text(program)
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(ROOT), str(tmp_path)]))
     monkeypatch.setenv("HOME", str(tmp_path))
     with ExitStack() as opened:

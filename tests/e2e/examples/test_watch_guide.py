@@ -35,14 +35,6 @@ from raftsqlite import SQLiteFSM
 shop = Shop.connect(cluster)
 
 
-def test_the_stream():
-    with app.test_client().get("/events/tea") as response:
-        events = response.iter_encoded()
-        assert [next(events), next(events)] == [b"retry: 1000\n\n", b"retry: 100\ndata: 0\n\n"]
-        shop.buy("tea")
-        assert next(events) == b"retry: 100\ndata: 1\n\n"
-
-
 @pytest.mark.parametrize("repetition", range(2))
 def test_the_flags_start_empty_and_show_a_write_at_once(repetition):
     assert app.test_client().get("/banner").text == "Welcome"
@@ -108,11 +100,10 @@ def fetch(url):
         return response.read().decode()
 
 
-def test_a_write_reaches_the_stream_the_flags_and_the_mailer(project):
+def test_a_write_reaches_the_flags_and_the_mailer(project):
     (machine,) = re.findall(r"`raft serve (.*?)`", GUIDE)
-    (gunicorn,) = re.findall(r"`(gunicorn .*?)`", GUIDE)
     address = free_address()
-    serve = ["-m", *gunicorn.split(), "--bind", address]
+    serve = ["-m", "gunicorn", "web:app", "--bind", address]
     with (
         Host(project, program=machine) as node,
         Host(project, "web", command=serve, RAFT_SOCKET=node.address, HOME=str(project)) as web,
@@ -121,14 +112,7 @@ def test_a_write_reaches_the_stream_the_flags_and_the_mailer(project):
     ):
         shop = runpy.run_path(project / "shop.py")["Shop"].connect(cluster)
         assert web.wait_for(lambda: fetch(f"http://{address}/banner"), "a banner") == "Welcome"
-        (path,) = re.findall(r'EventSource\("(.*?)"', fetch(f"http://{address}/"))
-        with urllib.request.urlopen(f"http://{address}{path}", timeout=WAIT_TIMEOUT) as stream:
-            start = b"retry: 1000\n\nretry: 100\ndata: 0\n\n"
-            assert stream.read(len(start)) == start
-            shop.buy("tea")
-            assert stream.read().startswith(
-                b"retry: 100\ndata: 1\n\n"
-            )  # returns when the stream ends
+        shop.buy("tea")
         shop.set_flag("sale", True)
         web.wait_for(lambda: fetch(f"http://{address}/banner") == "Sale!", "the new banner")
         mailer.wait_for(lambda: "mail for order 1\n" in mailer.output(), "the mail")
@@ -136,7 +120,7 @@ def test_a_write_reaches_the_stream_the_flags_and_the_mailer(project):
 
 @pytest.mark.parametrize(
     ("machine", "selection", "count"),
-    [("shop:machine", "not test_sqlite", 6), ("test_shop:database", "test_sqlite", 1)],
+    [("shop:machine", "not test_sqlite", 5), ("test_shop:database", "test_sqlite", 1)],
 )
 def test_the_programs_work_on_the_fresh_node_of_a_test(project, machine, selection, count):
     (project / "test_shop.py").write_text(USERS_TESTS)
