@@ -1,4 +1,4 @@
-"""Run nginx with the configuration that docs/servers.md prints, on other addresses."""
+"""Run nginx with examples/deploy/nginx.conf, on other addresses."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ NGINX = shutil.which("nginx", path=os.pathsep.join([*os.get_exec_path(), "/usr/s
 
 def printed_configuration() -> str:
     """Return the manual's configuration, which belongs into nginx's `http` block."""
-    manual = (THIS_CHECKOUT / "docs" / "servers.md").read_text()
-    blocks: list[str] = re.findall(r"```nginx\n(.*?)```", manual, re.DOTALL)
-    (block,) = blocks
-    return block
+    return (THIS_CHECKOUT / "examples" / "deploy" / "nginx.conf").read_text()
 
 
 def is_listening(address: str) -> bool:

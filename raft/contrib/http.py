@@ -57,7 +57,18 @@ _ERROR_RESPONSES: tuple[tuple[type[Exception], Answer], ...] = (
 
 
 def answer_to(error: RaftError) -> Answer:
-    """Return the HTTP status and message for a request that failed with `error`."""
+    """Return the HTTP status and message for a request that failed with `error`.
+
+    - 503: a read has failed, or this attempt at a command has had no effect.
+    - 504: a command may or may not take effect.
+    - 422: the same operation id or run id was used with different data.
+    - 413: the command is too large.
+    - 409: a change of the members is not possible.
+    - 404: the run of a durable function does not exist.
+    - 500: the result is not plain data, or any other error of this library.
+
+    The status describes only the call that failed, so an earlier attempt may have taken effect.
+    """
     if isinstance(error, AnswerLostError) and error.result_type:
         text = f"The request was processed, but its result ({error.result_type}) cannot be sent."
         return Answer(500, text)

@@ -34,7 +34,18 @@ def embed(app: ApplicationSource = None) -> Raft:
     any fork: see `raft help embedded`.
 
     The node stops cleanly when the process exits, at a SIGTERM for which the program has no
-    handler, or at the end of its `with` block. Its sockets close with it.
+    handler, or at the end of its `with` block. Its sockets close with it. Web servers differ:
+
+    - gunicorn stops the node once all requests have ended, unless `--graceful-timeout` ends first.
+    - waitress stops it cleanly.
+    - uWSGI skips the clean stop at a SIGTERM while a request runs, so take the host out of the load
+      balancer first.
+    - uvicorn needs `with raft.embed(Shop) as node: yield` in the lifespan function. Version 0.58
+      also stops a node that was started at import, unless you use `--reload`.
+    - The reloaders of Flask and Django stop it at an edit and at Ctrl-C, but not always at SIGTERM.
+
+    `open_node` lists the settings that uWSGI, mod_wsgi and gevent need. At a reload, the new worker
+    waits up to 30 seconds for the old one to release the folder.
 
     Raises:
         SystemExit: another process has kept the data directory or a port for too long, as an old

@@ -24,10 +24,21 @@ WHOLE_PAGES = {
 
 PROGRAMS = {
     "e2e/examples/test_readme.py": {
-        "README.md": ["# counter.py", "# web.py", "# cluster.py"],
+        "README.md": ["# counter.py", "# web.py"],
+        "porting.md": ["# cluster.py"],
         "state-machines.md": ["# counter.py"],
     },
-    "e2e/examples/views_in_transfers.py": {"README.md": ["# add to web.py"]},
+    "e2e/processes/test_main_uses.py": {
+        "servers.md": [
+            "# conftest.py",
+            "# test_web.py",
+            "# commands.py",
+            "# mysite/urls.py",
+            "# sales/tests.py",
+            "# sales/management/commands/add_server.py",
+            "# sales/management/commands/repair.py",
+        ]
+    },
     "integration/cluster/test_dataclass.py": {
         "dataclasses.md": ["# store.py", "# buy.py", "# flags.py"]
     },
@@ -43,7 +54,7 @@ PROGRAMS = {
         "testing.md": ["Cluster(3)"],
     },
     "e2e/processes/test_service_guide.py": {
-        "servers.md": ["# shop.py", "# web.py", "# views.py", "# tasks.py"],
+        "servers.md": ["# shop.py", "# web.py", "# sales/views.py", "# tasks.py"],
         "porting.md": ["# node.py"],
     },
     "e2e/processes/test_web_guides.py": {"asyncio.md": ["# api.py"]},
@@ -54,13 +65,12 @@ PROGRAMS = {
             "# wsgi.py",
             "# mysite/wsgi.py",
             "# sales/views.py",
-            "# sales/management/commands/add_server.py",
         ]
     },
     "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup"]},
     "released/test_repair_script.py": {"backup.md": ["# repair.py"]},
     "integration/contrib/test_pytest.py": {
-        "testing.md": ["# conftest.py", "# test_web.py", "# test_determinism.py"],
+        "testing.md": ["# test_sales.py", "# test_commands.py", "# test_determinism.py"],
         "testing-shared.md": ["# conftest.py", "# test_shop.py", "# test_subscriptions.py"],
     },
 }

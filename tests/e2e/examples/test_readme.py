@@ -49,7 +49,8 @@ def test_the_counter_of_the_guide_replays_its_log(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(60)
 def test_the_program_with_the_go_api_forms_a_cluster_of_two_voters(tmp_path: Path) -> None:
-    counter, *_, program = python_blocks(README)
+    counter = python_blocks(README)[0]
+    program = python_blocks((ROOT / "docs/porting.md").read_text())[0]
     for number in "12":
         program = program.replace(f"127.0.0.1:700{number}", free_address())
     voters = "    print(*(each.id for each in n1.get_configuration().result().voters()))\n"
@@ -138,7 +139,7 @@ def test_a_node_that_cannot_run_says_why_in_one_line(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(90)
 @pytest.mark.parametrize("release", ["", "v1"])
-@pytest.mark.parametrize("framework", ["flask", "django"])
+@pytest.mark.parametrize("framework", ["readme", "flask", "django"])
 def test_no_view_fails_while_the_leader_hands_over(framework: str, release: str) -> None:
     with tempfile.TemporaryDirectory() as folder:  # its path is short enough for a socket file
         module = "tests.e2e.examples.views_in_transfers"

@@ -1,6 +1,6 @@
 """Post to the manual's views while leadership moves back and forth, and print the statuses.
 
-Usage: python -m tests.e2e.examples.views_in_transfers flask|django FOLDER [RELEASE]
+Usage: python -m tests.e2e.examples.views_in_transfers readme|flask|django FOLDER [RELEASE]
 
 It runs in a process of its own, because Django's settings are global.
 """
@@ -23,24 +23,28 @@ from raft.testing.cluster import wait_for
 ROOT = Path(__file__).parents[3]
 TIMEOUT = 30.0
 TRANSFERS = 6
+PATHS = {"call": "/sell", "apply": "/sell-with-apply"}
 REQUESTS_BETWEEN_TRANSFERS = 40
 
 
-def load(page, name, *headers):
-    """Import the blocks of a page that begin with these comments as one module."""
+def load(page, path):
+    """Import the block of a page that begins with this path as a comment."""
+    name = Path(path).stem
     module = sys.modules[name] = ModuleType(name)
-    for header in headers or [f"{name}.py"]:
-        block = re.search(rf"```python\n# {header}\n(.*?)```", (ROOT / page).read_text(), re.S)
-        exec(block[1], vars(module))
+    block = re.search(rf"```python\n# {path}\n(.*?)```", (ROOT / page).read_text(), re.S)
+    exec(block[1], vars(module))
     return module
 
 
+def readme_site():
+    """Return the class of the state machine, and a function that posts to one of `PATHS`."""
+    counter, app = load("README.md", "counter.py"), load("README.md", "web.py").app
+    return counter.Counter, lambda _: app.test_client().post("/add").status_code
+
+
 def flask_site():
-    """Return the class of the state machine, and a function that posts to a path."""
-    counter = load("README.md", "counter")
-    app = load("README.md", "web", "web.py", "add to web.py").app
-    paths = {"call": "/add", "apply": "/apply"}
-    return counter.Counter, lambda view: app.test_client().post(paths[view]).status_code
+    shop, app = load("docs/servers.md", "shop.py"), load("docs/servers.md", "web.py").app
+    return shop.Shop, lambda view: app.test_client().post(PATHS[view]).status_code
 
 
 def django_site():
@@ -53,14 +57,14 @@ def django_site():
         ROOT_URLCONF="views", MIDDLEWARE=["raft.contrib.django.errors"], ALLOWED_HOSTS=["*"]
     )
     django.setup()
-    shop, views = load("docs/servers.md", "shop"), load("docs/servers.md", "views")
+    shop, views = load("docs/servers.md", "shop.py"), load("docs/servers.md", "sales/views.py")
     views.urlpatterns = [path("call", views.sell), path("apply", views.sell_with_apply)]
     return shop.Shop, lambda view: Client().post(f"/{view}").status_code
 
 
 def main(framework, folder, release=""):
     os.environ["RAFT_SOCKET"] = socket = f"{folder}/raft.sock"
-    machine, post = {"flask": flask_site, "django": django_site}[framework]()
+    machine, post = {"readme": readme_site, "flask": flask_site, "django": django_site}[framework]()
     members = {name: free_address() for name in ("n1", "n2", "n3")}
     statuses, is_over = [], threading.Event()
 

@@ -1,4 +1,4 @@
-"""Run the nginx configuration of docs/servers.md as printed, in front of synchronous workers."""
+"""Run examples/deploy/nginx.conf in front of synchronous workers."""
 
 import os
 import re

@@ -98,7 +98,8 @@ def guide(tmp_path: Path, unit_release: str) -> str:
     pages = "servers.md", "porting.md", "metrics.md"
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
     text = text.replace("10.0.0.1:7000", free_address())
-    for name, content in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
+    for name, content in re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
     return text
 
@@ -119,12 +120,6 @@ def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
             assert client.stats().get("release", "") == unit_release
 
 
-DJANGO_URLS = """
-from django.urls import path
-from views import sell
-
-urlpatterns = [path("sell", sell)]
-"""
 DJANGO_REQUESTS = """
 import logging
 
@@ -141,8 +136,8 @@ logging.getLogger("raft.transport").info("a record")
 def test_the_django_view_sells_with_the_printed_settings(guide: str, tmp_path: Path) -> None:
     blocks = re.findall(r"```\n((?:INSTALLED_APPS|LOGGING) = .*?)```", guide, re.DOTALL)
     settings = "".join(blocks).replace("..., ", "")
-    (tmp_path / "settings.py").write_text(f"{settings}ROOT_URLCONF = 'urls'\nALLOWED_HOSTS = ['*']")
-    (tmp_path / "urls.py").write_text(DJANGO_URLS)
+    settings += "ROOT_URLCONF = 'mysite.urls'\nALLOWED_HOSTS = ['*']"
+    (tmp_path / "settings.py").write_text(settings)
     with Host(tmp_path, program="shop:Shop") as host:
         host.wait_for((tmp_path / "n1.sock").exists, "the socket")
         done = subprocess.run(

@@ -70,7 +70,7 @@ def printed(command: str) -> str:
 FLASK = Framework(
     printed("flask run --debug") + " --port {port}",
     printed("gunicorn --workers 1 --threads 8 wsgi:app") + " --bind {address}",
-    printed("flask add-server"),
+    printed("flask --app commands add-server"),
     "app.py",
 )
 DJANGO = Framework(

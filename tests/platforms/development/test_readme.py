@@ -35,6 +35,7 @@ for path in sorted([*root.glob("raft/**/*.py"), *root.glob("raftsqlite/**/*.py")
 def readme(project: Project) -> Project:
     """Return a project with the README's programs and a runnable counter, on free ports."""
     project.copy_programs("README.md")
+    project.copy_programs("docs/porting.md")
     project.copy_programs("docs/state-machines.md")
     first, second = free_addresses(2)
     for name in "counter.py", "cluster.py":
