@@ -4,8 +4,13 @@ import pytest
 
 from tests.faults.simulation.programs.generator import draw_program, run_trial
 
+HARD_SEEDS = [
+    pytest.param(419, id="batches_with_overhead_after_a_slow_command"),
+    pytest.param(514, id="timeout_of_few_batches"),
+]
 
-@pytest.mark.parametrize("seed", range(20))
+
+@pytest.mark.parametrize("seed", [*range(20), *HARD_SEEDS])
 def test_a_program_that_works_without_pacing_fails_no_call(seed):
     trial = run_trial(seed)
 
