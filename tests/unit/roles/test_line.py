@@ -116,13 +116,29 @@ def test_a_barrier_waits_for_no_later_command(line):
 
 
 def test_a_command_loses_only_a_part_of_its_timeout_to_an_idle_state_machine(line):
-    add(line, "i", "", timeout=math.inf)
+    add(line, "i" * 1000, "", timeout=math.inf)
     add(line, "a", at=1.0)
     assert line.take_delayed(5.0, NEEDED, idle=2.4) is None
     assert line.next_event(5.0, idle=2.4) == pytest.approx(5.1)
 
     assert line.take_delayed(5.1, NEEDED, idle=2.5) == "a"
     assert line.take_delayed(99.0, NEEDED, idle=99.0) is None
+
+
+def test_a_command_without_a_deadline_also_loses_little_time_to_an_idle_state_machine(line):
+    add(line, "a", "", timeout=math.inf)
+    assert line.take_delayed(5.0, NEEDED, idle=0.7) is None
+    assert line.next_event(5.0, idle=0.7) == pytest.approx(5.05)
+
+    assert line.take_delayed(9.0, 5.1, idle=0.8) is None
+    assert line.take_delayed(9.0, NEEDED, idle=0.8) == "a"
+
+
+def test_an_idle_state_machine_does_not_let_a_barrier_pass_an_earlier_command(line):
+    add(line, "a", "", timeout=60.0)
+    add(line, "|", "", at=0.1, timeout=math.inf, is_barrier=True)
+
+    assert line.take_delayed(5.0, NEEDED, idle=5.0) is None
 
 
 @pytest.mark.parametrize(("is_shedding", "needed"), [(True, NEEDED), (False, 5.1)])

@@ -7,6 +7,7 @@ from tests.faults.simulation.programs.generator import draw_program, run_trial
 HARD_SEEDS = [
     pytest.param(419, id="batches_with_overhead_after_a_slow_command"),
     pytest.param(514, id="timeout_of_few_batches"),
+    pytest.param(560, id="apply_without_deadline_beside_slow_queries"),
 ]
 
 
