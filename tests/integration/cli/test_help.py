@@ -9,6 +9,7 @@ import pytest
 
 from raft.cli.help import CONTENTS, SECTIONS, find_pages, show
 from raft.cli.main import _parser, _usages, main
+from raft.cli.notes import BY_COMMAND
 from raft.cli.wrapping import wrap_markdown
 from raft.errors import RaftError
 from tests.manual.tables import sources
@@ -142,6 +143,13 @@ def test_each_command_has_its_arguments_an_example_and_its_section():
             assert re.search(r"^\[{}\] #+ {}$".format(*SECTIONS[command]), text, re.MULTILINE), name
     assert SECTIONS.keys() < usages.keys()
     assert {"config set-all", "certificates issue"} < usages.keys()
+
+
+def test_the_help_of_a_command_ends_with_its_notes():
+    usages = dict(_usages(_parser()))
+
+    for name, text in BY_COMMAND.items():
+        assert "".join(usages[name].split()).endswith("".join(text.split())), name
 
 
 def test_a_command_that_is_a_page_too_shows_both(capsys):
