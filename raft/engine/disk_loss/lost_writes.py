@@ -225,7 +225,7 @@ def describe_lost_writes(core: Core) -> Iterator[Finding]:
             f"{lost} {own} saved them in {', '.join(files[:_MAX_FILES_NAMED])}{more}.",
             steps=[
                 "Repeat the writes that you need, and then move the file out of that folder (`raft"
-                " help acknowledged writes are lost`).",
+                " help backup`).",
                 "If it lacks some, they were only in a snapshot, as after a recovery: keep the"
                 " folder.",
             ],
