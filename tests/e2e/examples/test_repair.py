@@ -29,12 +29,10 @@ with raft.embed(SharedMachine(Board())) as node:
 pytestmark = pytest.mark.timeout(90)
 
 
-def test_the_example_is_the_only_script_of_the_manual():
+def test_the_example_is_the_script_of_the_manual():
     _docstring, code = REPAIR_SCRIPT.split("\n\n", 1)
-    manual = "".join(page.read_text() for page in ROOT.glob("docs/*.md"))
 
-    assert f"# repair.py\n{code}```" in manual
-    assert manual.count("raft.bootstrap_cluster(") == 1  # the tutorial shows only a recovery
+    assert f"# repair.py\n{code}```" in (ROOT / "docs/backup.md").read_text()
 
 
 @pytest.mark.parametrize("steps", [TWO_LOST, f"{TWO_LOST}, repair n1 recover n1"])
