@@ -228,7 +228,8 @@ class StateMachine(WithStatus):
     def restore_legacy(self, reader: BinaryIO, /) -> None:
         """Override this to load a hand-written snapshot. The fields begin with their defaults.
 
-        It runs only once, and fills today's fields, so no migration follows it.
+        It runs only once, and fills today's fields, so no migration follows it. Like a migration,
+        it may call commands and queries.
         """
         raise ValueError(
             f"the snapshot is from a hand-written state machine. Give {type(self).__name__} that"
