@@ -127,7 +127,8 @@ class Admission:
                 expires_at = future.expires_at if isinstance(future, ExpiringFuture) else math.inf
                 # Commands of one batch may join different lanes, and must not tie for the oldest.
                 now = self._last_arrival = max(now, math.nextafter(self._last_arrival, math.inf))
-                self.line.add(_APPLY_HOST, Waiting(each, now, expires_at, idle, is_barrier))
+                host = self._core.local_id if each.is_call else _APPLY_HOST
+                self.line.add(host, Waiting(each, now, expires_at, idle, is_barrier))
             else:
                 admitted.append(each)
         return admitted
