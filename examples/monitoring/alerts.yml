@@ -1,4 +1,5 @@
 # Alerts for what raft.prometheus exports. One job, here "raft", scrapes the servers of one cluster.
+# A deployment, an idle cluster and a cluster of one raise none of the alerts that read the nodes' own verdict.
 groups:
   - name: raft
     rules:

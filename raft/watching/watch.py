@@ -81,7 +81,8 @@ class Watch(Generic[T]):
     A call that waits raises `ResultTimeoutError` once no leader has confirmed the result for ten
     seconds. The watch stays usable. It connects on first use, works in any thread and after a fork,
     and ends when it is garbage collected. A pause of its own process does not count toward the ten
-    seconds. Closing the client makes it raise at once.
+    seconds. Closing the client makes it raise at once. Under uWSGI, a watch needs the same settings
+    as a client: see docs/servers.md.
 
     Results never go back in time, even in a failover. A restored backup arrives as an ordinary
     change. A node watches at most 10,000 distinct questions, and further ones raise

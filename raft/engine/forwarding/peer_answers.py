@@ -4,6 +4,17 @@ Commands are forwarded and committed as usual, so a peer's session table soon ha
 busy node only reads, and whichever answer comes first counts. The peer passes a read barrier first,
 so its answers are linearizable. After the snapshot, the node asks only while its backlog shrinks.
 
+These wait for the local state machine instead:
+
+- `apply`, the barriers and calls on the `Raft` object, whose callers may read the local state next.
+- Commands without `ExactlyOnce`, because no peer keeps their results.
+- A command in flight during an election, or one that raises a `RaftError`. Only this node can tell
+  whether it took effect.
+- A query whose method has lately taken over a second, a question above 1 MiB and a result above
+  32 MiB, which would hold up the peer. A non-voter also keeps a method that it has never run.
+- Everything with a hand-written machine, which may keep files that its clients read.
+- Everything, if each other voter is down or busy, as in a digest or a switch, or runs other code.
+
 The messages and answers are those of `relay.py`, with the `sequence` 0, which earlier versions
 refuse. A relay's channel would not do, because only the leader serves it, and that may be busy.
 """
