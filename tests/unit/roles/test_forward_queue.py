@@ -1,5 +1,7 @@
 """Test that forwarded commands wait to share a round, but never long and never out of order."""
 
+import math
+
 import pytest
 
 from raft.engine.roles.leadership.forward_queue import ForwardQueue
@@ -34,7 +36,7 @@ class Rounds:
 def test_commands_wait_for_the_round_in_flight_and_keep_their_order():
     rounds = Rounds(is_in_flight=True)
     assert rounds.add("n3") == rounds.add("n2") == []
-    assert (rounds.commit(), rounds.queue.deadlines()) == (["n3", "n2"], [])
+    assert (rounds.commit(), rounds.queue.deadline()) == (["n3", "n2"], math.inf)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +76,7 @@ def test_later_commands_and_commits_do_not_extend_a_wait():
     rounds.add("n2", [b"step"])
     rounds.is_in_flight = True
     assert rounds.add("n3") == rounds.wait(0.006) == rounds.add("n4") == rounds.commit() == []
-    assert rounds.queue.deadlines() == [1.0 + MAX_WAIT]
+    assert rounds.queue.deadline() == 1.0 + MAX_WAIT
     assert rounds.wait(0.006) == ["n3", "n4"]
 
 

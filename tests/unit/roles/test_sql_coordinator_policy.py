@@ -95,11 +95,11 @@ def test_no_budget_is_set_before_the_entries_of_earlier_terms_are_applied():
 def test_a_rehearsal_waits_for_a_replaying_voter_but_not_for_later_entries():
     led = Database()
     led.hear("n3", applied=9)
-    assert (led.tick(), led.policy.is_holding(), led.policy.deadlines()) == ([], False, [])
+    assert (led.tick(), led.policy.is_holding(), led.policy.deadline()) == ([], False, math.inf)
     led.append_no_op()
     led.hear("n3", applied=10)
     assert led.tick() == [REHEARSE]
-    assert 0 < led.policy.deadlines()[0] - led.runtime.now < 0.1
+    assert 0 < led.policy.deadline() - led.runtime.now < 0.1
 
 
 def test_an_absent_voter_holds_a_migration_back():

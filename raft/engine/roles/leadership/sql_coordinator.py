@@ -107,9 +107,9 @@ class SQLCoordinator:
             " because none is ready before"
         )
 
-    def deadlines(self) -> list[float]:
-        """Return a list with the time of the next check, or [] if the usual ticks are enough."""
-        return [self._next_check_at] if self.is_holding() else []
+    def deadline(self) -> float:
+        """Return the time of the next check, or infinity if the usual ticks are enough."""
+        return self._next_check_at if self.is_holding() else math.inf
 
     def read_floor(self) -> float:
         """Return an index that reads must wait for, so that a new state has its schema."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from itertools import product
 
@@ -65,13 +66,11 @@ class LeaderTimers:
     def _seconds_until(self, wanted: Wake) -> float:
         return (wanted.at - self.now()) / 1e9 if wanted.term == self._term else 0.0
 
-    def deadlines(self) -> list[float]:
-        """Return a list with the monotonic time of the next timer check, or [] if there is none."""
+    def deadline(self) -> float:
+        """Return the monotonic time of the next timer check, or infinity if there is none."""
         if not self._timed_fsms or (wanted := self.next_wake()) is None:
-            return []
-        return [
-            self._core.runtime.monotonic() + max(self._seconds_until(wanted), _MIN_POLL_INTERVAL)
-        ]
+            return math.inf
+        return self._core.runtime.monotonic() + max(self._seconds_until(wanted), _MIN_POLL_INTERVAL)
 
     def on_tick(self, *, is_refused: bool) -> None:
         """Append the command that an FSM requests for a due timer or an unreachable peer.

@@ -7,6 +7,7 @@ resumes normal operation. It does not wait that long for a target that accepts n
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -123,9 +124,9 @@ class LeadershipTransfers:
         self._peers = peers
         self._current: _Transfer | None = None
 
-    def deadlines(self) -> list[float]:
-        """Return a list with the current transfer's deadline, or an empty list if idle."""
-        return [] if self._current is None else [self._current.deadline]
+    def deadline(self) -> float:
+        """Return the current transfer's deadline, or infinity if there is no transfer."""
+        return math.inf if self._current is None else self._current.deadline
 
     def target(self) -> ServerID:
         """Return the target of the transfer in progress, or "" if there is none. Any thread."""
