@@ -119,6 +119,7 @@ def _serve(options: argparse.Namespace) -> CommandResult:
     configure_logging(as_json=options.json)
     if options.reload and not is_supervised():
         supervise()
+    system.enable_crash_tracebacks()
     system.limit_malloc_arenas()
     system.raise_open_file_limit()
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL)

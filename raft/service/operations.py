@@ -9,12 +9,14 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from raft.client import _CREDENTIALS_ADVICE, RaftClient
 from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
 from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
+from raft.status.apply_marker import read_unfinished
 from raft.status.findings import Finding, Kind
 from raft.types import Configuration, Peer, one_line
 from raft.util.variables import read_variable
@@ -40,6 +42,11 @@ def diagnose_socket(error: Exception) -> Finding:
             Kind.NO_CLIENTS, f"{text}.", steps=["Run this command as the user that runs the node."]
         )
     if "refused" in text or "No such file" in text:
+        folder = _find_folder()
+        if folder and (unfinished := read_unfinished(Path(folder))):
+            cause = unfinished.describe(Path(folder))
+            return Finding(Kind.STOPPED, f"{text}. {cause.summary}", cause.steps)
+        check = f", and check its data directory with `raft inspect {shlex.quote(folder)}`"
         return Finding(
             Kind.STOPPED,
             f"{text}.",
@@ -47,7 +54,7 @@ def diagnose_socket(error: Exception) -> Finding:
                 "Start the node's service, or run `raft serve` with that service's variables, or"
                 " pass the node's address with --socket.",
                 "If the node exits right after it starts, read its"
-                f" log{_advise_on_folder()}{for_embedded_nodes}.",
+                f" log{check if folder else ''}{for_embedded_nodes}.",
             ],
         )
     return Finding(
@@ -57,13 +64,11 @@ def diagnose_socket(error: Exception) -> Finding:
     )
 
 
-def _advise_on_folder() -> str:
-    """Return how to check this host's data directory, if the environment shows where it is."""
+def _find_folder() -> str:
+    """Return this host's data directory, or "" if the environment does not show where it is."""
     host, folder = (read_variable(os.environ, name) for name in ("HOST", "FOLDER"))
     folder = os.path.expanduser(folder or f"data/{host or 'dev'}")
-    if not os.path.exists(os.path.join(folder, "raft.db")):
-        return ""
-    return f", and check its data directory with `raft inspect {shlex.quote(folder)}`"
+    return folder if os.path.exists(os.path.join(folder, "raft.db")) else ""
 
 
 def leader_peers(client: RaftClient) -> list[Peer]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import faulthandler
 import io
 import math
 import mmap
@@ -179,6 +180,15 @@ def raise_open_file_limit() -> None:
         limit = hard_limit if _IS_LINUX else max(soft_limit, min(hard_limit, _OPEN_MAX))
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
+
+
+def enable_crash_tracebacks() -> None:
+    """Print a traceback for a crash, and for SIGUSR1, which works even if a call holds the GIL."""
+    with suppress(AttributeError, OSError, RuntimeError, ValueError):  # stderr may be no real file
+        if not faulthandler.is_enabled():
+            faulthandler.enable(all_threads=False)  # a list of all threads ends after 100
+        if sys.platform != "win32" and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+            faulthandler.register(signal.SIGUSR1)
 
 
 def limit_malloc_arenas() -> None:

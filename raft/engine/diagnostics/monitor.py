@@ -9,9 +9,10 @@ from __future__ import annotations
 import errno
 import math
 import os
+from collections.abc import Callable
 
 from raft.engine.core import Core
-from raft.engine.diagnostics.explain import publish_status
+from raft.engine.diagnostics.explain import describe_current_entry, publish_status
 from raft.errors import RaftError, describe_error
 from raft.interfaces import WithHangups
 from raft.types import Server, sendable_text
@@ -19,13 +20,17 @@ from raft.types import Server, sendable_text
 _INTERVAL = 1.0  # seconds between rounds, and so between checks of a link that has failed
 _LINK_INTERVAL = 10.0  # seconds between checks of a link that works
 _MIN_DIAL_TIMEOUT = 2.0  # seconds
+_FIRST_STACK_DELAY = 5.0  # seconds until an `apply` is logged, and again whenever its age doubles
 
 
 class Monitor:
     """Keeps `Core.status` current, even while the main thread waits for a stalled disk."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, format_stack: Callable[[], str] = str) -> None:
         self._core = core
+        self._format_stack = format_stack  # of the FSM thread
+        self._logged_batch: float | None = None  # when it began
+        self._next_stack_age = _FIRST_STACK_DELAY
         self._dialer: WithHangups | None = None
         # The protocol of hashicorp/raft has no handshake, and could not report the outcome.
         if isinstance(core.transport, WithHangups) and core.leader_client.supports_forwarding():
@@ -39,10 +44,24 @@ class Monitor:
         while not core.main_exited.wait(_INTERVAL):
             try:
                 core.status.lacks_descriptors = _lacks_descriptors()
+                self._log_stuck_apply()
                 self.check_links()
                 publish_status(core)
             except Exception as error:  # noqa: BLE001 - a diagnosis must never halt the node
                 core.logger.debug("failed to check this server error=%r", error)
+
+    def _log_stuck_apply(self) -> None:
+        """Log the entry and the traceback of an `apply` that does not return."""
+        core = self._core
+        if (since := core.fsm.applying_since) != self._logged_batch:
+            self._logged_batch, self._next_stack_age = since, _FIRST_STACK_DELAY
+        method, seconds = core.fsm.activity()
+        if method == "apply" and seconds >= self._next_stack_age:
+            self._next_stack_age = 2 * seconds
+            core.logger.warning(
+                "the state machine is still applying %s seconds=%.0f\n%s",
+                *(describe_current_entry(core), seconds, self._format_stack()),
+            )
 
     def check_links(self) -> None:
         """Dial the other voters that are due, and record those that fail twice in a row."""

@@ -52,9 +52,20 @@ def ask_to_stop(core: Core, began: float) -> None:
         )
 
 
+def time_spent_on_apply(core: Core, began: float) -> float:
+    """Return the seconds for which the stop, which `began` at that time, has waited for one batch.
+
+    All steps of a stop share one `shutdown_timeout` for that, because `apply` may never return.
+    """
+    since = core.fsm.applying_since
+    return 0.0 if since is None else core.runtime.monotonic() - max(since, began)
+
+
 def _may_wait(core: Core, began: float, progress_at: float) -> bool:
     """Return True until the stop, which `began` at that time, has waited long enough."""
     release, timeout = core.features.release, core.config.shutdown_timeout
+    if time_spent_on_apply(core, began) >= timeout:
+        return False
     is_needed = release.label == SEALED and not (release.is_inherited or core.fsm.standby())
     end = began + _SEALED_FACTOR * timeout if is_needed else began
     return core.runtime.monotonic() < max(end, progress_at + timeout)

@@ -52,7 +52,7 @@ SOURCES = """
     engine/roles/leadership/sql_coordinator.py engine/roles/leadership/result_comparison.py
     engine/fsm/replay_check.py hosting/inspection.py hosting/peer_checks.py
     service/folder_check.py service/operations.py:diagnose_socket
-    service/operations.py:_advise_on_folder service/peer_probe.py shared/inspection.py
+    service/peer_probe.py shared/inspection.py
     util/network_errors.py
 """
 NEVER_PRINTED = Counter(
@@ -484,7 +484,7 @@ def test_servers_that_have_all_moved_go_back_and_move_one_by_one(hosts):
 # ---- servers that are down or differ ----
 
 
-@follows(_ADVICE="doctor", diagnose_socket="serve", _advise_on_folder="inspect")
+@follows(_ADVICE="doctor", diagnose_socket="serve inspect")
 def test_a_stopped_server_is_found_inspected_and_started(hosts):
     # The advice is for host names, and only `localhost` in lower case is known to be none.
     hosts.members = {f"n{i}": free_address().replace("127.0.0.1", "LOCALHOST") for i in (1, 2, 3)}

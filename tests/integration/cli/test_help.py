@@ -240,6 +240,7 @@ TOPICS = {
     "restoring a backup": "[backup] ## Restoring a backup\n",
     "when a command raises": "[dataclass-reference] ## When a command raises\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
+    "when a command crashes or hangs": "[messages] ## When a command crashes or hangs\n",
     "reverting a mistake": "[messages] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",
     "references": "# References\n",

@@ -285,7 +285,7 @@ def test_a_state_machine_that_waits(doctor: Doctor, monkeypatch: pytest.MonkeyPa
 
             says(
                 node,
-                f"has been busy for .* with entry {before.index() + 1} and the rest of its batch",
+                f"has been busy for .* with entry {before.index() + 1}, so",
             )
             doctor(node)
         finally:

@@ -23,6 +23,7 @@ class Stopping(FakeCore):
         self.inbox, self.main_exited = Fake(post=self.emit), self.runtime.event()
         self.leader_client.is_local_leader = lambda: leads and not self.waited()
         self.fsm.checks = Fake(replay=Fake(has_acknowledged=True))
+        self.fsm.applying_since = None
 
     def waited(self):
         return round(self.runtime.now - self.began, 1)
