@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -36,6 +37,7 @@ from raft.service.folder_check import check_before_recovery
 from raft.snapshots import FileSnapshotStore
 from raft.transport.listening import split_address
 from raft.types import Configuration, ServerAddress, ServerID
+from raft.util.variables import read_variable, split_list
 from raftsqlite import SQLiteStore
 
 T = TypeVar("T")
@@ -173,6 +175,17 @@ def check_addresses(stopped: NodeArguments, configuration: Configuration) -> Non
             raise InvalidConfigurationError(problem) from None
 
 
+def _check_members_are_whole(stopped: NodeArguments) -> None:
+    """Refuse a MEMBERS that a shell has cut, with which no other server would be asked."""
+    listed = read_variable(os.environ, "MEMBERS")
+    if listed.endswith(",") and len(split_list(listed)) == len(stopped.members) == 1:
+        raise InvalidConfigError(
+            f"MEMBERS is {listed!r}, so the shell has probably cut it at a space, and the other"
+            " servers would be overlooked. Put its value in single quotes in raft.env, and load"
+            " that file again. If this is the only server, remove the comma. Nothing was changed"
+        )
+
+
 def with_stopped_node(make_node: Callable[[], object], use: Callable[[NodeArguments], T]) -> T:
     """Call a function that builds a node, but pass its arguments to `use` instead of starting it.
 
@@ -189,6 +202,7 @@ def with_stopped_node(make_node: Callable[[], object], use: Callable[[NodeArgume
                     "the function that builds the node calls recover_cluster itself. Nothing was"
                     " changed: start the service to let it recover, or remove its peers.json"
                 )
+            _check_members_are_whole(arguments)
             outcomes.append(use(arguments))
         except Exception as error:  # noqa: BLE001 - raised below, where user code cannot catch it
             outcomes.append(error)

@@ -56,6 +56,23 @@ def test_the_dry_run_does_not_create_a_mistyped_folder(tmp_path, caplog):
     assert f"FOLDER folder={tmp_path / 'n1'}" in caplog.text
 
 
+def test_members_that_a_shell_has_cut_found_no_second_cluster(tmp_path):
+    with hosts_after("form, lose n1")(tmp_path) as hosts:
+        cut = f"n1={hosts.members['n1']},"
+
+        assert "cut it at a space" in hosts.run_script("bootstrap", ["n1"], MEMBERS=cut)
+        assert not (tmp_path / "n1").exists()
+
+
+def test_a_recovery_refuses_members_that_a_shell_has_cut(tmp_path):
+    with hosts_after(TWO_LOST)(tmp_path) as hosts:
+        before, cut = hosts.state(), f"n1={hosts.members['n1']},"
+
+        assert "cut it at a space" in hosts.run_command(["n1"], MEMBERS=cut)
+        assert "cut it at a space" in hosts.run_script("recover", ["n1"], MEMBERS=cut)
+        assert hosts.state() == before
+
+
 def test_a_starting_voter_blocks_a_recovery_until_it_is_stopped(tmp_path):
     with hosts_after(TWO_LOST)(tmp_path) as hosts:
         with socket.create_server(split_address(hosts.members["n2"])):
