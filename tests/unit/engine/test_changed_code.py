@@ -278,3 +278,17 @@ def test_another_version_of_python_is_no_edit(server, monkeypatch, caplog, sourc
     server.deploy(source, "a")
 
     assert ("code has changed" in caplog.text) == is_edited
+
+
+@pytest.mark.parametrize(("release", "is_compared"), [("a", True), ("b", False)])
+def test_another_version_of_python_under_the_old_name_asks_for_one_comparison(
+    server, monkeypatch, release, is_compared
+):
+    server.deploy(SHOP, "a", BUY)
+    monkeypatch.setattr("raft.engine.lifecycle.code_hash.NO_SOURCE", sys.version_info.minor + 1)
+
+    server.deploy(SHOP, release)
+    assert server.core.fsm.checks.is_edited == is_compared
+
+    server.deploy(SHOP, release)
+    assert not server.core.fsm.checks.is_edited

@@ -179,9 +179,9 @@ def _describe_sizes(one: ServerID, other: ServerID) -> Finding:
     """Return a forecast, because equal states can have snapshots of different sizes."""
     return Finding(
         Kind.FORECAST,
-        f"{FORECAST} After an edit under the old release name, the snapshots of {one} and {other}"
-        " have different sizes. That is normal with `pickle` or `gzip`, but their states may"
-        " differ.",
+        f"{FORECAST} After an edit under the old release name or an upgrade of Python, the"
+        f" snapshots of {one} and {other} have different sizes. That is normal with `pickle` or"
+        " `gzip`, but their states may differ.",
         steps=[
             "To find out, give the state machine a `digest` method, restart the servers under the"
             " same release name, and call `compare_replicas`."
@@ -219,8 +219,8 @@ def _describe(entry: int, marks: dict[ServerID, int], uses_releases: bool) -> Fi
     harmless = "the results differ, as by a host name"
     if STATES_DIFFER in groups:
         summary = (
-            "The servers' states seem to differ after an edit under the old release name, or after"
-            " a restart has repeated a migration."
+            "The servers' states seem to differ after an edit under the old release name, an"
+            " upgrade of Python, or a restart that has repeated a migration."
         )
         first_step = "If `snapshot` had omitted data, see `raft help getting forgotten data back`."
         harmless, odd = "the sizes of the snapshots differ", []  # as 0.7.0 has judged
