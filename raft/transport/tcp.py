@@ -101,6 +101,11 @@ class TCPStreamLayer:
     def check_address(self, address: ServerAddress) -> None:
         """Raise `ValueError` if an address can never be dialed. Performs no DNS lookup."""
         _check_dialable(address)
+        host, _ = split_address(address)
+        if "=" in host:
+            raise ValueError(f"{address!r} has the form ID=ADDRESS: expected only host:port")
+        if any(map(str.isspace, host)):
+            raise ValueError(f"{address!r} has a space in its host: expected only host:port")
 
     def track_peers(self, addresses: Callable[[], Iterable[ServerAddress]]) -> None:
         """Keep the IP addresses of these peers at hand, so that dialing survives a DNS outage."""

@@ -108,6 +108,9 @@ def manage(*arguments: str, **environment: str) -> str:
     [
         (["check"], "unix:///nowhere/raft.sock", "no issues"),
         (["check"], "n1:7000", "RAFT_SOCKET is invalid"),
+        (["check"], "/nowhere/raft.sock,tcp://n1:7100", "followed by another address"),
+        (["check"], "unix:///nowhere/a.sock, unix:///b.sock", "followed by another address"),
+        (["check"], "/nowhere/a,b.sock", "no issues"),
         (["migrate", "--plan"], "", "RAFT_SOCKET is not set, and no development node is running"),
         (["check", "--deploy"], "unix:///nowhere/raft.sock", "no node is listening at /nowhere"),
         (["raft", "--help"], "unix:///nowhere/raft.sock", "show whether the cluster"),

@@ -301,6 +301,15 @@ def test_an_address_that_nobody_could_dial_is_known_unless_a_provider_is_asked(m
         a.check_address("node.example")
 
 
+@pytest.mark.parametrize(
+    ("address", "problem"),
+    [(" host:7000", "has a space"), ("host :7000", "has a space"), ("n4=host:7000", "ID=ADDRESS")],
+)
+def test_a_piece_of_a_list_of_members_is_no_address(make, address, problem):
+    with pytest.raises(ValueError, match=problem):
+        make("a").check_address(address)
+
+
 def test_the_address_provider_is_asked_first_and_may_fail(make, caplog):
     """TRA-28: the provider wins in dialing; headers carry the sender's own address as it is."""
 
