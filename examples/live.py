@@ -16,7 +16,8 @@ from pathlib import Path
 from raft import RaftClient, RaftError
 
 LIVE_PAGE = Path(__file__).with_name("live.html").read_text(encoding="utf-8")
-HEADERS = {"X-Accel-Buffering": "no"}  # or nginx holds the events back
+# Without these, nginx and Django's GZipMiddleware hold the events back.
+HEADERS = {"X-Accel-Buffering": "no", "Content-Encoding": "identity"}
 
 _STREAM_SECONDS = 5.0  # a stopping gunicorn may serve one more stream on each open connection
 _FIRST_EVENT = "retry: 1000\n\n"  # milliseconds until the browser reconnects, if the query fails

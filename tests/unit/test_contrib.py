@@ -120,6 +120,23 @@ def test_django_looks_before_it_starts(arguments: list[str], address: str, text:
     assert text in manage(*arguments, RAFT_SOCKET=address)
 
 
+_COMPRESSED_EVENTS = """
+from django.middleware.gzip import GZipMiddleware
+from django.test import RequestFactory
+from examples.django_app.urls import events
+
+response = GZipMiddleware(events)(RequestFactory().get("/events", HTTP_ACCEPT_ENCODING="gzip"))
+print(next(iter(response)))
+"""
+
+
+@pytest.mark.slow
+def test_the_events_of_the_live_page_are_not_held_back_for_compression() -> None:
+    output = manage("shell", "-c", _COMPRESSED_EVENTS, RAFT_SOCKET="unix:///nowhere/raft.sock")
+
+    assert "retry: 1000" in output
+
+
 _VIEW = """
 import os
 import django
