@@ -9,7 +9,7 @@ docs/architecture.md).
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from raft.errors import FSMFailedError, FSMHaltError, RaftError
 from raft.interfaces import StableStore
@@ -86,11 +86,11 @@ def command_halt_error(log: Log, error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `FSM.apply` hits a fault of the local machine."""
     return FSMFailedError(
         f"FSM.apply raised {safe_repr(error)} for entry {log.index} of term {log.term}, so this"
-        " node"
-        " stopped before it applied anything later. If this machine is at fault, fix it and restart"
-        " the node. If the command is at fault, add `fsm_halt_on=` to RAFT_CONFIG (in your own"
-        " Config, fsm_halt_on=()) on every node and restart them: the exception then becomes the"
-        " command's result. Run `raft snapshot` on each before you fix the state machine",
+        f" node stopped before it applied anything later.{_describe_size([log], error)} If this"
+        " machine is at fault, fix it and restart the node. If the command is at fault, add"
+        " `fsm_halt_on=` to RAFT_CONFIG (in your own Config, fsm_halt_on=()) on every node and"
+        " restart them: the exception then becomes the command's result. Run `raft snapshot` on"
+        " each before you fix the state machine",
         log.index,
     )
 
@@ -108,13 +108,25 @@ def batch_halt_error(first: Log, last: Log, reason: str) -> FSMFailedError:
     )
 
 
-def batch_fault_error(first: Log, last: Log, error: BaseException) -> FSMFailedError:
+def batch_fault_error(logs: Sequence[Log], error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `apply_batch` hits a fault of the local machine."""
+    first, last = logs[0], logs[-1]
     return FSMFailedError(
         f"FSM.apply_batch raised {safe_repr(error)} for the entries {first.index} to {last.index},"
-        " so this node stopped before it applied anything later. This points to a fault of this"
-        " machine, such as a full disk: fix it and restart the node",
+        f" so this node stopped before it applied anything later.{_describe_size(logs, error)} This"
+        " points to a fault of this machine, such as a full disk: fix it and restart the node",
         first.index,
+    )
+
+
+def _describe_size(logs: Sequence[Log], error: BaseException) -> str:
+    """Return a sentence with the size of the largest command, if memory has run out."""
+    if not isinstance(error, MemoryError):
+        return ""
+    largest = max(logs, key=lambda log: len(log.data))
+    return (
+        f" Memory ran out, and the command in entry {largest.index} has {len(largest.data):,}"
+        " bytes: see `raft help limits.md#sizing`."
     )
 
 

@@ -241,6 +241,7 @@ TOPICS = {
     "when a command raises": "[dataclass-reference] ## When a command raises\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "when a command crashes or hangs": "[messages] ## When a command crashes or hangs\n",
+    "limits.md#sizing": "[limits] ## Sizing\n",
     "reverting a mistake": "[messages] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",
     "references": "# References\n",

@@ -359,6 +359,25 @@ def test_an_fsm_failure_not_tied_to_one_command_halts(make_fsm, said):
         machine_of(make_fsm()).apply(mixed())
 
 
+class Hungry(RecordingFSM):
+    def apply(self, log):
+        if len(log.data) > 1:
+            raise MemoryError
+
+
+class HungryBatches(Hungry):
+    def apply_batch(self, logs):
+        return list(map(self.apply, logs))
+
+
+@pytest.mark.parametrize("make_fsm", [Hungry, HungryBatches])
+def test_a_halt_for_lack_of_memory_names_the_size_of_the_command(make_fsm):
+    logs = [Log(1, 1, LogType.COMMAND, b"x"), Log(2, 1, LogType.COMMAND, bytes(7800))]
+
+    with pytest.raises(FSMFailedError, match="the command in entry 2 has 7,800 bytes"):
+        machine_of(make_fsm()).apply(logs)
+
+
 # ---- capturing and restoring ----
 
 
