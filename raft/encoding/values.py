@@ -8,21 +8,26 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 from datetime import UTC, date, datetime
+from functools import partial
 from typing import Any
 
 import cbor2
 
 from raft.encoding.cbor_limits import reject_tag
+from raft.encoding.guard import UnreadableError, check_limits
 from raft.errors import ProtocolError
 
 
 def dump_value(value: object) -> bytes:
     """Encode an application value as CBOR. Raise `ValueError` if it is not plain data."""
     try:
+        check_limits(value, _dump_with_frozen_dates)
         try:
             return cbor2.dumps(value)
         except cbor2.CBOREncodeError:  # the hook is only a fallback, because passing it takes time
-            return cbor2.dumps(value, default=_encode_frozen_date)
+            return _dump_with_frozen_dates(value)
+    except UnreadableError as error:
+        raise UnreadableError(f"{type(value).__name__} is not plain data: {error}") from error
     except (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError) as error:
         raise ValueError(f"{type(value).__name__} is not plain data: {error}") from error
 
@@ -36,14 +41,41 @@ def find_unsupported_type(value: object) -> type | None:
         encoder.encode(None)
 
     with suppress(Exception):  # encoding may run the user's code
-        cbor2.dumps(value, default=note)
+        encode = partial(cbor2.dumps, default=note)
+        check_limits(value, encode)
+        encode(value)
     return next(iter(found), None)
 
 
 def digest_value(value: object) -> bytes:
     """Return an 8-byte hash of a plain value, independent of the order of dict keys."""
+    check_limits(value, _dump_with_frozen_dates)
     data = cbor2.dumps(value, canonical=True, default=_encode_frozen_date)
     return hashlib.blake2b(data, digest_size=8).digest()
+
+
+def dump_with_surrogates(value: object) -> bytes:
+    """Encode a value whose texts may have lone surrogates, as those from JSON may."""
+
+    def encode_text(encoder: cbor2.CBOREncoder, text: str) -> None:
+        encoder.encode(cbor2.CBORTag(_WTF8_TAG, text.encode(errors="surrogatepass")))
+
+    encode = partial(cbor2.dumps, encoders={str: encode_text}, default=_encode_frozen_date)
+    check_limits(value, encode)
+    return encode(value)
+
+
+def load_with_surrogates(data: bytes) -> Any:
+    """Decode the bytes of `dump_with_surrogates`, which a trusted node has written."""
+    return cbor2.loads(data, semantic_decoders=_TAG_DECODERS | {_WTF8_TAG: _decode_wtf8})
+
+
+def _decode_wtf8(data: bytes, _immutable: bool) -> str:
+    return data.decode(errors="surrogatepass")
+
+
+def _dump_with_frozen_dates(value: object) -> bytes:
+    return cbor2.dumps(value, default=_encode_frozen_date)
 
 
 def _encode_frozen_date(encoder: cbor2.CBOREncoder, value: Any) -> None:
@@ -141,6 +173,7 @@ _MAX_DEPTH = 1000  # maximum nesting depth to scan; cbor2 rejects anything this 
 
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = 2, 3, 4, 5, 6  # CBOR major types
 _SET_TAG = 258
+_WTF8_TAG = 273  # a text that may contain lone surrogates
 _INDEFINITE_LENGTH = 31  # CBOR additional information that marks an indefinite-length item
 
 

@@ -12,11 +12,11 @@ change.
 from __future__ import annotations
 
 import hashlib
-from functools import lru_cache
 from typing import Any
 from zlib import adler32, crc32
 
-from raft.encoding.results import IMMUTABLE_TYPES, Raised, dump_result
+from raft.encoding.guard import UnreadableError
+from raft.encoding.results import IMMUTABLE_TYPES, Raised, dump_result, is_value
 
 RAISED = 1
 OPAQUE = 2  # the command has returned, but its result is not compared
@@ -31,6 +31,9 @@ _MAX_FIELDS = 32  # a larger dict is a table, and not a record
 # its length beyond this many bytes.
 _MAX_ITEMS, _MAX_TEXT_BYTES = 256, 1 << 16
 _SCALAR_MODULES = ("datetime", "decimal", "uuid")
+# A cache for `_hash_names`. It takes only short keys, because it keeps them in memory.
+_known_names: dict[tuple[object, ...], int] = {}
+_MAX_KNOWN_RECORDS, _MAX_KNOWN_NAME_LENGTH = 256, 100
 _A, _B, _C = (
     bytes(sorted(range(256), key=lambda byte: hashlib.sha256(bytes([table, byte])).digest()))
     for table in range(3)
@@ -53,12 +56,16 @@ def mark_of(result: Any, encoded: bytes = b"") -> int:
     try:
         if isinstance(result, (Raised, BaseException)):
             return RAISED
+        if not is_value(encoded):  # earlier releases have no bytes for a text with a surrogate
+            encoded = b""
         if not encoded and not _is_small(result):
             return OPAQUE
         count, names = _fields(result, 3)
         shape = min(count, _MAX_COUNT) << _COUNT_SHIFT | names << _NAMES_SHIFT
         try:
             return _hash_bytes(encoded or dump_result(result)) | shape
+        except UnreadableError:  # earlier releases hash its bytes, so no other hash would match
+            return OPAQUE
         except ValueError:  # such as `datetime.now()`, which has no time zone
             return _hash_bytes(repr(result).encode()) | shape
     except Exception:  # noqa: BLE001 - not plain data, or a subclass with the user's code
@@ -110,9 +117,15 @@ def _fields(value: Any, depth: int) -> tuple[int, int]:
     return count, names
 
 
-@lru_cache(maxsize=256)
 def _hash_names(*keys: object) -> int:
-    return sum({1 << crc32(key.encode()) % _NAME_BITS for key in keys if type(key) is str})
+    if (names := _known_names.get(keys)) is not None:
+        return names
+    names = sum({1 << crc32(key.encode()) % _NAME_BITS for key in keys if type(key) is str})
+    if all(type(key) is str and len(key) <= _MAX_KNOWN_NAME_LENGTH for key in keys):
+        if len(_known_names) >= _MAX_KNOWN_RECORDS:
+            _known_names.clear()
+        _known_names[keys] = names
+    return names
 
 
 def _is_small(result: Any) -> bool:

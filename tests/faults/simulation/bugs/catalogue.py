@@ -24,6 +24,7 @@ from tests.faults.simulation.bugs import (
     reviewed,
     service,
     snapshots,
+    values,
     watches,
 )
 
@@ -51,6 +52,7 @@ BUGS = (
     *watches.BUGS,
     *overload.BUGS,
     *fleet.BUGS,
+    *values.BUGS,
     *TOPICS,
 )
 
