@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import re
 from typing import NamedTuple
 
 from raft.compat.texts import NOT_RESTORED_YET
 from raft.errors import (
     AnswerLostError,
     CommandTooLargeError,
+    InvalidConfigError,
     InvalidConfigurationError,
     NotAppliedError,
     OperationIDError,
@@ -41,6 +43,9 @@ _UNAVAILABLE = Answer(
     _SERVICE_UNAVAILABLE, f"The service is unavailable. {_NO_EFFECT} Please try again in a moment."
 )
 _ID_CONFLICT = "An earlier request had the same id but different data, and may have succeeded."
+# Any other `InvalidConfigError` is a mistake of the program, and not of the request.
+_BAD_ID_MESSAGE = re.compile(r"(operation_id|the (id|key) of a run) (is too long|has characters)")
+_BAD_ID = Answer(400, f"The request's id is too long, or is not printable. {_NO_EFFECT}")
 _ERROR_RESPONSES: tuple[tuple[type[Exception], Answer], ...] = (
     (CommandTooLargeError, Answer(413, f"The request is too large. {_NO_EFFECT}")),
     # Use 422 rather than 409. With an Idempotency-Key header, 409 means that the original request
@@ -65,6 +70,7 @@ def answer_to(error: RaftError) -> Answer:
     - 413: the command is too large.
     - 409: a change of the members is not possible.
     - 404: the run of a durable function does not exist.
+    - 400: the operation id or run id, such as an `Idempotency-Key`, is invalid.
     - 500: the result is not plain data, or any other error of this library.
 
     The status describes only the call that failed, so an earlier attempt may have taken effect.
@@ -76,6 +82,8 @@ def answer_to(error: RaftError) -> Answer:
         return _UNAVAILABLE
     if isinstance(error, SnapshotError) and str(error) == NOT_RESTORED_YET:
         return _UNAVAILABLE
+    if isinstance(error, InvalidConfigError) and _BAD_ID_MESSAGE.match(str(error)):
+        return _BAD_ID
     for kind, response in _ERROR_RESPONSES:
         if isinstance(error, kind):
             return response

@@ -9,9 +9,9 @@ from uuid import UUID
 
 from raft.encoding.values import digest_value
 from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError, OutcomeUnknownError
+from raft.sessions import _check_id
 from raft.shared.client.conversions import string_value, warn_if_stored_by_name
 from raft.shared.fsm.run_commands import MAX_STARTS
-from raft.types import check_name
 
 _MAX_WRITE_BYTES = 512 << 10  # of the ids and arguments in one write
 
@@ -52,7 +52,7 @@ def _check_text(what: str, value: object) -> str:
         raise ValueError(
             f"{what} must be a string or an integer, not {type(text).__name__}{advice}"
         )
-    check_name(what, text)
+    _check_id(what, text)
     return text
 
 

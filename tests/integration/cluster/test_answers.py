@@ -17,6 +17,8 @@ from django.core.exceptions import ValidationError
 from pydantic_core import PydanticCustomError
 
 from raft import ExactlyOnce, FSMError, Log, RaftClient
+from raft.contrib.django import call_on_commit
+from raft.contrib.flask import handle_errors
 from raft.encoding.exceptions import rebuild
 from raft.encoding.results import Raised, decode_answer, decode_result, dump_answer, dump_result
 from raft.encoding.values import dump_value
@@ -24,6 +26,7 @@ from raft.endpoint import Endpoint
 from raft.ipc.admin import encode_result
 from raft.ipc.batching import ClientBatcher
 from raft.sessions import Operation, encode_open_session
+from raft.shared.durable.call_lists import check_id
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
@@ -278,3 +281,27 @@ def test_a_django_error_for_a_field_keeps_the_list_that_it_shares_with_its_items
     error = sent(ValidationError({"name": "is too long", "size": ["is odd", "is large"]}))
 
     assert error.message_dict == {"name": ["is too long"], "size": ["is odd", "is large"]}
+
+
+@pytest.mark.parametrize("key", ["k" * 1025, "a\tb", "\x80", "\ud83d"], ids=lambda k: ascii(k[:3]))
+def test_a_bad_idempotency_key_gets_a_400(tmp_path, key):
+    fsm, app = Tickets(), flask.Flask(__name__)
+    handle_errors(app)
+    with (
+        Cluster(1, make_fsm=lambda: ExactlyOnce(fsm)) as cluster,
+        Endpoint(node := cluster.leader().node, tmp_path / "s"),
+        RaftClient(tmp_path / "s") as client,
+    ):
+        calls = {
+            "node": lambda id: node.call(b"", operation_id=id),
+            "client": lambda id: client.call(b"", operation_id=id),
+            "commit": lambda id: call_on_commit(b"", operation_id=id),
+            "run": check_id,
+        }
+        app.post("/<way>")(lambda way: calls[way](flask.request.headers["Idempotency-Key"]))
+        post = app.test_client().post
+
+        statuses = {i: post(f"/{i}", headers={"Idempotency-Key": key}).status_code for i in calls}
+
+    assert statuses == dict.fromkeys(calls, 400)
+    assert fsm.event == {"sold": 0}
