@@ -95,6 +95,7 @@ becomes seconds.
 
 An object that is in several places stands at the place nearest to the top, and elsewhere as
 {"$ref": "#/orders/0"}. An object below 40 levels is a $ref into the array $deep, at the top.
+So is a shared object whose pointer would exceed 1,000 characters.
 """
 
 IMPORT = """

@@ -11,23 +11,44 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
 from raft.state.reader import from_line
 from raft.state.values import SCALARS
 from raft.state.writer import to_json
 
 _MAX_DEPTH = 40  # a deeper object moves to the top, because parsers limit the depth
+_MAX_POINTER_LENGTH = 1000  # a shared object with a longer one moves too, as each `$ref` repeats it
 _DEEP_OBJECTS = "$deep"
 _RECORD = "record"
 _MAPPINGS = (_RECORD, "dict", "Counter", "OrderedDict")
+
+
+class _Place(NamedTuple):
+    """A JSON pointer as a linked list. Whole texts would repeat a key for each object below it."""
+
+    parent: _Place | None
+    step: str
+    depth: int
+    length: int
+
+    def child(self, key: object) -> _Place:
+        step = "/" + str(key).replace("~", "~0").replace("/", "~1")
+        return _Place(self, step, self.depth + 1, self.length + len(step))
+
+    def pointer(self) -> str:
+        return self.step if self.parent is None else self.parent.pointer() + self.step
+
+
+_ROOT = _Place(None, "#", 0, 1)
 
 
 @dataclass(slots=True, eq=False)
 class _Object:
     tag: str
     items: list[Any] = field(default_factory=list)  # in a mapping, keys and values in turn
-    pointer: str = ""  # once it has its place
+    is_shared: bool = False
+    pointer: str = ""  # once it has its place, if it is shared
 
 
 def export_state(lines: Iterable[bytes]) -> dict[str, Any]:
@@ -64,6 +85,7 @@ def _parse(tree: Any, objects: list[_Object]) -> Any:
     else:
         return tree
     if tag == "ref":
+        objects[items[0]].is_shared = True
         return objects[items[0]]
     if tag in SCALARS:
         return _plain_scalar(tag, items)
@@ -105,9 +127,9 @@ def _members(source: _Object) -> list[Any] | dict[str, Any]:
 def _arrange(root: _Object) -> dict[str, Any]:
     """Give each object its place, breadth first."""
     fields: Any = _members(root)
-    waiting, deep = deque([(fields, root.pointer)]), list[Any]()
+    waiting, deep = deque([(fields, _ROOT)]), list[Any]()
     while waiting:
-        parent, pointer = waiting.popleft()
+        parent, parent_place = waiting.popleft()
         for key, child in parent.items() if isinstance(parent, dict) else enumerate(parent):
             if not isinstance(child, _Object):
                 continue
@@ -115,10 +137,13 @@ def _arrange(root: _Object) -> dict[str, Any]:
                 parent[key] = {"$ref": child.pointer}
                 continue
             parent[key] = members = _members(child)
-            child.pointer = f"{pointer}/{str(key).replace('~', '~0').replace('/', '~1')}"
-            if pointer.count("/") >= _MAX_DEPTH:
-                child.pointer = f"#/{_DEEP_OBJECTS}/{len(deep)}"
-                parent[key] = {"$ref": child.pointer}
+            place = parent_place.child(key)
+            is_far = child.is_shared and place.length > _MAX_POINTER_LENGTH
+            if is_far or place.depth > _MAX_DEPTH:
+                place = _ROOT.child(_DEEP_OBJECTS).child(len(deep))
+                parent[key] = {"$ref": place.pointer()}
                 deep.append(members)
-            waiting.append((members, child.pointer))
+            if child.is_shared:
+                child.pointer = place.pointer()
+            waiting.append((members, place))
     return {**fields, _DEEP_OBJECTS: deep} if deep else dict(fields)

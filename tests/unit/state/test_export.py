@@ -1,6 +1,7 @@
 """Test the plain JSON of `raft export`."""
 
 import json
+import tracemalloc
 from collections import deque
 from datetime import datetime, timedelta
 from decimal import Decimal
@@ -71,3 +72,27 @@ def test_sharing_and_long_chains_do_not_multiply_the_size():
         chain = Link([chain, chain])
 
     assert len(json.dumps(exported(Graph([chain])))) < 5 * len(snapshot_bytes(Graph([chain])))
+
+
+def test_a_long_key_is_not_repeated_for_each_object_below_it():
+    key, rows = "k" * 100_000, [[] for _ in range(1000)]
+    lines = snapshot_bytes(Graph([{key: rows}])).splitlines()[2:]
+    tracemalloc.start()
+    try:
+        fields = export_state(lines)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert fields["roots"] == [{key: rows}]
+    assert peak < 5 << 20
+
+
+def test_a_long_key_is_not_repeated_in_each_reference():
+    key, row = "k" * 2000, [1]
+
+    fields = exported(Graph([{key: row}, [[row, row]]]))
+
+    reference = {"$ref": "#/$deep/0"}
+    assert fields["roots"] == [{key: reference}, [[reference, reference]]]
+    assert fields["$deep"] == [row]
