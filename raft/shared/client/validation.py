@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from datetime import timedelta
+from decimal import Decimal
 from typing import Any
 
 from raft.encoding.values import dump_value, load_value
@@ -32,6 +33,8 @@ _MAX_KEY_BYTES = 16 * 1024  # maximum size of a key, in UTF-8 bytes
 # Characters of an invalid key that are kept as a readable prefix before its hash.
 _HASHED_KEY_PREFIX_LENGTH = 200
 _MAX_AMOUNT_BITS = 128_000  # keeps sums below the 16 KiB limit that `load_value` has for a number
+_MAX_AMOUNT_DIGITS = 38_532  # of the largest such amount
+_AMOUNT_TOO_LARGE = f"the amount is too large: the limit is {_MAX_AMOUNT_BITS:,} bits"
 
 
 def make_namespace(kind: str, name: str) -> str:
@@ -120,6 +123,9 @@ def unpack(key: str, data: bytes) -> Value:
 
 def check_amount(amount: Any) -> int:
     """Convert a whole number such as 2 or 2.0 to an int. Raise `TypeError` for anything else."""
+    # A short decimal such as 1e999999 would take a long time to convert.
+    if isinstance(amount, Decimal) and amount and amount.adjusted() > _MAX_AMOUNT_DIGITS:
+        raise ValueError(_AMOUNT_TOO_LARGE)
     try:
         whole = int(amount)
     except (TypeError, ValueError, OverflowError):  # not a number, NaN or infinity
@@ -127,7 +133,7 @@ def check_amount(amount: Any) -> int:
     if whole is None or whole != amount:
         raise TypeError(f"the amount must be a whole number, not {amount!r:.100}")
     if whole.bit_length() > _MAX_AMOUNT_BITS:
-        raise ValueError(f"the amount is too large: the limit is {_MAX_AMOUNT_BITS:,} bits")
+        raise ValueError(_AMOUNT_TOO_LARGE)
     return whole
 
 
