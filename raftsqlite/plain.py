@@ -46,6 +46,11 @@ _CHILDREN = """
     SELECT 1 FROM sqlite_master AS m, pragma_foreign_key_list(m.name) AS f
     WHERE m.type = 'table' AND m.sql LIKE '%references%' AND f."table" = ? COLLATE NOCASE
 """
+# Such a command must keep failing, because earlier releases roll it back.
+_BAD_TEXT_ADVICE = (
+    ". The text may have half an emoji from JSON. Read it with raftsqlite.reading() or `raft sql`,"
+    " or select it with CAST(... AS BLOB)"
+)
 _CHANGING_VERBS = ("insert", "replace", "update", "delete")
 
 
@@ -261,7 +266,8 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
             results.append(runner.run(Statement("", []) if number in skipped else statement))
         except sqlite3.Error as error:
             # The writer recognizes a fault or a rollback by this object and its attributes.
-            error.args = (f"{error} (in statement {number}: {statement.sql[:60]!r})",)
+            advice = _BAD_TEXT_ADVICE if str(error).startswith("Could not decode") else ""
+            error.args = (f"{error} (in statement {number}: {statement.sql[:60]!r}){advice}",)
             raise
     return results
 

@@ -34,6 +34,16 @@ class _ReadCursor(sqlite3.Cursor):
         return super().execute(sql, adapt_row(parameters))
 
 
+def _decode_text(data: bytes) -> str:
+    """Also accept a lone surrogate, which `json_extract` makes of half an emoji."""
+    try:
+        return data.decode("utf-8", "surrogatepass")
+    except UnicodeDecodeError as error:
+        raise sqlite3.OperationalError(
+            f"Could not decode to UTF-8: {error}. Select the column with CAST(... AS BLOB)"
+        ) from None
+
+
 class _ReadConnection(sqlite3.Connection):
     """Tracks its cursors, because an unfinished one would keep the view open after `close`."""
 
@@ -42,6 +52,7 @@ class _ReadConnection(sqlite3.Connection):
         self.thread = get_ident()
         self.cursors: WeakSet[sqlite3.Cursor] = WeakSet()
         self._is_dumping = False
+        self.text_factory = _decode_text
 
     def authorize(self, action: int, first: str | None, *_: str | None) -> int:
         """Refuse to end the view's transaction, to open other files, and to use hidden tables."""

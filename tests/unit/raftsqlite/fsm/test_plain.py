@@ -279,3 +279,14 @@ def test_vacuum_is_skipped_and_readers_see_the_settings(run, machine):
     with machine.fsm.reading() as db:
         for pragma in ("pragma foreign_keys", "pragma recursive_triggers"):
             assert db.execute(pragma).fetchall() == run(pragma)[0].rows
+
+
+def test_a_command_that_selects_half_an_emoji_fails_as_released_and_has_advice(machine, run):
+    run("insert into t (v) values (json_extract(?, '$'))", [r'"tea \ud83d"'])
+
+    with pytest.raises(sqlite3.OperationalError, match=r"half an emoji.*reading\(\)"):
+        run("select v from t")
+    with machine.fsm.reading() as db:
+        assert db.execute("select v from t").fetchall() == [("tea \ud83d",)]
+        with pytest.raises(sqlite3.OperationalError, match="AS BLOB"):
+            db.execute("select cast(x'ff' as text)").fetchall()
