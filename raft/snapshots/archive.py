@@ -44,8 +44,9 @@ _BLOCK_BYTES = 1 << 18  # bytes copied at a time
 # Compression methods for which reading n bytes decompresses no more than n bytes.
 _SAFE_COMPRESSION_TYPES = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 _GZIP_MAGIC = b"\x1f\x8b"
-# Maximum bytes of the zip central directory; a backup has two members.
-_MAX_ZIP_DIRECTORY_BYTES = 64 * 1024
+# Maximum bytes of the zip central directory; a backup has two members. The limit must also admit
+# the 65,557 bytes that `zipfile` reads to find the end of an archive.
+_MAX_ZIP_DIRECTORY_BYTES = 80 * 1024
 
 PathOrFile = str | os.PathLike[str] | BinaryIO
 """The location of a backup: a path, or an open binary file, which is left open."""

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from raft import NotLeaderError, SnapshotCorruptError, SnapshotError
+from raft import NotLeaderError, RestoreFailedError, SnapshotCorruptError, SnapshotError
 from raft.backup import open_backup, restore_backup, save_backup, write_backup
 from raft.testing.cluster import Cluster
+from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.backups import take_snapshot
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
@@ -356,3 +357,29 @@ def test_a_compressed_file_gets_the_command_that_unpacks_it(tmp_path):
 
     with pytest.raises(SnapshotError, match="gunzip -c FILE"), open_backup(path):
         pass
+
+
+def test_a_backup_that_was_cut_is_not_said_to_have_too_many_files(backup: Path) -> None:
+    backup.write_bytes(backup.read_bytes()[:-40])
+
+    with pytest.raises(SnapshotCorruptError, match="not a zip file"):
+        open_backup(backup).__enter__()
+
+
+def test_text_after_a_backup_is_ignored(backup: Path) -> None:
+    backup.write_bytes(backup.read_bytes() + b"logout\n")
+
+    with open_backup(backup) as (meta, reader):
+        assert len(reader.read()) == meta.size
+
+
+def test_a_restore_that_runs_out_of_stack_names_the_recursion_limit(backup: Path) -> None:
+    class Recursive(RecordingFSM):
+        def restore(self, reader):
+            self.restore(reader)
+
+    with (
+        Cluster(1, make_fsm=Recursive) as cluster,
+        pytest.raises(RestoreFailedError, match=r"sys\.setrecursionlimit"),
+    ):
+        restore_backup(cluster.leader().node, backup, WAIT_TIMEOUT)
