@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from raft.client import RaftClient
 from raft.encoding.values import dump_value, load_value
-from raft.errors import EnqueueTimeoutError, FSMError, RaftError
+from raft.errors import EnqueueTimeoutError, FSMError, ProtocolError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS
@@ -395,9 +395,13 @@ class _DefaultCodec:
     """
 
     def dump(self, value: Any) -> bytes:
-        with suppress(ValueError, RecursionError):
+        with suppress(ValueError, RecursionError, ProtocolError):
+            if type(value) in (str, bytes) and not _is_pickle(value):
+                return _VERBATIM_TAG + dump_value(value)
             if _is_plain(value) and not _is_pickle(value):
-                return (_VERBATIM_TAG if type(value) in (str, bytes) else b"") + dump_value(value)
+                data = dump_value(value)
+                load_value(data)  # refuses a huge number, which a pickle can hold
+                return data
         if type(value) is object:
             raise _UnstorableError("cannot cache a bare object(): a copy would never equal it")
         try:
