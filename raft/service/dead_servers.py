@@ -8,7 +8,8 @@ An application that constructs `Raft` itself calls this periodically on every se
 
     remove_dead_server(node, 86400)
 
-A voter that is catching up on a new disk is removed only if three other voters remain.
+The time is counted across changes of leader, but begins again if all voters restart. A voter that
+is catching up on a new disk is removed only if three other voters remain.
 """
 
 from __future__ import annotations

@@ -172,7 +172,8 @@ class Member:
 class Cluster:
     """A fully connected test cluster of servers named n1, n2, and so on.
 
-    Use it as a context manager, from a single thread.
+    Use it as a context manager, from a single thread. At its end, the block raises if one of Raft's
+    safety rules was broken.
 
     The first `count` servers are bootstrapped as voters, unless `bootstrap` is False. `configure`
     may modify each server's `Config`, and should multiply any durations by `SCALE`. `make_fsm`
