@@ -121,6 +121,7 @@ class Run:
         world, host = self.world, self.world.cluster.servers[fault.host]
         self._isolated = world.hosts.index(host)
         world.note(f"FAULT as {self.points[fault.point - 1]}: {KINDS[fault.kind].format(host)}")
+        world.cluster.network.links.clear()  # the story may have held entries back
         world.isolate(host)
         if fault.kind != "isolate":
             world.cut_power(*world.hosts)

@@ -77,15 +77,17 @@ def readmission(world: World) -> Steps:
 
 @story
 def wiped_founder(world: World) -> Steps:
-    """n1, which once was the only voter, is wiped in a power cut. The disk of n3 is slow."""
-    n1, _, n3 = hosts = world.start_calmly(founders=1)
+    """n1, which once was the only voter, is wiped in a power cut. The next commit is late."""
+    n1, n2, n3 = hosts = world.start_calmly(founders=1)
     end = n1.disk.last_entry()
     world.cut_power(*hosts)
     world.wipe(n1)
     world.start(*hosts)
-    n3.disk.slowness = _SLOW_DISK
+    links = world.cluster.network.links
+    links.dropping_large.update({(n2.address, n3.address): None, (n3.address, n2.address): None})
     yield Scene()
     world.wait(lambda: n1.disk.last_entry() > end)
+    links.clear()
 
 
 @story

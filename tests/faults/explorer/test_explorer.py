@@ -24,8 +24,9 @@ def test_a_story_passes_without_a_fault_and_has_points_to_interrupt(name, caplog
 
 def test_a_missing_rule_prints_its_story_and_a_command_that_replays_it(monkeypatch, capsys):
     monkeypatch.setattr(CommitFloor, "is_before_first_leader", lambda _: False)
+    monkeypatch.setattr("tests.faults.explorer.exploration._targets", lambda _: [("power", "n1")])
 
-    assert run.main(["wiped_founder", "--part", "1/20"]) == 1
+    assert run.main(["wiped_founder", "--part", "1/3"]) == 1
 
     report = capsys.readouterr().out
     assert "wipe n1" in report

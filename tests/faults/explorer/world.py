@@ -86,15 +86,22 @@ class World:
         first, *_ = hosts = self.add_hosts(count)
         self.cluster.bootstrap(hosts[:founders])
         self.cluster.revive()
-        while (leader := self.leader()) is not first:
-            self.ask(leader, f"hand over to {first}", transfer_to(first))
-            self.sleep(TIMEOUT / 4)
+        self.lead_with(first)
         for _ in range(5):
             self.write(first)
         for host in hosts[founders:]:
             self.ask(first, f"add {host} as a voter", add_voter(host))
         self.sleep(_RECORD_SECONDS)
+        while not first.is_leader():  # one long delay of the network can depose a pair's leader
+            self.lead_with(first)
+            self.sleep(_RECORD_SECONDS)
         return hosts
+
+    def lead_with(self, host: SimServer) -> None:
+        """Transfer leadership until `host` has it."""
+        while (leader := self.leader()) is not host:
+            self.ask(leader, f"hand over to {host}", transfer_to(host))
+            self.sleep(TIMEOUT / 4)
 
     def ask(self, host: SimServer, what: str, action: Callable[[Raft], object]) -> object:
         """Make an administrative request, and return its result or its error."""
