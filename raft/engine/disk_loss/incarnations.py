@@ -10,12 +10,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial
 
 from raft.codec import (
     DEFAULT_MAX_ITEMS,
+    MAX_UINT64,
     dumps,
     loads,
     pack_incarnation_records,
@@ -302,12 +303,19 @@ class Incarnations:
         """
         return self.prepare_record(server_id, _DISTRUSTED)
 
-    def prepare_merge(self, records: Iterable[Note]) -> Callable[[], None] | None:
+    def prepare_merge(
+        self, records: Sequence[Note], *, leader: ServerID = "", matched: int = MAX_UINT64
+    ) -> Callable[[], None] | None:
         """Adopt those records of the voters' data directories that are newer than the local ones.
+
+        If the records are from a `leader`, their indexes refer to its log, which is known to match
+        the local one up to `matched`.
 
         Return a function that writes them to disk, or None if no record is newer.
         """
-        learned = [record for record in records if self._is_newer(record)]
+        # A leader's record of itself has the index of its latest configuration.
+        leader_index = next((i.since for i in records if i.server_id == leader), MAX_UINT64)
+        learned = [record for record in records if self._is_newer(record, matched, leader_index)]
         self._merge_records(learned)
         return self._prepare_write(self._latest_records.values()) if learned else None
 
@@ -374,20 +382,25 @@ class Incarnations:
                 self.records = tuple(record for record in self.records if record not in gone)
             self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
-    def _is_newer(self, record: Note) -> bool:
+    def _is_newer(self, record: Note, matched: int, leader_index: int) -> bool:
         own = self._latest_records.get(record.server_id)
         if self.is_distrusted(record.server_id) or record.incarnation == _DISTRUSTED:
             return False
         if record.server_id == self._context.config.local_id:
             return False
-        is_replacement = own is not None and own.incarnation != record.incarnation
-        if is_replacement and record.since > self._membership.latest_index:
-            # The new disk counts only in a configuration that this server lacks, and in which this
-            # server may have no vote. The leader repeats the record once the log has come so far.
-            return False
-        if own is None or _supersedes(record, own):
+        if own is None:
             return True
-        return record.incarnation == own.incarnation and record.run > own.run
+        if record.incarnation == own.incarnation:
+            return record.since > own.since or record.run > own.run
+        latest_index = self._membership.latest_index
+        if record.since > min(matched, latest_index):
+            # The new disk counts only in a configuration that this server may lack, and in which it
+            # may have no vote. A local configuration with a higher index proves nothing, because it
+            # may never commit. The leader repeats the record once the logs match that far.
+            return False
+        # A former leader may have sent a record from a configuration that neither log has now.
+        is_abandoned = own.since > max(latest_index, leader_index)
+        return is_abandoned or _supersedes(record, own)
 
     def encode_pins(self, incarnations: Mapping[ServerID, str]) -> bytes:
         """Encode the ids of voters' data directories, for the log entry that adds a voter.

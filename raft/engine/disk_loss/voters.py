@@ -27,6 +27,8 @@ class VoterTracker:
         self._broadcast_records = broadcast_records
         self._term = term
         self._commitment = commitment
+        # A former leader may have sent records from entries that can no longer commit.
+        core.incarnations.truncate(core.raft_log.last_index() + 1)
         self._last_broadcast = core.incarnations.records, core.epochs.latest()
         self._next_check_at = core.runtime.monotonic() + core.config.heartbeat_timeout
         self._reported_incarnations: dict[ServerID, str] = {}

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
+from raft.engine.disk_loss.incarnations import IncarnationVerdict
+from raft.node import Raft
 from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.machine import MarkedFSM, Program, pack_state
 from raft.testing.simulation.operations import add_voter, transfer_to
@@ -93,18 +95,50 @@ def wiped_founder(world: World) -> Steps:
 @story
 def missed_demotion(world: World) -> Steps:
     """n3 misses its demotion and a write. n2 is wiped and bootstrapped again, and n3 returns."""
-    n1, n2, n3 = hosts = world.start_calmly()
+    n1, _, n3 = hosts = world.start_calmly()
     world.isolate(n3)
     for _ in range(4):
         world.write(n1)
+    yield from _return_after_demotion(world, *hosts)
+
+
+@story
+def deposed_leader(world: World) -> Steps:
+    """Like `missed_demotion`, but n3 has led, and has a later configuration that never commits."""
+    n1, _, n3 = hosts = world.start_calmly()
+    world.lead_with(n3)
+    world.sleep(3 * TIMEOUT)
+    world.isolate(n3)
+    world.ask(n3, "append writes and a configuration", _append_in_vain)
+    world.wait(lambda: not n3.is_leader())
+    world.lead_with(n1)
+    world.wait(lambda: world.write(n1))
+    yield from _return_after_demotion(world, *hosts)
+
+
+def _append_in_vain(node: Raft) -> None:
+    for number in range(8):
+        node.apply(b"uncommitted-%d" % number)
+    node.add_nonvoter("n4", "n4:1")
+
+
+def _return_after_demotion(world: World, n1: SimServer, n2: SimServer, n3: SimServer) -> Steps:
+    """Let n3 hear of the new disk of n2, while neither has received any entry from n1."""
     _demote(world, n3)
     world.write(n1)
-    world.wipe(n2, *hosts)
+    slow_links = world.cluster.network.links.dropping_large
+    slow_links[n1.address] = None
+    world.wipe(n2, n1, n2, n3)
     world.start(n2)
+    world.sleep(3 * TIMEOUT)  # n1 records the new disk
+    world.reconnect()
+    world.sleep(3 * TIMEOUT)
+    del slow_links[n1.address]
     n2.disk.slowness = n3.disk.slowness = _SLOW_DISK
     yield Scene()
-    world.reconnect()
     world.wait(lambda: n2.disk.last_entry() == n3.disk.last_entry() == n1.disk.last_entry())
+    known, new_disk = n3.node._core.incarnations, n2.node._core.header.incarnation
+    world.wait(lambda: known.verdict(n2.id, new_disk) is IncarnationVerdict.KNOWN)
 
 
 @story

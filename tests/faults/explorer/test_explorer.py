@@ -8,7 +8,7 @@ from raft.engine.disk_loss.incarnations import CommitFloor
 from raft.testing.simulation.operations import add_voter
 from raft.testing.simulation.releases import fewer_heartbeats
 from tests.faults.explorer import run
-from tests.faults.explorer.exploration import Case, Run
+from tests.faults.explorer.exploration import Case, Fault, Run
 from tests.faults.explorer.stories import STORIES
 from tests.faults.explorer.world import STEP_SECONDS, World
 
@@ -35,6 +35,20 @@ def test_a_missing_rule_prints_its_story_and_a_command_that_replays_it(monkeypat
     assert run.main(arguments) == 1
     monkeypatch.undo()
     assert run.main(arguments) == 0
+
+
+def lose_the_leader_at_once(story, caplog):
+    """Return the report of a run in which n1 is cut off before anybody has caught up."""
+    caplog.set_level(logging.CRITICAL, "raft")
+    return Run(Case(story, faults=(Fault(1, "power", "n1"),))).play()
+
+
+def test_a_wiped_voter_does_not_elect_a_server_that_has_missed_its_demotion(caplog):
+    assert lose_the_leader_at_once("missed_demotion", caplog) == ""
+
+
+def test_a_wiped_voter_does_not_elect_a_deposed_leader_with_a_later_configuration(caplog):
+    assert lose_the_leader_at_once("deposed_leader", caplog) == ""
 
 
 def voter_that_never_ran(world):

@@ -8,6 +8,8 @@ from raft.engine.disk_loss.incarnations import (
     INCARNATION_RECORDS_KEY,
     IncarnationVerdict,
 )
+from raft.engine.roles.leader import Leader
+from raft.engine.state import HardState
 from raft.messages import AppendEntriesRequest, Note, RequestVoteRequest, RPCHeader
 from raft.observer import VoterReplacedObservation
 from raft.testing.script import ScriptedNode, configuration_entry, entries, header, servers
@@ -127,8 +129,9 @@ def test_a_change_to_two_voters_that_is_not_committed_is_not_enough():
 # ---- learning from a leader ----
 
 
-def told(node, *notes, logs=()):
-    request = AppendEntriesRequest(from_directory("", "n3"), 2, 2, 1, logs, notes=notes)
+def told(node, *notes, logs=(), term=2):
+    last, leader = node.core.raft_log.last(), from_directory("", "n3")
+    request = AppendEntriesRequest(leader, term, last.index, last.term, logs, notes=notes)
     assert node.ask(request).response.success
 
 
@@ -159,6 +162,65 @@ def test_a_follower_does_not_count_a_new_disk_before_it_has_the_configuration_th
     told(node, Note("n2", OTHER, 3))
 
     assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
+
+
+@pytest.mark.parametrize("previous", [(2, 1), (3, 2), (9, 2)])
+def test_a_follower_counts_a_new_disk_only_once_its_log_matches_up_to_the_record(previous):
+    """Its own configuration at index 4 never commits, and the leader's at index 3 is another."""
+    node = ScriptedNode(log=[*entries(2, terms=(1, 1)), configuration_entry(4, 1, THREE)])
+    node.core.incarnations.prepare_merge([Note("n2", B, 1)])()
+    record = Note("n2", OTHER, 3)
+
+    node.ask(AppendEntriesRequest(header("n3"), 2, *previous, notes=(record,)))
+    assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
+
+    node.ask(AppendEntriesRequest(header("n3"), 2, 2, 1, (configuration_entry(3, 2, THREE),)))
+    told(node, record)
+    assert verdict(node, OTHER) is IncarnationVerdict.KNOWN
+
+
+def test_a_record_from_a_configuration_that_never_committed_yields_to_a_later_leader():
+    """The first leader had a configuration at index 9. The next readmits n2 at index 4."""
+    node = node_with()
+    told(node, Note("n2", B, 9))
+    demotion = configuration_entry(3, 3, servers("n1", "n3", nonvoters=["n2"]))
+    told(node, logs=(demotion, configuration_entry(4, 3, THREE)), term=3)
+
+    told(node, Note("n2", OTHER, 4), Note("n3", "leader", 4), term=3)
+
+    assert verdict(node, OTHER) is IncarnationVerdict.KNOWN
+    assert verdict(node, B) is IncarnationVerdict.ANOTHER
+
+
+@pytest.mark.parametrize("leaders_own", [(Note("n3", "leader", 9),), ()])
+def test_a_record_ahead_of_the_log_is_kept_while_the_leader_may_have_its_entry(leaders_own):
+    node = node_with()
+    told(node, Note("n2", OTHER, 9))
+
+    told(node, Note("n2", B, 1), *leaders_own, term=3)
+
+    assert verdict(node, B) is IncarnationVerdict.ANOTHER
+
+
+def test_a_delayed_request_does_not_bring_back_a_former_disk():
+    node = node_with()
+    told(node, Note("n2", OTHER, 3), logs=(configuration_entry(3, 2, THREE),))
+
+    told(node, Note("n2", B, 1), Note("n3", "leader", 1))
+
+    assert verdict(node, B) is IncarnationVerdict.ANOTHER
+
+
+def test_a_leader_has_no_record_from_beyond_its_log():
+    """Such a record would outrank the entry that readmits its server."""
+    node = node_with()
+    told(node, Note("n2", B, 9))
+    HardState(3, "n1", "n1:1").save(node.store)
+    node = node.restarted()
+
+    node.start(Leader)
+
+    assert node.core.incarnations.records == (Note("n2", B, 2),)
 
 
 def test_nobody_is_told_about_himself():
@@ -216,10 +278,9 @@ def test_others_do_not_hear_of_a_disowned_leader_and_cannot_speak_for_it():
 def test_a_disowned_leader_counts_once_it_was_removed_and_added_again():
     node = node_with()
     disown(node)
-    members = node.core.membership
 
-    members.append(3, servers("n1", "n3"))
-    members.append(4, THREE)
+    told(node, logs=(configuration_entry(3, 2, servers("n1", "n3")),))
+    told(node, logs=(configuration_entry(4, 2, THREE),))
 
     assert verdict(node, OTHER) is IncarnationVerdict.NEW
     told(node, Note("n2", B, 4))

@@ -101,4 +101,28 @@ BUGS = (
         "if True:",
         caught_by="tests/unit/roles/test_membership_changes.py::test_a_change_is_refused_after_which_no_majority_answers",
     ),
+    bug(
+        "new disk counts before its configuration arrives",
+        "a server that had missed its demotion was elected by a wiped voter",
+        "Incarnations._is_newer",
+        "if record.since > min(matched, latest_index):",
+        "if False:",
+        caught_by="tests/faults/explorer/test_explorer.py::test_a_wiped_voter_does_not_elect_a_server_that_has_missed_its_demotion",
+    ),
+    bug(
+        "new disk counts by the index of another log",
+        "a deposed leader took its own uncommitted configuration for the one that it had missed",
+        "Incarnations._is_newer",
+        "min(matched, latest_index)",
+        "latest_index",
+        caught_by="tests/faults/explorer/test_explorer.py::test_a_wiped_voter_does_not_elect_a_deposed_leader_with_a_later_configuration",
+    ),
+    bug(
+        "record of an abandoned configuration outranks a readmission",
+        "a follower went on counting the former disk of a voter, and refused the new one",
+        "Incarnations._is_newer",
+        "is_abandoned or _supersedes(record, own)",
+        "_supersedes(record, own)",
+        caught_by="tests/unit/engine/test_incarnations.py::test_a_record_from_a_configuration_that_never_committed_yields_to_a_later_leader",
+    ),
 )
