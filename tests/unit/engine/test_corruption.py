@@ -520,7 +520,7 @@ def left_alone():
 
 
 @pytest.mark.parametrize(
-    ("spoiled", "last"), [([3], EntryID(1, 5)), ([3, 6], EntryID(1, 5)), ([6], EntryID(0, 5))]
+    ("spoiled", "last"), [([3], EntryID(1, 5)), ([3, 6], EntryID(1, 5)), ([6], EntryID(1, 5))]
 )
 def test_of_two_voters_the_whole_one_can_lead_though_its_log_is_shorter(spoiled, last):
     """What only the damaged one had was never committed: the two make a majority only together."""
@@ -541,6 +541,20 @@ def test_of_two_voters_the_whole_one_can_lead_though_its_log_is_shorter(spoiled,
 )
 def test_no_vote_where_the_shorter_log_may_lack_what_was_committed(node, last, members):
     assert not has_vote_of(node(), last, members=members)
+
+
+@pytest.mark.parametrize(
+    ("last", "is_granted"), [(EntryID(1, 9), False), (EntryID(2, 8), True), (EntryID(3, 8), True)]
+)
+def test_a_pair_is_recognized_by_the_term_of_its_configuration_too(last, is_granted):
+    """A leader of term 1 has another configuration at index 8, and lacks the committed entry 7."""
+    node = damaged()
+    pair = configuration_entry(8, 2, servers("n1", "n2"))
+    logs = (*entries(7, terms=(2,)), pair, *entries(9, terms=(2, 2)))
+    assert node.ask(AppendEntriesRequest(header("n3"), 2, 6, 1, logs, 7)).response.success
+    spoil(node.store, 10)
+
+    assert has_vote_of(node.restarted(), last, members=8) is is_granted
 
 
 def test_a_follower_whose_corrupt_entry_added_a_third_voter_elects_no_shorter_log():

@@ -125,4 +125,12 @@ BUGS = (
         "_supersedes(record, own)",
         caught_by="tests/unit/engine/test_incarnations.py::test_a_record_from_a_configuration_that_never_committed_yields_to_a_later_leader",
     ),
+    bug(
+        "pair is recognized by the index of another log",
+        "a damaged voter elected a deposed leader that had another configuration at that index",
+        "request_vote._has_all_committed_entries",
+        "and _has_same_configuration(core, request)",
+        "",
+        caught_by="tests/unit/engine/test_corruption.py::test_a_pair_is_recognized_by_the_term_of_its_configuration_too",
+    ),
 )
