@@ -45,7 +45,7 @@ class VoterTracker:
             self._reported_incarnations[message.server_id] = message.incarnation
             self._evaluate_voter(message.server_id)
 
-    def forget(self, server_id: ServerID, unless: str | None = None) -> None:
+    def forget(self, server_id: ServerID, unless: str | None) -> None:
         """Forget the data directory of a server without a vote, which is free to wipe it.
 
         Keep it if its id is `unless`, which the server has just reported.

@@ -327,8 +327,6 @@ class MembershipChanges:
         core.publish_log()
         if is_third:
             self._peers.voters.refresh_records(before)
-        elif message.kind is ChangeKind.DEMOTE_VOTER and not message.catch_up:
-            self._peers.voters.forget(message.server_id)
         self._peers.set_configuration(configuration)
         for server_id in [i for i in self._catching_up if configuration.server(i) is None]:
             self._catching_up.pop(server_id).message.fail(
