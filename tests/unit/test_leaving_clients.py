@@ -4,8 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft import endpoint
+from raft import RaftClient, endpoint
 from raft.ipc import failover
+from raft.ipc.connection import ClientConnection
 
 
 @pytest.fixture
@@ -67,3 +68,16 @@ def test_a_failed_probe_of_the_first_address_is_repeated(clock):
         monitor._first_probe.exception(10)
 
     assert len(probes) == 3
+
+
+def test_an_admin_request_keeps_the_client_at_its_node(monkeypatch, tmp_path):
+    """A return to the first address would break off a request that has several steps."""
+    was_pinned = []
+    monkeypatch.setattr(
+        ClientConnection, "request", lambda link, *_: was_pinned.append(link.is_pinned)
+    )
+
+    with RaftClient(str(tmp_path / "s")) as client:
+        client.snapshot()
+
+    assert was_pinned == [True]

@@ -73,3 +73,15 @@ def test_the_preferred_address_family_comes_first(names):
     names.records["raft.test"] = ["::1", *IPS]
 
     assert {client("tcp://raft.test:1").dial(600) for _ in range(20)} == {"::1"}
+
+
+@pytest.mark.parametrize(("cluster_id", "may_return"), [("own", True), ("another", False)])
+def test_a_client_returns_only_to_a_node_of_its_cluster(names, monkeypatch, cluster_id, may_return):
+    def connect(_search, address, target):
+        return failover._Responder(address, target, Stream(target[4][0]), True, cluster_id)
+
+    monkeypatch.setattr(failover._Search, "_connect", connect)
+    nodes = client("tcp://127.0.0.1:1,tcp://127.0.0.2:1")
+    nodes.note_cluster("own")
+
+    assert (nodes.probe_first() is not None) is may_return

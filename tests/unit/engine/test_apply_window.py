@@ -5,7 +5,10 @@ from collections import deque
 import pytest
 
 from raft.engine.backpressure import ApplyWindow
+from raft.engine.inbox_messages import Apply
+from raft.errors import NotLeaderError
 from raft.runtime import Deadline
+from raft.types import LogType
 
 MEMORY_LIMIT = 20_000  # commands
 
@@ -90,3 +93,12 @@ def test_shutdown_ends_the_wait(rows, runtime):
     runtime.advance(1.1)
 
     assert len(rows.pending) == MEMORY_LIMIT + 1
+
+
+def test_failed_commands_give_their_places_back(runtime):
+    window = ApplyWindow(runtime, MEMORY_LIMIT * 512, lambda: False)
+
+    for _ in range(MEMORY_LIMIT + 1):
+        command = Apply(LogType.COMMAND, b"", window=window)
+        assert window.acquire(command, Deadline(runtime, 0))
+        command.fail(NotLeaderError("n1 does not lead"))
