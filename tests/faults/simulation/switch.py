@@ -4,6 +4,7 @@ from itertools import count
 
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.machine import Program
+from raft.testing.simulation.operations import transfer_to
 from raft.testing.simulation.runtime import Scheduler
 
 OLD, NEW = Program(code=1, release="r1"), Program(code=2, release="r2")
@@ -35,6 +36,10 @@ class Switch:
     def begin(self):
         n1, n2, n3 = self.hosts
         self.cluster.revive()
+        # A leader that stops may seal the log itself, which would be another kind of switch.
+        while (leader := self.cluster.wait_for(self.cluster.leader, 60, "a leader")) is not n3:
+            leader.call(transfer_to(n3), 60)
+            self.scheduler.sleep(0.5)
         for host in n1, n2:
             self.write(host)
             self.scheduler.sleep(0.5)  # until the leader knows that this stop needs no seal
