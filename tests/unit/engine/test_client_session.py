@@ -246,6 +246,14 @@ def test_the_rest_of_a_lost_request_is_resent_once_the_log_shows_the_loss():
     assert way.wire.requests[2:] == [[b"1"], [b"2", b"3"]]
 
 
+def test_a_request_that_has_timed_out_limits_the_follower_for_one_wait_only():
+    way = timed_out()
+
+    way.runtime.advance(1.5 * way.forwarder._config.election_timeout)  # nothing is applied
+
+    assert way.wire.requests[2:] == [[b"1"], [b"2", b"3"]]
+
+
 @pytest.mark.parametrize("delay", [0.0, 0.1])
 def test_a_new_leader_gets_all_commands_of_a_request_that_has_timed_out_at_once(delay):
     way = timed_out()
