@@ -51,9 +51,9 @@ def align(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def format_servers(view: ClusterView, *, with_links: bool = False) -> list[str]:
-    """Return a header, and a line for each server. A large cluster's non-voters are summed up."""
+    """Return a header, and a line for each server. A terminal gets many non-voters summed up."""
     names = [*_COLUMNS[:-1], *(_LINK_COLUMNS if with_links else ()), _COLUMNS[-1]]
-    shown, others = view.brief_rows()
+    shown, others = view.brief_rows() if sys.stdout.isatty() else (view.rows(), "")
     rows = [_cells(row, view.peers.get(row.id)) for row in shown]
 
     def table(columns: list[str]) -> list[str]:

@@ -11,8 +11,8 @@ STATUS = """
 LAST CONTACT is the time since a server last answered the leader. PROBLEM labels a finding at the
 end of the output. A voter with a failed disk or a blocked port does not count as a spare. Most
 values come from the leader, and are unknown (null in JSON) if this host reaches none, or if the
-leader serves no socket. Above ten servers, non-voters are summed up, except with --json, where each
-of `servers` also has is_ready, version, uptime and clock_offset.
+leader serves no socket. Above ten servers, a terminal gets the non-voters summed up. With --json,
+each of `servers` also has is_ready, version, uptime and clock_offset.
 """
 
 DOCTOR = """

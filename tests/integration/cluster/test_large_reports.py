@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -159,7 +160,19 @@ def test_doctor_fails_if_an_old_leader_cannot_send_its_report(fleet, monkeypatch
 # ---- displays ----
 
 
+def use_terminal(monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "500")
+
+
+def test_status_lists_every_server_in_a_pipe(fleet):
+    _, table, *_ = fleet.run("n1", "status")[1].split("\n\n")
+
+    assert [row.split()[0] for row in table.splitlines()] == ["SERVER", "n1", "n2", *DELETED, "n3"]
+
+
 def test_status_lists_voters_and_problems_first_and_sums_up_the_rest(fleet, monkeypatch):
+    use_terminal(monkeypatch)
     rare = fleet.add_nonvoter().id
     add_finding(fleet, monkeypatch, Finding(Kind.DISK_SLOW, "A slow disk.", servers=[rare]))
 
@@ -171,13 +184,15 @@ def test_status_lists_voters_and_problems_first_and_sums_up_the_rest(fleet, monk
 
 
 def test_the_summary_does_not_count_a_non_voter_that_stands_by_as_healthy(fleet, monkeypatch):
+    use_terminal(monkeypatch)
     releases = {"n2": {"release": "old", "state": "standby"}}
     monkeypatch.setattr("raft.service.cluster_view.parse_releases", lambda _: releases)
 
     assert "Other non-voters: 14 unreachable, 1 standing by." in fleet.run("n1", "status")[1]
 
 
-def test_a_non_voter_sees_its_own_row(fleet):
+def test_a_non_voter_sees_its_own_row(fleet, monkeypatch):
+    use_terminal(monkeypatch)
     assert re.search(r"^n3 .*\nn2 ", fleet.run("n2", "status")[1], re.MULTILINE)
 
 
