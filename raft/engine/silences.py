@@ -16,6 +16,8 @@ from raft.types import ServerID
 
 # Older counts are not taken over, because their members may have answered since.
 _MAX_AGE_TIMEOUTS = 60
+# A leader repeats its counts sooner than this. One of 0.8.0 or of Go may send none instead.
+_REPEAT_TIMEOUTS = 3
 
 
 class Silences:
@@ -26,10 +28,13 @@ class Silences:
         self._seconds: dict[ServerID, float] = {}
         self._counted_at = -math.inf
         self._learned = b"", -math.inf  # from a leader, and when
+        self.ended_at = -math.inf  # when a silent member last answered
 
     def learn(self, encoded: bytes) -> None:
         """Keep the counts of the present leader, in case this server becomes the next."""
-        self._learned = encoded, self._now()
+        now = self._now()
+        if encoded or now > self._learned[1] + _REPEAT_TIMEOUTS * self._timeout():
+            self._learned = encoded, now
 
     def begin_term(self) -> None:
         """Go on from the latest counts, of the last leader or of this server's last term."""
@@ -45,16 +50,22 @@ class Silences:
         now = self._now()
         # A longer gap between two calls was a pause of this process.
         step, self._counted_at = min(now - self._counted_at, self._timeout()), now
-        self._seconds = {each: self.seconds(each) + step for each in silent}
+        before, self._seconds = self._seconds, {each: self.seconds(each) + step for each in silent}
+        if before.keys() - self._seconds.keys():
+            self.ended_at = now
+
+    def silent_members(self) -> int:
+        """Return how many members are silent."""
+        return len(self._seconds)
 
     def seconds(self, server_id: ServerID) -> float:
         """Return how long a member has been silent."""
         return self._seconds.get(server_id, 0.0)
 
     def encode(self) -> bytes:
-        """Return the counts for a heartbeat, or b"" if no member has been silent for long."""
+        """Return the counts for a heartbeat. They replace all earlier ones, even if empty."""
         counts = {i: round(each, 1) for i, each in self._seconds.items() if each > self._timeout()}
-        return json.dumps(counts).encode() if counts else b""
+        return json.dumps(counts).encode()
 
     def _timeout(self) -> float:
         return self._config.heartbeat_timeout

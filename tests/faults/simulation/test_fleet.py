@@ -215,19 +215,53 @@ def silence_of(fleet, name):
     return next(i.last_contact for i in fleet.nodes[fleet.leader].peers() if i.id == name)
 
 
-def test_a_dead_nonvoter_is_called_rarely_and_served_soon_after_its_return():
+def test_a_nonvoter_serves_its_first_call_at_once_after_a_long_absence():
     def story(fleet):
         name = fleet.nonvoters[0]
-        fleet.stop(name)
-        fleet.scheduler.sleep(40)
-        write(fleet)
-        assert messages_to(fleet, name, lambda: fleet.scheduler.sleep(30)) <= 11
+        for absence in (35.0, 36.03, 37.07):
+            fleet.stop(name)
+            write(fleet, 20)
+            fleet.scheduler.sleep(absence)
 
-        fleet.start(name)
+            fleet.start(name)
 
-        assert fleet.on(name, lambda node: node.call(b"x", 3.5))
+            assert fleet.on(name, lambda node: node.call(b"x", 0.15))
 
     play(story)
+
+
+@pytest.mark.parametrize("dead", [4, 20])
+def test_all_dead_nonvoters_together_get_twenty_calls_a_second(dead):
+    def story(fleet):
+        for name in fleet.nonvoters:
+            fleet.stop(name)
+        fleet.scheduler.sleep(15)
+        write(fleet)
+
+        calls = messages_to(fleet, fleet.nonvoters[0], lambda: fleet.scheduler.sleep(10))
+
+        assert calls <= 10 * 20 / dead + 1
+
+    play(story, 3 + dead)
+
+
+def test_dead_nonvoters_get_no_snapshot_slot():
+    def story(fleet):
+        leader = fleet.nodes[fleet.leader]
+        for name in fleet.nonvoters:
+            fleet.processes[name].pause()
+        write(fleet, 5)
+        fleet.scheduler.sleep(25)
+        fleet.on(fleet.leader, lambda node: node.snapshot().result())
+        fleet.on(fleet.leader, lambda _: leader._core.leadership.peers.probe_again())
+        fleet.scheduler.sleep(0.5)
+
+        fleet.start("new")
+        fleet.on(fleet.leader, lambda node: node.add_nonvoter("new", "new").result())
+
+        fleet.wait_until(lambda: fleet.nodes["new"].applied_index() == leader.last_index(), 0.5)
+
+    play(story, 9, trailing_logs=0)
 
 
 def test_a_change_of_leader_does_not_reset_the_silence_of_a_dead_server():
@@ -254,6 +288,30 @@ def test_a_server_that_has_answered_begins_its_count_again_under_the_next_leader
         fleet.scheduler.sleep(5)
         fleet.stop(name)
         fleet.on(fleet.leader, lambda node: node.leadership_transfer().result())
+        fleet.scheduler.sleep(2)
+
+        assert silence_of(fleet, name) < 3
+
+    play(story)
+
+
+def transfer(fleet, name):
+    fleet.on(fleet.leader, lambda node: node.leadership_transfer_to_server(name, name).result())
+    fleet.scheduler.sleep(0.01)
+
+
+@pytest.mark.parametrize("running_seconds", [0.8, 1.1, 1.4, 20.0])
+def test_a_silence_that_ends_during_a_change_of_leader_is_forgotten(running_seconds):
+    def story(fleet):
+        name, (second, third) = fleet.nonvoters[0], fleet.followers
+        fleet.stop(name)
+        fleet.scheduler.sleep(20)
+        fleet.network.block_link(fleet.leader, name)
+        fleet.start(name)
+        transfer(fleet, second)
+        fleet.scheduler.sleep(running_seconds)
+        fleet.stop(name)
+        transfer(fleet, third)
         fleet.scheduler.sleep(2)
 
         assert silence_of(fleet, name) < 3
