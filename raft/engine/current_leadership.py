@@ -52,5 +52,8 @@ class Leadership(Protocol):
     def append_waiting_commands(self) -> Future[int]:
         """Append those of `apply`. The future gets the last index, unless the term ends first."""
 
+    def wait_for_nonvoters(self) -> None:
+        """Wait a bounded time until the reachable non-voters have the committed entries."""
+
     def abandon(self) -> None:
         """Fail every pending request. Shutdown calls this if the main thread is stuck or dead."""

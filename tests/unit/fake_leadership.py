@@ -37,5 +37,8 @@ class FakeLeadership:
     def waiting_commands(self):
         return self.waiting
 
+    def wait_for_nonvoters(self):
+        """Do nothing, because no entry is on its way."""
+
     def abandon(self):
         """Do nothing, because no request is pending."""

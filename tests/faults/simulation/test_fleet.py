@@ -12,9 +12,10 @@ from raft.service.dead_servers import remove_dead_server
 from raft.sessions import ExactlyOnce
 
 ROUND_TRIP = 2 * LINK_DELAY
+SMALL, FLEET = 6, 7  # servers; the non-voters of the larger cluster get their entries in batches
 
 
-def play(story, size=4, *arguments, **settings):
+def play(story, size=FLEET, *arguments, **settings):
     def grow_and_play(fleet):
         fleet.grow(size)
         return story(fleet)
@@ -48,6 +49,16 @@ def test_a_request_sends_nothing_to_a_nonvoter_without_callers(method):
         assert messages_to(fleet, fleet.nonvoters[0], send_requests) <= 2
 
     play(story)
+
+
+def test_a_few_nonvoters_get_each_entry_at_once():
+    def story(fleet):
+        for _ in range(5):
+            write(fleet)
+            fleet.scheduler.sleep(2 * ROUND_TRIP)
+            assert len({node.last_index() for node in fleet.nodes.values()}) == 1
+
+    play(story, SMALL)
 
 
 def test_an_idle_nonvoter_gets_at_most_four_messages_a_second():
@@ -131,7 +142,7 @@ def test_a_long_poll_on_a_nonvoter_waits_for_no_batch(waited_seconds, is_transfe
         poll.join(10 * ROUND_TRIP)
         assert not poll.is_alive()
 
-    play(story, 4, lambda: ExactlyOnce(Waited()))
+    play(story, FLEET, lambda: ExactlyOnce(Waited()))
 
 
 def test_a_promoted_server_gets_entries_at_once():
@@ -142,6 +153,83 @@ def test_a_promoted_server_gets_entries_at_once():
         assert messages_to(fleet, name, lambda: write(fleet, 20)) >= 20
 
     play(story)
+
+
+# ---- a clean stop ----
+
+
+def slow_down(fleet, name, seconds):
+    """Make each write to a server's log take `seconds`."""
+    store, _ = fleet._disks[name]
+    store_logs = store.store_logs
+    store.store_logs = lambda logs: (fleet.scheduler.sleep(seconds), store_logs(logs))
+
+
+def seconds_to_stop(fleet, names, *, transfer):
+    began = fleet.scheduler.now
+    stops = [fleet.on(each, lambda node: node.shutdown(transfer=transfer)) for each in names]
+    fleet.wait_until(lambda: all(each.done() for each in stops))
+    return fleet.scheduler.now - began
+
+
+@pytest.mark.parametrize("size", [SMALL, FLEET])
+@pytest.mark.parametrize("transfer", [False, True])
+@pytest.mark.parametrize("order", ["together", "leader first", "leader last"])
+def test_a_stop_of_all_voters_leaves_the_nonvoters_with_the_last_write(size, transfer, order):
+    def story(fleet):
+        voters = [fleet.leader, *fleet.followers]
+        slow_down(fleet, fleet.nonvoters[0], 0.2)
+        write(fleet, 20)
+        index = fleet.nodes[fleet.leader].last_index()
+
+        if order == "together":
+            seconds_to_stop(fleet, voters, transfer=transfer)
+        else:
+            for name in voters if order == "leader first" else reversed(voters):
+                seconds_to_stop(fleet, [name], transfer=transfer)
+
+        nodes = [fleet.nodes[each] for each in fleet.nonvoters]
+        fleet.wait_until(lambda: all(each.applied_index() >= index for each in nodes), 0.1)
+
+    play(story, size, max_append_entries=4)
+
+
+def test_a_stop_does_not_wait_for_a_dead_nonvoter():
+    def story(fleet):
+        fleet.processes[fleet.nonvoters[0]].pause()
+        fleet.scheduler.sleep(2)
+        write(fleet)
+
+        assert seconds_to_stop(fleet, [fleet.leader], transfer=False) < 0.05
+
+    play(story)
+
+
+def test_a_stalled_nonvoter_keeps_no_stop_from_ending_in_time(caplog):
+    def story(fleet):
+        slow_down(fleet, fleet.nonvoters[0], 60)
+        write(fleet)
+
+        assert seconds_to_stop(fleet, [fleet.leader, *fleet.followers], transfer=False) < 2
+
+    play(story, shutdown_timeout=2.0)
+    assert "stopping although non-voters lack entries peers=web-003" in caplog.text
+
+
+def test_a_stopping_leader_serves_while_it_waits_for_a_stalled_nonvoter():
+    def story(fleet):
+        writer = fleet.followers[0]
+        slow_down(fleet, fleet.nonvoters[0], 60)
+        write(fleet)
+
+        stop = fleet.on(fleet.leader, lambda node: node.shutdown(transfer=True))
+
+        for _ in range(39):
+            assert fleet.on(writer, lambda node: node.call(b"x", 0.05))
+            fleet.scheduler.sleep(0.1)
+        assert stop.done()
+
+    play(story, shutdown_timeout=4.0)
 
 
 # ---- snapshots ----
