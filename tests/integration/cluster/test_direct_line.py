@@ -208,8 +208,8 @@ def test_a_forked_child_neither_uses_nor_closes_the_line_of_its_parent(host):
 
 
 def test_a_line_counts_neither_as_a_client_nor_as_a_session(host, monkeypatch):
-    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 2)
-    host.endpoint._max_sessions = 2
+    monkeypatch.setattr("raft.ipc.client_admission._MAX_CLIENTS", 2)
+    host.endpoint._admission._max_sessions = 2
     with_line(host.connect()).call(b"on the line", WAIT_TIMEOUT)
 
     second = host.connect()
@@ -219,7 +219,7 @@ def test_a_line_counts_neither_as_a_client_nor_as_a_session(host, monkeypatch):
 
 
 def test_the_descriptors_of_lines_keep_no_client_out(host, monkeypatch):
-    monkeypatch.setattr("raft.endpoint._GUARANTEED_CLIENTS", 0)
+    monkeypatch.setattr("raft.ipc.client_admission._GUARANTEED_CLIENTS", 0)
     monkeypatch.setattr("resource.getrlimit", lambda _: (1024, 1024))
 
     def first_refused_descriptor():
@@ -232,11 +232,14 @@ def test_the_descriptors_of_lines_keep_no_client_out(host, monkeypatch):
     assert first_refused_descriptor() == before + 2
 
 
-@pytest.mark.parametrize(("name", "value"), [("_RESERVED_FILES", 0), ("OPEN_LINE", "as in 0.2.0")])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("ipc.client_admission._RESERVED_FILES", 0), ("endpoint.OPEN_LINE", "as in 0.2.0")],
+)
 def test_a_client_that_is_refused_a_line_goes_on_without_and_asks_no_more(
     host, monkeypatch, name, value
 ):
-    monkeypatch.setattr(f"raft.endpoint.{name}", value)
+    monkeypatch.setattr(f"raft.{name}", value)
     admitted, admit = [], host.endpoint.serve
     host.endpoint.serve = lambda connection: (admitted.append(connection), admit(connection))
     client = host.connect()

@@ -48,9 +48,10 @@ from raft.cli.main import main
 from raft.client import RaftClient
 from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import dump_value
-from raft.endpoint import _MAX_UNAUTHENTICATED, Endpoint
+from raft.endpoint import Endpoint
 from raft.futures import Future
 from raft.ipc.batching import ClientBatcher
+from raft.ipc.client_admission import _MAX_UNAUTHENTICATED
 from raft.ipc.protocol import GREETING, OPERATIONS, FrameParser, frame
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
@@ -640,7 +641,7 @@ def test_requests_that_would_fill_the_memory_are_refused_at_once(
     cluster: Cluster, client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Others have room, and the connection stays of use: calls that take too long end in time."""
-    monkeypatch.setattr("raft.endpoint._MAX_BUFFERED_BYTES", 300_000)
+    monkeypatch.setattr("raft.ipc.client_admission._MAX_BUFFERED_BYTES", 300_000)
     client.call(b"a", WAIT_TIMEOUT)
     leader = cluster.leader().node
     before = leader.last_index()
@@ -676,7 +677,7 @@ def test_unread_responses_are_dropped_at_the_buffer_limit(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A web worker that was stopped had its node keep all answers, of 5 MB each, for a minute."""
-    monkeypatch.setattr("raft.endpoint._MAX_BUFFERED_BYTES", 5 * len(LARGE))
+    monkeypatch.setattr("raft.ipc.client_admission._MAX_BUFFERED_BYTES", 5 * len(LARGE))
     with dial(address) as deaf:
         for number in range(1, 8):
             deaf.sendall(frame(number, dump_value(["query", b"large", WAIT_TIMEOUT, False])))
@@ -776,7 +777,7 @@ def test_an_endpoint_outlives_a_lack_of_threads(
 def test_a_client_over_the_connection_limit_times_out(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
+    monkeypatch.setattr("raft.ipc.client_admission._MAX_CLIENTS", 1)
     client.call(b"a", WAIT_TIMEOUT)
 
     with RaftClient(address) as late:
@@ -790,7 +791,7 @@ def test_clients_that_nobody_has_closed_give_their_places_back(
     follower: Member, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A view that makes one for each request would take the node from all others."""
-    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 2)
+    monkeypatch.setattr("raft.ipc.client_admission._MAX_CLIENTS", 2)
 
     with Endpoint(follower.node, address):
         answers = [RaftClient(address).call(b"a", WAIT_TIMEOUT) for _ in range(6)]
@@ -971,7 +972,8 @@ def test_a_crowd_of_handshakes_evicts_none_if_descriptors_are_plenty(
         for _ in range(2 * _MAX_UNAUTHENTICATED):
             crowd.enter_context(socket.create_connection((host, int(number)), WAIT_TIMEOUT))
 
-        wait_for(lambda: len(endpoint._unauthenticated) == 2 * _MAX_UNAUTHENTICATED, WAIT_TIMEOUT)
+        handshakes = endpoint._admission.unauthenticated
+        wait_for(lambda: len(handshakes) == 2 * _MAX_UNAUTHENTICATED, WAIT_TIMEOUT)
 
 
 def test_strangers_at_a_port_give_way(
@@ -1115,7 +1117,7 @@ def test_doctor_and_backups_reach_a_full_node(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
+    monkeypatch.setattr("raft.ipc.client_admission._MAX_CLIENTS", 1)
     monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", WAIT_TIMEOUT)
     client.call(b"a", WAIT_TIMEOUT)
 
@@ -1129,8 +1131,8 @@ def test_doctor_and_backups_reach_a_full_node(
 def test_the_reserved_connections_are_limited_and_given_back(
     client: RaftClient, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
-    monkeypatch.setattr("raft.endpoint._RESERVED_CLIENTS", 1)
+    monkeypatch.setattr("raft.ipc.client_admission._MAX_CLIENTS", 1)
+    monkeypatch.setattr("raft.ipc.client_admission._RESERVED_CLIENTS", 1)
     client.call(b"a", WAIT_TIMEOUT)
 
     with RaftClient(address) as first, RaftClient(address) as second:

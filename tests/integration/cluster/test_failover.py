@@ -179,7 +179,7 @@ def test_a_new_client_passes_over_silent_unknown_and_leaderless_nodes(ports, mon
 
 
 def test_a_full_node_is_passed_over_and_gets_no_advice_to_start_one(ports, monkeypatch):
-    monkeypatch.setattr(ports[0].endpoint, "has_room", lambda: False)
+    monkeypatch.setattr(ports[0].endpoint._admission, "has_room", lambda: False)
 
     with RaftClient([ports[0].address, ports[1].address], secret=SECRET) as client:
         assert node_of(client) == ports[1].member.id

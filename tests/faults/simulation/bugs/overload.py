@@ -120,7 +120,7 @@ BUGS = (
     bug(
         "client that had a session always gets another",
         "0.7.0: after a few restarts, clients evicted each other's sessions",
-        "Endpoint.check_session",
+        "ClientAdmission.check_session",
         "        if limit and is_full:\n",
         "        if limit and is_full and connection not in self._with_sessions:\n",
         caught_by="tests/integration/cluster/test_client_sessions.py::test_clients_that_had_sessions_elsewhere_do_not_exceed_the_limit",
