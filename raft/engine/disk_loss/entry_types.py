@@ -9,14 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, cast
 
 from raft.engine.core import Core
 from raft.engine.fsm.streams import RestoreReader
 from raft.engine.fsm.versions import is_library_command, read_versions
 from raft.errors import RaftError
-from raft.interfaces import FSM, WithPartialReads
-from raft.sessions import OPERATION_PREFIX, ExactlyOnce, Refused, parse_session_name
+from raft.interfaces import WithPartialReads
+from raft.sessions import OPERATION_PREFIX, SessionReplay, parse_operation_id
 from raft.types import NO_INDEX, Log, LogType, SnapshotMeta
 
 
@@ -47,8 +46,7 @@ def scan_with_types(core: Core, first: int) -> Iterator[tuple[Log, str]]:
 
 def operation_id_of(log: Log) -> str:
     """Return the `operation_id` with which a command was sent, or an empty string."""
-    fields = log.extensions.partition(b"\0")[0].split(b"/", 5) if _is_in_session(log) else []
-    return b"".join(fields[5:]).decode(errors="replace")
+    return parse_operation_id(log.extensions) if _is_in_session(log) else ""
 
 
 def _is_in_session(log: Log) -> bool:
@@ -67,23 +65,23 @@ def _replay_sessions(core: Core, first: int) -> dict[int, str]:
         if log.index == covered + 1:
             replay = table
         if not log.is_intact():
-            replay.unseen.append(range(log.index, log.index + 1))
+            replay.skip(log.index)
         elif _is_in_session(log):
             types[log.index] = replay.type_of(log)
     return types
 
 
-def _load_table(core: Core) -> tuple[_SessionTable, int]:
+def _load_table(core: Core) -> tuple[SessionReplay, int]:
     """Return the newest snapshot's session table and index, or else an empty table and 0."""
     with suppress(RaftError, OSError):  # the entries must be saved even if the snapshot is damaged
         for meta in core.snapshots.list():
             if not meta.unsettled:
-                table = _SessionTable(core.features.sessions)
+                table = SessionReplay(core.features.sessions)
                 with _open_start(core, meta) as reader:
                     read_versions(reader)
                     table.restore_sessions(reader)
                 return table, meta.index
-    return _SessionTable(core.features.sessions), NO_INDEX
+    return SessionReplay(core.features.sessions), NO_INDEX
 
 
 def _open_start(core: Core, meta: SnapshotMeta) -> RestoreReader:
@@ -91,48 +89,3 @@ def _open_start(core: Core, meta: SnapshotMeta) -> RestoreReader:
     opener = store.open_partially if isinstance(store, WithPartialReads) else store.open
     opened, inside = opener(meta.id)
     return RestoreReader(core.runtime, inside, opened, core.logger)
-
-
-class _SessionTable(ExactlyOnce):
-    """A session table without a state machine, with the settings of the node's own wrapper."""
-
-    def __init__(self, own: ExactlyOnce | None) -> None:
-        super().__init__(cast(FSM, object()))
-        if own is not None:
-            self.lifetime, self._max_sessions = own.lifetime, own._max_sessions
-        self.unseen: list[range] = []  # entries that may have opened a session that is not listed
-
-    def _uses_shared(self) -> bool:
-        return True  # a changed wrapper halts the state machine, but must not prevent the saving
-
-    def rewind(self, start: int) -> None:
-        """Forget what the entries from `start` on have added, so that they can be replayed."""
-        for name in [each for each in self._sessions if _opened_at(each) >= start]:
-            del self._sessions[name]
-        for session in self._sessions.values():
-            session.used_at, session.needed_from = self._now, 0
-            session.results = {n: r for n, r in session.results.items() if r.index < start}
-        self._operation_ids = {
-            key: (self._now, digest, result)
-            for key, (_, digest, result) in self._operation_ids.items()
-            if result.index < start
-        }
-        self.unseen.append(range(start))
-
-    def type_of(self, log: Log) -> str:
-        """Add a session entry to the table, and return its type."""
-        found: Any = self._track_operation(log)
-        if isinstance(found, str):
-            return "session"
-        if not isinstance(found, Refused):
-            return "command" if found.index == log.index else "retry"
-        if found.is_session_unknown:
-            opened_at = _opened_at(parse_session_name(log.extensions).decode())
-            if any(opened_at in each for each in self.unseen):
-                return "unknown"
-        return "refused"
-
-
-def _opened_at(session: str) -> int:
-    """Return the index of the entry that opened a session, which is part of its name."""
-    return int(session.rpartition("/")[2].partition("-")[0])
