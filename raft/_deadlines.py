@@ -20,6 +20,7 @@ OVERLOADED = (
     " says what takes the time"
 )
 NO_ANSWER = "no answer in time: the command may still take effect"
+# A refusal needs time to travel back. The share keeps that from using up a short timeout.
 MAX_REPLY_SECONDS, _REPLY_SHARE = 0.1, 0.1
 
 

@@ -50,7 +50,7 @@ _RETURN_PROBES = 2  # times in a row that the first address must be ready before
 # A slow probe of the first address delays the next by up to this many times its duration, so that
 # the clients of a restarted node do not overload it by returning all at once.
 _RETURN_DELAY_FACTOR = 50
-_MAX_RETURN_DELAY = 30.0
+_MAX_RETURN_DELAY = 30.0  # seconds, so that one slow probe does not keep a client away for long
 # Seconds for the first search for a ready node. Each further search may take longer, which suits a
 # distant node, and spares a leaderless cluster the handshakes of all its clients.
 _SEARCH_TIMEOUT = 1.0

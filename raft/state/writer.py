@@ -17,9 +17,9 @@ from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 
 # The JSON module holds the GIL for a whole line, so lines must be short enough for heartbeats.
 _LINE_BYTES = 1 << 16  # a container continues in a later line after about this many bytes
-_LINE_OBJECTS = 1 << 16
+_LINE_OBJECTS = 1 << 16  # the same for objects, which take time even if they are small
 _LINE_DEPTH = 30  # so a long chain of objects needs no deep recursion
-_LARGE_CONSTANT_BYTES = 512
+_LARGE_CONSTANT_BYTES = 512  # the encoding of a larger constant is kept for reuse
 _MAX_DEPTH = 130  # of what cannot continue in a later line: tuples, arguments and results
 
 KEEP_SURROGATES = "surrogatepass"  # JSON's escapes would join two lone ones into one character

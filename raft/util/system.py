@@ -222,6 +222,7 @@ else:
 
 _DSYNC = getattr(os, "RWF_DSYNC", 0)  # only on Linux
 _LOCKED_BYTE = 1 << 40  # a lock of Windows also blocks readers, so it lies beyond the data
+# A reader or a virus scanner holds a file only briefly, so a rename waits a second in all.
 _IN_USE_RETRIES, _IN_USE_RETRY_DELAY = 50, 0.02
 _ZEROS_BYTES = 1 << 20  # bytes per write when a file is filled with zeros
 _seek_lock = threading.Lock()  # Windows reads and writes only at a file's one position

@@ -28,6 +28,7 @@ from raft.types import NO_INDEX
 from raftsqlite.fsm.connection import USUAL_MODE, Connection, Mode, Trace, mark_as_command_error
 from raftsqlite.fsm.handles import CACHED_STATEMENTS
 
+# A smaller budget would refuse ordinary commands. The maximum is SQLite's largest integer.
 _MIN_STEPS, _MAX_STEPS = 100_000, 2**63 - 1
 # Steps between two calls of the handler. Each call needs the GIL, but a single step may be slow.
 _MAX_INTERVAL = 50_000

@@ -42,7 +42,7 @@ Migration = str | Callable[[Database], object]
 _SKIPPED = re.compile(r"(begin(\s+\w+){0,2}|(commit|end)(\s+transaction)?|vacuum)\s*;?", re.I)
 _FINGERPRINT_COMMENTS = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)  # stored, so never change it
 _MODE = Mode.NO_FOREIGN_KEYS | Mode.MIGRATION
-_MAX_ERROR_LENGTH = 300
+_MAX_ERROR_LENGTH = 300  # characters; an exception may quote a whole row or script
 _NO_ACTIONS = " (a migration runs no ON DELETE or ON UPDATE action, so change those rows too)"
 _NOT_RUN = "so its body would not run. Use an ordinary function, without async or yield"
 

@@ -30,7 +30,7 @@ from raft.shared.inspection import LOCK_PREFIXES, remove_schedule
 
 # Timeouts, in seconds, for membership changes and for commands on locks and runs.
 _MEMBERSHIP_CHANGE_TIMEOUT = 10.0
-_COMMAND_TIMEOUT = 5.0
+_COMMAND_TIMEOUT = 5.0  # shorter, because no server has to catch up first
 _MAX_MESSAGE_LENGTH = 500  # characters; the result message must fit in the session cookie
 # Maximum length of a numeric form field, so that its value fits in a signed 64-bit integer.
 _MAX_DIGITS = 18

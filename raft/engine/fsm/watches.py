@@ -27,21 +27,26 @@ from raft.runtime import Runtime
 from raft.status.findings import Finding, Kind
 from raft.watching.poller import APPLIED_INDEX, CONFIRM_TIMEOUT, POLL_PREFIX
 
-MAX_QUESTIONS = 10_000
-_SHARE = 0.1  # of the FSM thread's time, for each budget
+MAX_QUESTIONS = 10_000  # each question keeps its result in memory, and each round visits all
+# Each budget gets this share of the FSM thread's time, so that watchers slow down, and not writers.
+_SHARE = 0.1
 # Quick rounds get less, because the many watchers that they wake compete with writers too.
+# With the full share, writers beside 1,000 watchers kept only 0.73 of their rate.
 _QUICK_SHARE = _SHARE / 2
 # All these are seconds.
 _BURST = 0.5  # the unused share of this much time may be spent at once
 _SLICE = 0.002  # of a round, after which commands go first
-_QUICK_TOTAL = 0.015  # the cheapest questions that fit into this run in every round
+# The cheapest questions that fit into this run in every round. It limits their sum, because with a
+# limit for each question, 300 queries of 5 ms starved a cheap one.
+_QUICK_TOTAL = 0.015
 _MAX_UNEXPECTED_COST = 0.15  # more may be a pause of the process, which a budget would multiply
 # The work of other threads and of the caller, who shares this host: for one poll's messages and
-# read barrier, and for each question that it lists.
+# read barrier, and for each question that it lists. Without the second charge, writers beside
+# 1,000 watchers whose results change kept only 0.7 of their rate.
 _POLL_COST, _LISTING_COST = 0.0005, 0.00002
 _MAX_RESULT_AGE = 3.0  # a question then runs at the next poll, because it may read the time
 _USUAL_COMMIT_DELAY = 0.05  # on a follower. Rounds that take longer gain little from earlier news
-_RETENTION = 1.0  # of a result that no poll lists
+_RETENTION = 1.0  # of a result that no poll lists, so that the caller's next poll can reuse it
 
 
 class _Budget:

@@ -28,7 +28,7 @@ NO_SOURCE = sys.version_info.minor  # the hash of a class whose source cannot be
 OWN_PACKAGES = ("raft", "raftsqlite")
 _LIBRARY_FOLDERS = ("site-packages", "dist-packages")
 _MIN_CACHED_BYTES = 200_000  # of dumped trees; a smaller project is parsed quickly enough
-_MAX_CACHE_BYTES = 16 << 20
+_MAX_CACHE_BYTES = 16 << 20  # so that a damaged file is not read into memory whole
 
 
 class _Summary(NamedTuple):

@@ -38,7 +38,7 @@ _RECOVERY_SECONDS = 20.0  # allows for a switch that is given up
 # Election timeouts for service after a kill. A leader that awaits the dead host takes 30.
 _KILL_TIMEOUTS = 15
 _SEAL_POLL_INTERVAL = 0.005  # seconds
-_STOP_SECONDS = 60.0
+_STOP_SECONDS = 60.0  # generous, because virtual time is free and only a hang should fail
 _MAX_FAULT_SECONDS = 1.5
 _MAX_FSM_DELAY = 0.1  # seconds per call of a slow state machine
 _LONG_LOG = 1000  # trailing entries, with which a new server replays all earlier releases
