@@ -428,9 +428,8 @@ def _create_database(path: str) -> None:
         )
     make_directories(os.path.dirname(path))
     temp_path = path + ".new"
-    remove_database_files(
-        temp_path
-    )  # left over from a crash; safe to delete while the lock file is held
+    # A crash may have left these files. They are safe to delete while the lock file is held.
+    remove_database_files(temp_path)
     create_empty_file(temp_path)
     connection = _connect(temp_path)
     try:

@@ -56,9 +56,8 @@ def check_write_ahead_log(path: str) -> None:
             header_sum = _checksum(header[:-8], big_endian, (0, 0))
             is_valid = magic & ~1 == _MAGIC and page_size in _PAGE_SIZES
             if not is_valid or header_sum != (first, second):
-                raise _corrupt_wal_error(
-                    path, 0
-                )  # not a torn write: the header is synced before any frame
+                # This is not a torn write: the header is synced before any frame.
+                raise _corrupt_wal_error(path, 0)
             with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
                 frames = _WalFrames(data, page_size, tuple(salts), big_endian)
                 bad, before = frames.first_invalid(header_sum)

@@ -306,9 +306,8 @@ class Cache:
             try:
                 return self._connection.apply(command)
             except (shared_machine.SharedFullError, FSMError) as error:
-                if shared_machine.SharedFullError.__name__ not in repr(
-                    error
-                ):  # nodes of earlier releases report only the error's name, inside an `FSMError`
+                # Nodes of earlier releases report only the error's name, inside an `FSMError`.
+                if shared_machine.SharedFullError.__name__ not in repr(error):
                     raise
                 self._evict(2 * size)
                 return self._connection.apply(command)

@@ -136,9 +136,8 @@ class Conversion:
         values = reader.fields(lines, machine)
         if not self.durations:
             self._note_old_misfits(reader.objects)
-        if (
-            self._changed and None in self._schema.renamed.values()
-        ):  # the objects in a discarded field need not fit
+        # The objects in a discarded field need not fit.
+        if self._changed and None in self._schema.renamed.values():
             return values, check_storable(self._schema, reader.objects[0], "")
         return values, reader.objects
 

@@ -93,9 +93,8 @@ class _Call(Generic[T]):
     def __init__(self, wakeup: asyncio.Future[None] | None = None) -> None:
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
-        self._ready = (
-            self._loop.create_future() if wakeup is None else wakeup
-        )  # only wakes the task
+        # This future only wakes the task.
+        self._ready = self._loop.create_future() if wakeup is None else wakeup
         self._task_resumed = THREADS.gate()
         self._is_taken = False  # final once `_task_resumed` is open, or the loop is closed
         # The outcome. Both are emptied when the call ends, because tracebacks refer to this object.

@@ -498,9 +498,8 @@ class SharedConnection:
         attempts fail, the leases are left to expire.
         """
         try:
-            if (
-                self.is_closed and not self._has_explicit_node
-            ):  # a `with` block may exit after `close`
+            # A `with` block may exit after `close`.
+            if self.is_closed and not self._has_explicit_node:
                 with RaftClient(find_address(self.address)) as client:
                     SharedConnection(client, _RELEASE_RETRY_DELAY).apply(ReleaseLeases(owner, part))
             else:
@@ -548,9 +547,8 @@ class SharedConnection:
         except (RaftError, TimeoutError) as error:
             if self.is_permanent_error(error):
                 raise
-            if THREADS.monotonic() - began < min(
-                timeout, _RELEASE_RETRY_DELAY
-            ):  # the poll failed early, rather than timing out because nothing changed
+            # Check if the poll failed early, rather than timing out because nothing changed.
+            if THREADS.monotonic() - began < min(timeout, _RELEASE_RETRY_DELAY):
                 _log.info("long poll failed, retrying about=%.100s cause=%s", query[1], error)
                 time.sleep(_POLL_RETRY_DELAY)
         return None

@@ -19,9 +19,8 @@ _LIBRARIES = {"raft", "raftsqlite", "sqlite_utils", "freezegun", "_pytest"}
 _TEST_MODULE = re.compile(r"(^|\.)(test_\w*|\w*_test|tests|conftest)$")
 _RANDOM_NAMES = ("uuid4", "uuid1", "uuid7", "secrets", "urandom", "random", "randint", "choice")
 _DATE_NAMES = ("now", "utcnow", "today")
-_SHIFT = datetime.timedelta(
-    days=400, hours=5, minutes=7, seconds=11
-)  # changes each field of a date
+# This shift changes each field of a date.
+_SHIFT = datetime.timedelta(days=400, hours=5, minutes=7, seconds=11)
 _SECONDS = int(_SHIFT.total_seconds())
 # For each function of `time`: its shifted result, given the real function and the arguments.
 _CLOCKS: dict[str, Callable[..., Any]] = {

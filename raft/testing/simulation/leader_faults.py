@@ -221,9 +221,8 @@ class LeaderFaults(LeaderChangeFaultGroup):
         self._cluster.cut_off([leader])
         for server in others:
             _restart(server, _SHORT_ELECTION_TIMEOUT)
-            self._scheduler.sleep(
-                _POLL_INTERVAL
-            )  # a starting node asks running peers for the voters
+            # A starting node asks running peers for the voters.
+            self._scheduler.sleep(_POLL_INTERVAL)
         self._scheduler.sleep(_MAX_LEASE_SECONDS)
         for server in others:
             _restart(server, server.config.heartbeat_timeout)

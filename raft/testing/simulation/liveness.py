@@ -81,9 +81,8 @@ class LivenessTrials(FaultGroup):
         seconds = _UNKNOWN_LEADER_TIMEOUTS * config.heartbeat_timeout + 2 * elections * timeout
         seconds += _MAX_HEARTBEAT_DELAY
         if is_any_full:
-            seconds += (
-                _FULL_DISK_TRANSFER_TIMEOUTS * timeout
-            )  # the full server may be elected first
+            # The full server may be elected first.
+            seconds += _FULL_DISK_TRANSFER_TIMEOUTS * timeout
         cluster.wait_for(self.can_commit, seconds, f"a leader that commits among {names}")
         calm_until = scheduler.now + (_OBSERVATION_SECONDS if is_any_full else 0.0)
         outage = _MAX_OUTAGE_TIMEOUTS * timeout

@@ -257,9 +257,8 @@ class Rebuilder:
 
     def _rebuild_error(self, number: int, classes: list[int], details: dict[str, Any]) -> Any:
         """Return an error that each `except` clause treats like the real one."""
-        self.objects[number] = self.make_stand_in(
-            classes[-1:]
-        )  # in case a member refers to its group
+        # Register a stand-in first, in case a member refers to its group.
+        self.objects[number] = self.make_stand_in(classes[-1:])
         if "invalid" in details and (cls := self._find_class(classes)) is not None:
             error = self.objects[number] = self._rebuild_validation_error(cls, details)
         else:
