@@ -102,7 +102,9 @@ class Watches:
         began = self._now()
         try:
             must_answer, digests, *_ = load_value(request.removeprefix(POLL_PREFIX))
-            known = [(b"" + question, digest) for question, digest in digests.items()]
+            known = list(digests.items())
+            if not all(isinstance(question, bytes) for question in digests):
+                raise TypeError("a question is not bytes")
         except (ProtocolError, ValueError, TypeError, AttributeError) as error:
             return Raised(ProtocolError(f"the poll of a watch is malformed: {error}"))
         poll = _Poll({}, [], must_answer, self._machine.position.index, Future())

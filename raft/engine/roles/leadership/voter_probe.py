@@ -87,9 +87,9 @@ class VoterProbe:
             self._stopped.wait(timeout / _ATTEMPTS_PER_HEARTBEAT_TIMEOUT)
 
     def _ask_unless_removed(self, timeout: float) -> RPCHeader:
-        """Ask the server, but take an answer of the one that was removed there for silence.
+        """Ask the server, but treat a response from the removed server as no response.
 
-        That answer shows no mistake: as in Go, its host may get the new id after the change. But
+        That response shows no mistake: as in Go, its host may get the new id after the change. But
         one that has been started empty is waiting to be added under its own id.
         """
         try:
