@@ -14,7 +14,7 @@ from raft.errors import InvalidConfigError
 from raft.hosting.early_port import allow_early_port, open_port_early
 from raft.hosting.node_start import start_node
 from raft.hosting.probes import serve_probes
-from raft.ipc.credentials import read_credentials
+from raft.ipc.credentials import Credentials, read_credentials
 from raft.ipc.discovery import LOCAL_SOCKET, local_address
 from raft.ipc.protocol import Address
 from raft.node import Raft
@@ -34,6 +34,15 @@ class Service(NamedTuple):
     port: Endpoint | None  # the endpoint of RAFT_CLIENTS
 
 
+class _Variables(NamedTuple):
+    """Where the node serves its clients, as the environment says once the application is loaded."""
+
+    socket: str
+    clients: str  # RAFT_CLIENTS
+    credentials: Credentials | None
+    has_own_node: bool
+
+
 def start_service(
     app: ApplicationSource,
     find_socket: Callable[[], str],
@@ -44,7 +53,7 @@ def start_service(
 ) -> Service:
     """Start the health checks, which are registered with `probes`, the node and its endpoints."""
     health, clients = (read_address(os.environ, name) for name in ("RAFT_HEALTH", "RAFT_CLIENTS"))
-    address, credentials = find_socket(), None
+    address = find_socket()
     service: Service | None = None
 
     def is_ready() -> bool:
@@ -54,45 +63,60 @@ def start_service(
         probes.enter_context(serve_probes(health, is_ready))
     with suppress(OSError, InvalidConfigError):  # the application may choose another socket
         _prepare_socket(address)
-    application, has_own_node = Application(app, Path), False
+    application = Application(app, Path)
+    found: list[_Variables] = []
 
-    def read_variables(loaded: object) -> None:  # which the application may have read from `.env`
-        nonlocal address, clients, credentials, has_own_node
-        with ExitStack() as on_error:
-            if isinstance(loaded, Raft):
-                on_error.enter_context(loaded)
-                has_own_node = True
-            clients = read_address(os.environ, "RAFT_CLIENTS")
-            credentials = read_credentials(os.environ, clients) if clients else None
-            warn_of_unused_variables(os.environ)
-            if not health and (late_health := read_address(os.environ, "RAFT_HEALTH")):
-                probes.enter_context(serve_probes(late_health, is_ready))
-            address = find_socket()
-            _prepare_socket(address)
-            on_error.pop_all()
+    def serve_late_probes() -> None:
+        if not health and (late_health := read_address(os.environ, "RAFT_HEALTH")):
+            probes.enter_context(serve_probes(late_health, is_ready))
+
+    def on_loaded(loaded: object) -> None:
+        found.append(_read_variables(loaded, find_socket, serve_late_probes))
 
     with open_port_early(application.name):
         if clients and not is_reloading:  # check now, as the application may start a node
             application.resolve()
             read_credentials(os.environ, clients)
         node = start_node(
-            app, is_reloading=is_reloading, is_embedded=is_embedded, on_loaded=read_variables
+            app, is_reloading=is_reloading, is_embedded=is_embedded, on_loaded=on_loaded
         )
+    (variables,) = found
     with ExitStack() as on_error, ExitStack() as endpoints:
         on_error.enter_context(node)
-        if application.name and not has_own_node:
+        if application.name and not variables.has_own_node:
             allow_early_port(application.name)
         if gc.isenabled() and not is_embedded:  # an embedding process may be serving already
             # The objects of a restored state are young. The collector would scan them once for each
             # generation, and stop all threads for that, after the clients have returned.
             gc.collect()
-        endpoints.enter_context(Endpoint(node, address))
+        endpoints.enter_context(Endpoint(node, variables.socket))
         port = None
-        if credentials is not None:
-            port = endpoints.enter_context(Endpoint(node, f"tcp://{clients}", **credentials))
+        if variables.credentials is not None:
+            url = f"tcp://{variables.clients}"
+            port = endpoints.enter_context(Endpoint(node, url, **variables.credentials))
         service = Service(node, endpoints.pop_all(), port)
         on_error.pop_all()
     return service
+
+
+def _read_variables(
+    loaded: object, find_socket: Callable[[], str], serve_late_probes: Callable[[], None]
+) -> _Variables:
+    """Read the variables again, because the application may have loaded them from `.env`.
+
+    If they are invalid, stop the application's own node.
+    """
+    with ExitStack() as on_error:
+        if isinstance(loaded, Raft):
+            on_error.enter_context(loaded)
+        clients = read_address(os.environ, "RAFT_CLIENTS")
+        credentials = read_credentials(os.environ, clients) if clients else None
+        warn_of_unused_variables(os.environ)
+        serve_late_probes()
+        socket = find_socket()
+        _prepare_socket(socket)
+        on_error.pop_all()
+    return _Variables(socket, clients, credentials, has_own_node=isinstance(loaded, Raft))
 
 
 def _prepare_socket(address: str) -> None:
