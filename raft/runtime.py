@@ -180,7 +180,7 @@ class ThreadRuntime:
     """The production `Runtime`, which uses the standard library's threads and clocks."""
 
     def __repr__(self) -> str:
-        return "ThreadRuntime()"  # `help` shows this in the signature of `Raft`
+        return "<raft.runtime.ThreadRuntime object>"  # for `help(Raft)`, so without an address
 
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
         thread = threading.Thread(target=target, name=name, daemon=True)
