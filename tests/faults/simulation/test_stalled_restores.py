@@ -4,6 +4,7 @@ import io
 
 import pytest
 
+from raft.engine.roles.leadership.user_restore import UserRestores
 from raft.errors import LeadershipLostError, RaftError
 from raft.testing.simulation.machine import pack_state
 from raft.types import Configuration, SnapshotMeta
@@ -157,6 +158,26 @@ def test_a_handover_to_a_preferred_server_waits_for_a_restore(world):
         world.scheduler.sleep(1)
         assert pending_at_check
         assert not any(pending_at_check)
+
+    world.scheduler.run(story)
+
+
+def test_a_handover_to_a_preferred_server_waits_for_the_upload_of_a_backup(world, monkeypatch):
+    def story():
+        leader, *_ = world.elect()
+        role, copy, uploads_at_check = leader.node._core.leadership, UserRestores._copy, []
+
+        def copy_slowly(restores, restore):
+            world.scheduler.sleep(3)
+            copy(restores, restore)
+
+        monkeypatch.setattr(UserRestores, "_copy", copy_slowly)
+        handover = role.priority_handover
+        handover.select_target = lambda _: uploads_at_check.append(role.restores._current)
+        assert world.restore(leader) is None
+        world.scheduler.sleep(1)
+        assert uploads_at_check
+        assert not any(uploads_at_check)
 
     world.scheduler.run(story)
 

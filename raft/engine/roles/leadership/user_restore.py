@@ -123,6 +123,10 @@ class UserRestores:
         """Return True until the no-op after a restore commits. The snapshot may commit earlier."""
         return self._core.state.commit_index < self._no_op_index
 
+    def is_in_progress(self) -> bool:
+        """Return True from the start of a restore's upload until its no-op commits."""
+        return self._current is not None or self.awaits_commit()
+
     def _own_stall(self) -> float:
         """Return the seconds of this process's latest stall during the current load, or 0.0."""
         pause = self._core.last_pause
