@@ -80,7 +80,7 @@ def _cells(row: ServerRow, peer: Peer | None) -> dict[str, str]:
     if (seconds := row.last_contact) is not None:
         contact = f"{seconds:.1f} s" if seconds < 10 else format_duration(seconds)
     vote = "yes" if row.has_vote else "no"
-    cells = row.id, row.address, row.role, vote, contact, row.lag, row.release, row.problem
+    cells = row.id, row.address, row.role, vote, contact, row.total_lag, row.release, row.problem
     link = (
         (f"{peer.round_trip * 1000:.1f} ms", peer.activity)
         if peer and peer.round_trip

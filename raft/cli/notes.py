@@ -12,7 +12,8 @@ LAST CONTACT is the time since a server last answered the leader. PROBLEM labels
 end of the output. A voter with a failed disk or a blocked port does not count as a spare. Most
 values come from the leader, and are unknown (null in JSON) if this host reaches none, or if the
 leader serves no socket. Above ten servers, a terminal gets the non-voters summed up. With --json,
-each of `servers` also has is_ready, version, uptime and clock_offset.
+each of `servers` also has is_ready, version, uptime and clock_offset, and LAG is split into lag
+(entries that its log lacks) and unapplied.
 """
 
 DOCTOR = """

@@ -46,13 +46,14 @@ class ServerStatus(NamedTuple):
     # the earlier of the last two attempts, and the error.
     failed_links: Mapping[ServerID, tuple[float, str]]
     uptime: float = 0.0  # seconds
+    unapplied: int | None = None  # committed entries; unknown up to version 0.8.0
     clock: float = 0.0  # seconds since 1970
 
     def encode(self) -> bytes:
-        """Return all but the times, which `add_times` adds. Findings that do not fit are cut."""
+        """Return all but the fields that `add_times` adds. Findings that do not fit are cut."""
         findings = [each.sanitized().to_fields() for each in self.findings]
         fields = self._asdict() | {"findings": findings}
-        del fields["uptime"], fields["clock"]
+        del fields["uptime"], fields["unapplied"], fields["clock"]
         while len(text := json.dumps(fields)) > _MAX_STATUS_BYTES:
             if not findings:
                 return b""
@@ -60,9 +61,10 @@ class ServerStatus(NamedTuple):
         return text.encode()
 
     @staticmethod
-    def add_times(encoded: bytes, uptime: float, clock: float) -> bytes:
+    def add_times(encoded: bytes, uptime: float, clock: float, unapplied: int = 0) -> bytes:
         """Complete the result of `encode`. This is cheap enough for every heartbeat."""
-        return b'{"uptime": %.3f, "clock": %.3f, %b' % (uptime, clock, encoded[1:])
+        fields = uptime, clock, unapplied, encoded[1:]
+        return b'{"uptime": %.3f, "clock": %.3f, "unapplied": %d, %b' % fields
 
     @classmethod
     def decode(cls, data: bytes) -> ServerStatus | None:
@@ -76,10 +78,17 @@ class ServerStatus(NamedTuple):
                 [Finding.from_fields(each).sanitized() for each in fields["findings"]],
                 {peer: (_seconds(at), sendable_text(error)) for peer, (at, error, *_) in links},
                 _seconds(fields["uptime"]),
+                _count(fields["unapplied"]) if "unapplied" in fields else None,
                 _seconds(fields["clock"]),
             )
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             return None
+
+
+def _count(value: int) -> int:
+    if not 0 <= value < 2**64:
+        raise ValueError("a count is out of range")
+    return int(value)
 
 
 def _seconds(value: float) -> float:

@@ -31,11 +31,12 @@ class OwnStatus:
         """Return the seconds since the node has started."""
         return self._runtime.monotonic() - self._started_at
 
-    def for_leader(self) -> bytes:
+    def for_leader(self, unapplied: int = 0) -> bytes:
         """Return the status for the response to a heartbeat."""
         if not (encoded := self.encoded):
             return b""
-        return ServerStatus.add_times(encoded, self.uptime(), self._runtime.wall_time_ns() / 1e9)
+        clock = self._runtime.wall_time_ns() / 1e9
+        return ServerStatus.add_times(encoded, self.uptime(), clock, unapplied)
 
     def for_followers(self) -> bytes:
         """Return the status for a heartbeat, which is empty while this leader has no findings."""

@@ -77,6 +77,12 @@ class ServerRow(NamedTuple):
     version: str | None = None  # of the library
     uptime: float | None = None  # seconds
     clock_offset: float | None = None  # seconds by which its clock is ahead of the leader's
+    unapplied: int | None = None  # committed entries in its log that it has not applied
+
+    @property
+    def total_lag(self) -> int | None:
+        """The entries that it lacks or has not applied."""
+        return None if self.lag is None else self.lag + (self.unapplied or 0)
 
 
 class ClusterView:
@@ -251,6 +257,7 @@ class ClusterView:
             version=facts.get("version"),
             uptime=facts.get("uptime"),
             clock_offset=facts.get("clock_offset"),
+            unapplied=facts.get("unapplied"),
         )
 
     def _problem(self, server: Server, peer: Peer, *, is_silent: bool, has_finding: bool) -> str:

@@ -40,7 +40,9 @@ def assess_health(core: Core, findings: Sequence[Finding] = ()) -> Health:
 
 
 def _describe_servers(core: Core, reports: PeerReports) -> dict[ServerID, dict[str, Any]]:
-    own = ServerStatus(__version__, is_ready(core), (), {}, core.status.uptime())
+    own = ServerStatus(
+        __version__, is_ready(core), (), {}, core.status.uptime(), core.fsm.pending()
+    )
     offsets = reports.clock_offsets() if core.leadership else {}
     return {
         server_id: {
@@ -48,6 +50,7 @@ def _describe_servers(core: Core, reports: PeerReports) -> dict[ServerID, dict[s
             "uptime": status.uptime,
             "clock_offset": offsets.get(server_id),
             "is_ready": status.is_ready,
+            "unapplied": status.unapplied,
         }
         for server_id, status in (reports.current() | {core.local_id: own}).items()
     }

@@ -1,6 +1,7 @@
 """Test the operator's views of restores, failed disks, non-voters and narrow terminals."""
 
 import json
+import re
 import threading
 from dataclasses import replace
 from unittest.mock import Mock
@@ -23,6 +24,37 @@ def test_a_restore_shows_in_the_status_and_in_the_history(hosts):
 
     assert "last restore: 20" in hosts.succeed("n1", "raft status")
     assert hosts.succeed("n1", "raft history").count("a restore has replaced the state") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_the_lag_includes_entries_that_are_stored_but_not_applied(hosts, monkeypatch, is_leader):
+    hosts.form(2)
+    leader, (follower,), resumed = hosts.leader(), hosts.followers(), threading.Event()
+    slow = leader if is_leader else follower
+    hosts.nodes[leader].barrier().result(WAIT_TIMEOUT)
+    hosts.nodes[slow].read_barrier().result(WAIT_TIMEOUT)
+    runner = hosts.nodes[slow]._core.fsm
+    apply_next_batch = runner._apply_next_batch
+
+    def apply_later(*arguments):
+        resumed.wait(WAIT_TIMEOUT)
+        return apply_next_batch(*arguments)
+
+    def shows_lag(count):
+        row = re.compile(rf"^{slow} .* s +{count} ", re.MULTILINE)
+        return lambda _, output: row.search(output)
+
+    monkeypatch.setattr(runner, "_apply_next_batch", apply_later)
+    try:
+        hosts.nodes[leader].barrier()
+        hosts.until(follower, "raft status", shows_lag(1))
+        servers = json.loads(hosts.succeed(leader, "raft status --json"))["servers"]
+    finally:
+        resumed.set()
+
+    assert [(i["lag"], i["unapplied"]) for i in servers if i["id"] == slow] == [(0, 1)]
+    hosts.until(follower, "raft status", shows_lag(0))
 
 
 def test_the_page_loads_although_the_store_cannot_be_read(hosts, monkeypatch):
