@@ -8,7 +8,7 @@ in between. Besides the topics of `raft.testing.simulation`, there are seven mor
 - "named": all servers have the same release, and nothing is deployed.
 - "overload": commands and queries take time, and arrive in bursts of up to ten times the capacity.
 - "readmit": no operator rebuilds a wiped voter.
-- "slow": hosts start slowly and stall, and connections fail as those of TCP do.
+- "slow": hosts start slowly, stall and have bottlenecks, and connections fail as those of TCP do.
 - "window": the leader's window holds one command, and faults strike while others wait in its line.
 """
 

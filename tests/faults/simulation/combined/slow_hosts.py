@@ -1,5 +1,6 @@
 """Hosts that start slowly, and whose `snapshot` and `restore` stop the whole process.
 
+Some also have a bottleneck: a slow processor, disk, link or state machine.
 The deadlines of the other topics assume quick hosts, so hosts are slow only during these trials.
 """
 
@@ -15,7 +16,7 @@ from raft.testing.simulation.data_loss import TrialSetup
 from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import pack_state
 from raft.testing.simulation.operations import Operations, reset_settings
-from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.runtime import SimRuntime, SimulationError
 from raft.testing.simulation.scenario import _NO_THRESHOLD, TIMEOUT
 from raft.types import Configuration, SnapshotMeta
 
@@ -26,11 +27,61 @@ _RESTORES = 0.3, 1, 3, 3, 8
 _FAULTS = 4  # in one turn
 _CALM_SECONDS = 1.0
 SLOW_TIMEOUT = 100 * TIMEOUT  # for a restore or a switch, which takes several stalls in a row
+_QUOTA_PERIOD = 0.1  # seconds
+
+
+class Bottleneck:
+    """Keeps one part of a host slow until `end`, also across restarts and repairs."""
+
+    KINDS = "processor", "disk", "link", "machine"
+
+    def __init__(self, server: SimServer, kind: str, severity: float) -> None:
+        """`severity` is at most 1, at which a host can still lead."""
+        self._server, self._kind, self._severity = server, kind, severity
+        self._scheduler = server.cluster.scheduler
+        self._throttled: SimRuntime | None = None
+        self._is_over = False
+        self._scheduler.note(f"bottleneck {server} {kind} severity={severity:.2f}")
+        self._renew()
+
+    def _renew(self) -> None:
+        if self._is_over:
+            return
+        server, process = self._server, self._server.process
+        if self._kind == "disk":
+            server.disk.slowness = max(server.disk.slowness, 40 * self._severity)
+        elif self._kind == "link":
+            server.cluster.network.links.lag[server.address] = 0.08 * self._severity
+        elif self._kind == "machine" and server.fsm is not None:
+            server.fsm.delay = max(server.fsm.delay, 0.04 * self._severity)
+        elif self._kind == "processor" and process not in (None, self._throttled):
+            self._throttled = process
+            self._scheduler.add_task(f"{server}-quota", process, partial(self._throttle, process))
+        self._scheduler.call_later(_QUOTA_PERIOD, self._renew)
+
+    def _throttle(self, process: SimRuntime) -> None:
+        stopped = 0.9 * self._severity * _QUOTA_PERIOD
+        while not self._is_over:
+            process.stall(stopped)
+            self._scheduler.sleep(_QUOTA_PERIOD - stopped)
+
+    def end(self) -> None:
+        """Make that part quick again."""
+        server, self._is_over = self._server, True
+        if self._kind == "disk":
+            server.disk.slowness = 1.0
+        elif self._kind == "link":
+            server.cluster.network.links.lag.pop(server.address, None)
+        elif self._kind == "machine" and server.fsm is not None:
+            server.fsm.delay = 0.0
 
 
 @contextmanager
 def slow_hosts(cluster: SimCluster) -> Iterator[None]:
-    """Let each host draw its durations for the block. In one case of four, all are equal."""
+    """Let each host draw its durations for the block. In one case of four, all are equal.
+
+    One or two hosts also draw a bottleneck.
+    """
     scheduler, servers = cluster.scheduler, list(cluster.servers.values())
 
     def draw() -> Durations:
@@ -41,7 +92,14 @@ def slow_hosts(cluster: SimCluster) -> Iterator[None]:
     for server in servers:
         server.durations = common or draw()
         scheduler.note(f"slow {server} {server.durations}")
+    rng = scheduler.rng
+    bottlenecks = [
+        Bottleneck(server, rng.choice(Bottleneck.KINDS), rng.uniform(0.3, 1.0))
+        for server in rng.sample(servers, min(len(servers), rng.randint(1, 2)))
+    ]
     yield
+    for bottleneck in bottlenecks:
+        bottleneck.end()
     for server in servers:
         server.durations = Durations()
     cluster.wait_for(
