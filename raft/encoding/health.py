@@ -1,6 +1,6 @@
 """The status that a server sends to the leader, and the health report that tools request.
 
-Both records are for operators, and no decision of the cluster may depend on them. Their fields have
+Both records are for operators. The cluster may use them only to break a tie. Their fields have
 names. A reader ignores unknown ones, and expects missing ones from earlier versions.
 """
 
@@ -19,6 +19,9 @@ MAX_LAG_ENTRIES = 1000
 MAX_CLOCK_SKEW = 5.0
 """Clocks are reported if they differ by more seconds than this."""
 
+SLOW_HOST = "is much slower than the other servers"
+"""The words by which tools recognize the forecast about a slow host."""
+
 _MAX_STATUS_BYTES = 16 * 1024  # a peer refuses a response of four times that size
 
 
@@ -36,6 +39,13 @@ class Health(TypedDict, total=False):
     servers: dict[ServerID, dict[str, Any]]  # "version", "uptime", "clock_offset" and "is_ready"
 
 
+class HostDelays(NamedTuple):
+    """The seconds that a server has lately waited for its host, on average."""
+
+    processor: float = 0.0  # until a thread that is due runs
+    disk: float = 0.0  # for a write
+
+
 class ServerStatus(NamedTuple):
     """The field `status` of a heartbeat and of its response. It travels as a JSON object."""
 
@@ -48,6 +58,7 @@ class ServerStatus(NamedTuple):
     uptime: float = 0.0  # seconds
     unapplied: int | None = None  # committed entries; unknown up to version 0.8.0
     clock: float = 0.0  # seconds since 1970
+    delays: HostDelays | None = None  # unknown while the process is busy, and up to version 0.8.0
 
     def encode(self) -> bytes:
         """Return all but the fields that `add_times` adds. Findings that do not fit are cut."""
@@ -72,6 +83,7 @@ class ServerStatus(NamedTuple):
         try:
             fields = json.loads(data[: 2 * _MAX_STATUS_BYTES])
             links = fields["failed_links"].items()
+            delays = fields.get("delays")
             return cls(
                 sendable_text(fields["version"]),
                 bool(fields["is_ready"]),
@@ -80,6 +92,7 @@ class ServerStatus(NamedTuple):
                 _seconds(fields["uptime"]),
                 _count(fields["unapplied"]) if "unapplied" in fields else None,
                 _seconds(fields["clock"]),
+                HostDelays(*map(_seconds, delays[:2])) if delays else None,
             )
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             return None

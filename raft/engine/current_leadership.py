@@ -23,6 +23,7 @@ class HeartbeatReport(NamedTuple):
     error: type[BaseException] | None = None  # of the latest heartbeat
     replay_seconds: float = 0.0  # more than 0 until the peer has caught up after its start
     wants_snapshot: int = 0  # see `AppendEntriesResponse`
+    delay: float = 0.0  # the mean seconds by which recent heartbeats were later than the fastest
 
 
 class Leadership(Protocol):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raft.encoding.health import ServerStatus
+from raft.encoding.health import HostDelays, ServerStatus
 from raft.runtime import Runtime
 from raft.types import Server, ServerID
 
@@ -25,6 +25,7 @@ class OwnStatus:
         self.reached: frozenset[Server] = frozenset()  # those that have accepted a connection
         self.restored_at = 0.0  # the time of day at which a user's latest restore was committed
         self.lacks_descriptors = False
+        self.delays: HostDelays | None = None  # as in `ServerStatus`
         self.crashes: tuple[float, ...] = ()  # the times of day of the starts after a crash
 
     def uptime(self) -> float:

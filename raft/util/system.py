@@ -580,3 +580,8 @@ def open_peer_pidfd(sock: socket.socket) -> int:
                 arguments = map(ctypes.c_long, (_PIDFD_OPEN, credentials[0], 0))
                 return int(ctypes.CDLL(None).syscall(*arguments))
     return -1
+
+
+def processor_seconds() -> float:
+    """Return the processor time that all threads of this process have used."""
+    return time.process_time()

@@ -1,4 +1,4 @@
-"""The monitor thread, which runs the checks that may block. Consensus uses none of their results.
+"""The monitor thread, which runs the checks that may block. Safety depends on none of them.
 
 Open connections outlast a change of a firewall, and followers have no reason to call each other.
 Without a check, a broken link would therefore show only when the next election fails.
@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from raft.engine.core import Core
 from raft.engine.diagnostics.explain import describe_current_entry, publish_status
+from raft.engine.diagnostics.slow_hosts import DelayMeter
 from raft.errors import RaftError, describe_error
 from raft.interfaces import WithHangups
 from raft.types import Server, sendable_text
@@ -40,8 +41,8 @@ class Monitor:
 
     def run(self) -> None:
         """Run the checks until the node's main thread exits."""
-        core = self._core
-        while not core.main_exited.wait(_INTERVAL):
+        core, meter = self._core, DelayMeter(self._core)
+        while meter.sleep(_INTERVAL):
             try:
                 core.status.lacks_descriptors = _lacks_descriptors()
                 self._log_stuck_apply()

@@ -15,6 +15,7 @@ from raft.engine.core import Core
 from raft.engine.diagnostics.divergence import REPAIR_ADVICE, find_diverged
 from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
 from raft.engine.diagnostics.peer_reports import PeerReports
+from raft.engine.diagnostics.slow_hosts import slow_hosts
 from raft.engine.diagnostics.stats import describe_peers
 from raft.errors import ClusterMismatchError, WrongServerError
 from raft.status.findings import Finding, Kind
@@ -71,6 +72,7 @@ def peer_problems(core: Core, common: Finding | None) -> Iterator[Finding]:
     yield from _relayed_problems(core, reports, common)
     yield from _broken_links(reports)
     yield from _wrong_clocks(reports)
+    yield from slow_hosts(core, reports)
     if disputed := core.result_finding:
         yield disputed
     latest, _ = core.header.digest
