@@ -10,6 +10,7 @@ from types import SimpleNamespace as Fake
 
 from raft.config import Config
 from raft.encoding import sql_control
+from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.disk_loss.own_vote import intended_voters
 from raft.engine.fsm.releases import ReleaseTracker, Report
 from raft.engine.fsm.versions import Versions
@@ -61,6 +62,7 @@ class FakePeers:
         self.answered_at = float("inf")
         self.kicks = self.heartbeats = 0
         self.got_snapshot = set()
+        self.reports = {}
 
     def say(self, peer, **fields):
         self.said[peer] = replace(header(peer), incarnation=f"disk-{peer}", **fields)
@@ -78,6 +80,9 @@ class FakePeers:
 
     def healthy_voters(self):
         return self.responsive_voters() - self.unhealthy
+
+    def heartbeat_reports(self):
+        return {i: self.reports.get(i, HeartbeatReport(answered_for=1.0)) for i in self.said}
 
     def alive(self):
         return sorted({*self.said, *self.silent} - self.down)
@@ -139,6 +144,7 @@ class FakeCore:
         self.state = Fake(applied_index=length, published=self._published)
         self.features = Fake(release=ReleaseTracker(release), supported=Versions())
         self.fsm = Fake(restores=Fake(failure=None), standby=lambda: None, persistent=None)
+        self.startup_replay = Fake(is_replaying=lambda: False)
         self.leader_client = Fake(leader_header=RPCHeader())
         self.snapshotter, self.others = FakeSnapshotter(), FakePeers(self)
         self.peers = self.others.states

@@ -55,6 +55,14 @@ class StartupReplay:
         """Return True until the goal is applied, unless the server cannot apply entries at all."""
         return self._state.applied_index < self._goal and self._fsm.restores.failure is None
 
+    def is_replaying(self) -> bool:
+        """Like `is_pending`, but also True until the server's own log from its start is applied.
+
+        After a restart of all servers, the first leader may not know yet how much is committed.
+        """
+        has_old_entries = self._fsm.is_replaying() and self._fsm.restores.failure is None
+        return has_old_entries or self.is_pending()
+
     def remaining_seconds(self) -> float:
         """Estimate how long the replay of the entries that are committed by now will take."""
         committed = max(self._leader_commit, self._state.commit_index)
@@ -62,7 +70,7 @@ class StartupReplay:
 
     def report(self) -> tuple[int, int]:
         """Return the fields `replay` and `wants_snapshot` of a response to a heartbeat."""
-        if not self.is_pending():
+        if not self.is_replaying():
             return 0, NO_INDEX
         seconds = self.remaining_seconds()
         if seconds and self._fsm.restores.is_ready():

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.roles.leadership.handover import PriorityHandover
 from raft.testing.script import ScriptedNode
 from raft.types import Peer, ServerSuffrage
@@ -37,6 +38,16 @@ def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
     assert preference.select_target(100.0) is None
     assert preference.select_target(100.0 + WHILE - 0.1) is None
     assert preference.select_target(100.0 + WHILE).id == "n2"
+
+
+def test_the_best_one_leads_only_after_its_replay(core):
+    preference = PriorityHandover(core)
+    core.leadership.reports["n2"] = HeartbeatReport(replay_seconds=30.0)
+    assert [preference.select_target(now) for now in (100.0, 100.0 + WHILE)] == [None, None]
+
+    core.leadership.reports["n2"] = HeartbeatReport()
+
+    assert preference.select_target(101.0 + WHILE).id == "n2"
 
 
 @pytest.mark.slow

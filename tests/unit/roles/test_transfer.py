@@ -4,7 +4,7 @@ import pytest
 
 from raft.engine.inbox_messages import Apply, NewerTermSeen
 from raft.engine.roles.leader import Leader
-from raft.engine.roles.leadership.transfer import most_up_to_date_voter
+from raft.engine.roles.leadership.transfer import most_up_to_date_voter, slowness_rank
 from raft.errors import (
     LeadershipLostError,
     LeadershipTransferError,
@@ -14,7 +14,8 @@ from raft.errors import (
 from raft.futures import IndexFuture
 from raft.messages import AppendEntriesRequest, TimeoutNowRequest, TimeoutNowResponse
 from raft.testing.script import header, servers
-from raft.types import ChangeKind, LogType, RaftState
+from raft.types import ChangeKind, LogType, Peer, RaftState, ServerSuffrage
+from tests.unit.engine.test_slow_hosts import QUICK, SLOW_DISK, report_of
 from tests.unit.roles.fixtures import NOOP, TERM, LeaderHarness
 
 FOUR = servers("l", "a", "b", "c")
@@ -49,6 +50,12 @@ def test_nonvoters_are_not_picked():
 def test_a_server_that_does_not_answer_is_not_picked():
     """After a quiet time it needs as few entries as one that is well."""
     assert most_up_to_date_voter(FOUR, {"a": 9, "b": 9, "c": 8}, "bc").id == "b"
+
+
+def test_a_slow_disk_counts_in_the_choice_of_a_successor():
+    peer = Peer("n2", "n2:1", ServerSuffrage.VOTER, round_trip=0.001)
+
+    assert slowness_rank(peer, report_of(QUICK)) == 0 < slowness_rank(peer, report_of(SLOW_DISK))
 
 
 def ready():

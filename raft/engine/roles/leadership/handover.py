@@ -2,7 +2,7 @@
 
 - `CaretakerHandover`: its state machine has failed, and it leads only to pass its log on.
 - `ClockJumpHandover`: its wall clock has jumped, for example because NTP set it after a boot.
-- `HealthHandover`: its disk is almost full, or its state machine lags.
+- `HealthHandover`: its disk is almost full, or its state machine lags or has a long replay ahead.
 - `LostSnapshotRecovery`: it can neither read nor take the snapshot that a follower needs.
 - `PriorityHandover`: a healthy voter has a higher `Config.priority`.
 
@@ -20,7 +20,11 @@ from raft.engine.fsm.releases import Report
 from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
-from raft.engine.roles.leadership.transfer import LeadershipTransfers, is_ready_to_lead
+from raft.engine.roles.leadership.transfer import (
+    LeadershipTransfers,
+    is_ready_to_lead,
+    slowness_rank,
+)
 from raft.engine.roles.leadership.user_restore import UserRestores
 from raft.errors import DiskFullError, LeadershipTransferInProgressError
 from raft.types import Peer, ServerID
@@ -34,6 +38,9 @@ _CLOCK_RETRY_TIMEOUTS = 10.0
 # An unhealthy leader waits this many election timeouts before it transfers leadership. The wait
 # applies after its election, and again after each attempt.
 _HEALTH_RETRY_TIMEOUTS = 10.0
+# A handover fails the `apply` calls on the leader, so it needs a replay of more seconds than this,
+# and of more than an election timeout.
+_MIN_REPLAY_SECONDS = 1.0
 
 # Attempts to replace an unreadable snapshot are at least this many election timeouts apart.
 _SNAPSHOT_RETRY_TIMEOUTS = 10.0
@@ -99,12 +106,15 @@ class CaretakerHandover:
             and now - self._asked_at.get(peer.id, -math.inf) >= core.config.election_timeout
         ]
         if ready:
+            heartbeats = self._peers.heartbeat_reports()
             target = min(
                 ready,
                 key=lambda peer: (
                     self._asked_at.get(peer.id, -math.inf),
                     peer.id not in healthy,
+                    heartbeats[peer.id].replay_seconds > 0,
                     -peer.priority,
+                    slowness_rank(peer, heartbeats[peer.id]),
                 ),
             )
             self._asked_at[target.id] = now
@@ -157,7 +167,9 @@ class ClockJumpHandover:
 class HealthHandover:
     """Transfers leadership if the leader's disk is full or its FSM lags. Main thread only.
 
-    A transfer starts only if another voter is healthy.
+    A transfer starts only if another voter is healthy. If the FSM is the reason, that voter must
+    also have finished its replay. It never replays again, so leadership cannot go round in circles
+    after a restart of all servers.
 
     While the disk is full, the leader also rejects client entries. It does so before writing or
     sending them, so they are certain to have no effect. Votes, no-ops, membership changes and
@@ -170,6 +182,7 @@ class HealthHandover:
         self._peers = peers
         self._transfers = transfers
         self._may_hand_over_at = self._next_attempt_time()
+        self._has_tried = False
 
     def _next_attempt_time(self) -> float:
         """Return the earliest time for the next transfer attempt, counted from now."""
@@ -191,18 +204,35 @@ class HealthHandover:
 
         No transfer starts while `is_busy` is set, which means that a transfer or user restore is in
         progress. A newly elected leader also waits, so that leadership does not keep rotating among
-        servers that are each slow at times.
+        servers that are each slow at times. Only a long replay makes it hand over at once.
         """
         core, is_late = self._core, self._core.is_apply_lagging()
         core.compaction.free_disk_space(core.leadership)
         if core.disk.is_full:
             core.disk.schedule_space_check()
-        if not (core.disk.is_full or is_late) or now < self._may_hand_over_at or is_busy:
+        is_replaying = self._has_long_replay()
+        is_due = now >= self._may_hand_over_at or (is_replaying and not self._has_tried)
+        if is_busy or not is_due:
             return
-        if self._peers.healthy_voters():
-            self._may_hand_over_at = self._next_attempt_time()
-            reason = "own disk is full" if core.disk.is_full else "own state machine lags"
-            self._transfers.hand_over(reason)
+        if core.disk.is_full and self._peers.healthy_voters():
+            self._hand_over("own disk is full")
+        elif (is_replaying or is_late) and self._has_current_voter():
+            self._hand_over("own replay is long" if is_replaying else "own state machine lags")
+
+    def _has_long_replay(self) -> bool:
+        replay = self._core.startup_replay
+        limit = max(_MIN_REPLAY_SECONDS, self._core.config.election_timeout)
+        return replay.is_replaying() and replay.remaining_seconds() > limit
+
+    def _has_current_voter(self) -> bool:
+        """Return True if a healthy voter has told this leader that it has no replay ahead."""
+        reports = self._peers.heartbeat_reports()
+        healthy = (reports[i] for i in self._peers.healthy_voters())
+        return any(each.answered_for and not each.replay_seconds for each in healthy)
+
+    def _hand_over(self, reason: str) -> None:
+        self._may_hand_over_at, self._has_tried = self._next_attempt_time(), True
+        self._transfers.hand_over(reason)
 
 
 class LostSnapshotRecovery:
@@ -255,8 +285,9 @@ class PriorityHandover:
     """Selects a higher-priority voter for a leadership transfer (thesis 3.10). Main thread only.
 
     Each server reports its priority in its responses. A voter is selected once it has been healthy
-    for a waiting period. That period doubles if the voter loses the leadership soon after receiving
-    it, so that a server that fails repeatedly does not keep disrupting the cluster.
+    for a waiting period, and has no replay ahead. That period doubles if the voter loses the
+    leadership soon after receiving it, so that a server that fails repeatedly does not keep
+    disrupting the cluster.
     """
 
     def __init__(self, core: Core) -> None:
@@ -279,6 +310,9 @@ class PriorityHandover:
         if now - handed_at > _BACKOFF_RESET_FACTOR * backoff:
             backoff = shortest
         if now - self._preferred_since < backoff:
+            return None
+        reports = {} if core.leadership is None else core.leadership.heartbeat_reports()
+        if best.id in reports and reports[best.id].replay_seconds:
             return None
         self._preferred_since = now
         core.elections.priority_transfers[best.id] = (

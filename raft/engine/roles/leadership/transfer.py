@@ -14,7 +14,9 @@ from enum import Enum
 from functools import partial
 
 from raft.config import Config
+from raft.encoding.health import ServerStatus
 from raft.engine.core import Core
+from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.inbox_messages import LeaderCallback, TransferLeadership
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.leadership.peers import Peers
@@ -31,6 +33,7 @@ from raft.messages import TimeoutNowRequest
 from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
 
 _WRITES_PER_PHASE = 3  # for a write in progress, the awaited one, and a margin
+_SPEED_STEP = 0.01  # seconds; smaller differences between the voters' answers are noise
 
 
 def most_up_to_date_voter(
@@ -49,6 +52,13 @@ def is_ready_to_lead(peer: Peer, config: Config) -> bool:
     is_close = (peer.lag or 0) <= 2 * config.max_append_entries
     counts = peer.counts is True and peer.suffrage is ServerSuffrage.VOTER
     return is_reachable and is_close and counts
+
+
+def slowness_rank(peer: Peer, report: HeartbeatReport) -> int:
+    """Rank a voter by how long it has lately needed to answer and to write. The fastest has 0."""
+    status = ServerStatus.decode(report.status)
+    write = status.delays.disk if status and status.delays else 0.0
+    return int(((peer.round_trip or 0.0) + report.delay + write) / _SPEED_STEP)
 
 
 def choose_target(
@@ -162,19 +172,24 @@ class LeadershipTransfers:
         core.logger.info("starting leadership transfer target=%s", target.id)
 
     def _preferred_candidates(self) -> set[ServerID]:
-        """Return the voters with the highest priority among those that could take over.
+        """Return the best voters: by the shortest replay, then by priority, and then by speed.
 
         Voters with a full disk or a lagging FSM take part only if no voter is healthy. The priority
-        of a voter whose log lags does not count, because the transfer would time out.
+        and the speed of a voter whose log lags do not count, because the transfer would time out.
         """
         candidates = self._peers.healthy_voters() or self._peers.responsive_voters()
-        priorities = {
-            peer.id: peer.priority if is_ready_to_lead(peer, self._core.config) else 0
-            for peer in self._peers.states()
-            if peer.id in candidates
-        }
-        highest = max(priorities.values(), default=0)
-        return {each for each, priority in priorities.items() if priority == highest}
+        reports = self._peers.heartbeat_reports()
+
+        def rank(peer: Peer) -> tuple[float, int, float]:
+            report = reports[peer.id]
+            replay = math.ceil(report.replay_seconds)
+            if not is_ready_to_lead(peer, self._core.config):
+                return replay, 0, math.inf
+            return replay, -peer.priority, slowness_rank(peer, report)
+
+        ranks = {peer.id: rank(peer) for peer in self._peers.states() if peer.id in candidates}
+        best = min(ranks.values(), default=None)
+        return {each for each in ranks if ranks[each] == best}
 
     def hand_over(self, reason: str) -> None:
         """Start a transfer on the leader's own initiative, and log `reason`.

@@ -11,6 +11,7 @@ from tests.faults.simulation.bugs import (
     forgetting,
     forwarding,
     founding,
+    handovers,
     inline,
     leases,
     logs,
@@ -52,6 +53,7 @@ BUGS = (
     *watches.BUGS,
     *overload.BUGS,
     *fleet.BUGS,
+    *handovers.BUGS,
     *values.BUGS,
     *TOPICS,
 )

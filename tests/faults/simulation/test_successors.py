@@ -1,0 +1,105 @@
+"""Test that leadership goes to a voter that can serve at once."""
+
+from itertools import repeat
+
+import pytest
+
+from raft.types import RaftState
+from tests.faults.simulation.combined.slow_hosts import Bottleneck
+from tests.faults.simulation.programs.world import (
+    FOLLOWER,
+    LEADER,
+    OTHER_FOLLOWER,
+    Setup,
+    random_arrivals,
+    run_program,
+)
+from tests.faults.simulation.switch import Switch
+
+pytestmark = pytest.mark.quick
+
+COST = 0.05  # seconds for a command
+
+
+@pytest.mark.parametrize("kind", ["processor", "link"])
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_handover_chooses_the_voter_that_has_answered_fastest(kind, place):
+    switch = Switch(seed=1)
+
+    def story():
+        switch.cluster.revive()
+        leader = switch.cluster.wait_for(switch.cluster.leader, 10, "a leader")
+        followers = [host for host in switch.hosts if host is not leader]
+        Bottleneck(followers.pop(place), kind, severity=1.0)
+        switch.scheduler.sleep(8.0)
+        leader.call(lambda node: node.leadership_transfer().result(), 5)
+        assert switch.cluster.wait_for(switch.cluster.leader, 5, "a successor") is followers[0]
+
+    switch.scheduler.run(story)
+
+
+@pytest.fixture
+def _without_catch_up_snapshots(monkeypatch):
+    monkeypatch.setattr("raft.engine.roles.leadership.catch_up.MAX_SNAPSHOT_SECONDS", 0.0)
+
+
+def restart_with_replay(world, seconds, places):
+    world.stream(LEADER, random_arrivals(0.8 / COST, seconds, seed=1), repeat(COST), 5.0)
+    world.join()
+    for place in places:
+        world.stop(place)
+    for place in places:
+        world.start_again(place)
+
+
+def leaders_within(world, seconds):
+    """Return the place of the leader of each term."""
+    leaders = {}
+    for _ in range(int(seconds / 0.01)):
+        for place, host in enumerate(world.hosts):
+            if host.node.state() is RaftState.LEADER:
+                leaders[host.node.current_term()] = place
+        world.scheduler.sleep(0.01)
+    return list(leaders.values())
+
+
+def transfer_to(world, place):
+    target = world.hosts[place].node._core.local_id
+    world.spawn(LEADER, lambda node: node.leadership_transfer_to_server(target, f"{target}:1"))
+
+
+@pytest.mark.usefixtures("_without_catch_up_snapshots")
+@pytest.mark.parametrize(
+    ("replaying", "current"), [(FOLLOWER, OTHER_FOLLOWER), (OTHER_FOLLOWER, FOLLOWER)]
+)
+def test_a_handover_passes_over_a_voter_that_replays(replaying, current):
+    def program(world):
+        restart_with_replay(world, 5.0, [replaying])
+        world.scheduler.sleep(0.7)
+        world.spawn(LEADER, lambda node: node.leadership_transfer())
+        return leaders_within(world, 5.0)
+
+    assert run_program(program, Setup()) == [LEADER, current]
+
+
+@pytest.mark.usefixtures("_without_catch_up_snapshots")
+@pytest.mark.parametrize(("seconds", "terms"), [(6.0, 3), (1.5, 2)], ids=["long", "short"])
+def test_a_new_leader_hands_over_only_if_its_replay_is_long(seconds, terms):
+    def program(world):
+        restart_with_replay(world, seconds, [FOLLOWER])
+        world.scheduler.sleep(0.7)
+        transfer_to(world, FOLLOWER)
+        return leaders_within(world, 1.5), leaders_within(world, 5.0)
+
+    soon, later = run_program(program, Setup())
+
+    assert (soon[:2], len(soon), later) == ([LEADER, FOLLOWER], terms, soon[-1:])
+
+
+@pytest.mark.usefixtures("_without_catch_up_snapshots")
+def test_the_first_leader_stays_if_all_servers_replay():
+    def program(world):
+        restart_with_replay(world, 8.0, [LEADER, FOLLOWER, OTHER_FOLLOWER])
+        return leaders_within(world, 12.0)
+
+    assert len(run_program(program, Setup())) == 1
