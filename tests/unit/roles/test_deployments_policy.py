@@ -5,6 +5,7 @@ import math
 import pytest
 
 from raft.client import _MAX_RETRY_DELAY
+from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.fsm.releases import ENTRY_PREFIX, FENCE, SEALED, Report
 from raft.engine.roles.leadership.deployments import Deployments
 from raft.messages import RPCHeader
@@ -282,10 +283,27 @@ def test_a_server_that_was_ready_and_fell_silent_is_not_counted_as_ready(switchi
     assert switching.transfers.asked == []
 
 
-def test_ready_servers_are_asked_to_lead_by_priority_and_once_per_election_timeout(switching):
+def test_the_leader_opens_the_new_release_and_hands_over_to_its_fastest_host(switching):
+    switching.others.reports["n2"] = HeartbeatReport(delay=0.03)
+    assert switching.tick(n2=ready("new"), n3=ready("new")) == ["new"]
+    assert switching.transfers.asked == ["n3"]
+
+
+@pytest.mark.parametrize(("slower", "entries"), [(NEW, ["new"]), (SILENT, [])])
+def test_a_slower_host_that_responds_is_awaited_for_one_election_timeout(
+    switching, slower, entries
+):
+    assert switching.tick(n2=slower, n3=ready("new")) == switching.tick(0.9) == []
+    assert switching.tick(0.2) == entries
+    assert switching.transfers.asked == ["n3"] * len(entries)
+
+
+def test_ready_servers_are_asked_to_lead_by_priority_and_once_per_election_timeout():
+    heir = ready("old", sealed="old")
+    switching = Cluster(ready("new"), heir, heir, label=SEALED)
     switching.others.fields["n3"]["priority"] = 1
     for _ in range(3):
-        assert switching.tick(0.1, n2=ready("new"), n3=ready("new")) == []
+        assert switching.tick(0.1) == []
     assert switching.transfers.asked == ["n3", "n2"]
     assert "for a new leader" in str(switching.release_finding)
     switching.tick(1)
@@ -383,7 +401,8 @@ def test_a_failed_snapshot_undoes_a_switch_that_still_needs_it(switching, since)
         switching.take_snapshot()
     if since == "restored":
         switching.hear(n2=ready("new"), n3=ready("new"))
-    assert switching.tick() + switching.tick() == ["old"] * (since == "nothing")
+    opened = {"nothing": ["old"], "restored": ["new"]}.get(since, [])
+    assert switching.tick() + switching.tick() == opened
     assert ("for n1 to save" in str(switching.release_finding)) == (since == "retrying")
 
 

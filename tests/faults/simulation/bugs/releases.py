@@ -6,6 +6,7 @@ from tests.faults.simulation.bugs.model import bug
 
 _TESTS = "tests/integration/cluster/test_releases.py::"
 _STALLS = "tests/faults/simulation/test_stalled_restores.py::"
+_SLOW = "tests/faults/simulation/test_slow_switch.py::"
 
 BUGS = (
     bug(
@@ -47,5 +48,21 @@ BUGS = (
         "core.release_finding = None",
         "core.release_finding, self._release.failed_switch = None, FailedSwitch()",
         caught_by=f"{_STALLS}test_a_switch_that_was_given_up_backs_off_across_elections",
+    ),
+    bug(
+        "switch waits for its slowest host",
+        "one follower's slow disk paused all writes for 11 s in a deployment",
+        "Deployments._pass_state_on",
+        "name == sealed or is_overdue",
+        "name == sealed",
+        caught_by=f"{_SLOW}test_a_switch_waits_one_election_timeout_for_a_slow_restore",
+    ),
+    bug(
+        "new leader of a switch counts the majority again",
+        "a slow host did not answer the new leader in time, and leadership went back and forth",
+        "Deployments._hand_over",
+        "not name == self._sealed == ready[target.id].sealed",
+        "name == self._sealed != ready[target.id].sealed",
+        caught_by=f"{_SLOW}test_leadership_does_not_go_back_while_a_slow_host_stores_the_new_term",
     ),
 )
