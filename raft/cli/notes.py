@@ -19,9 +19,10 @@ each of `servers` also has is_ready, version, uptime and clock_offset, and LAG i
 DOCTOR = """
 If writes are slow, this times each stage of one write. It also reports an unfinished deployment,
 because nothing else would report a stuck one. Forecasts include a snapshot, restore or digest that
-is slow enough to risk an election, or to keep commands waiting for 2.5 s. Different timeouts show
-only if you compare several nodes. Forward the other hosts' sockets, as with `ssh -N -L
-/tmp/n2.sock:/run/shop/raft.sock shop@n2`, and pass them all.
+is slow enough to risk an election, or to keep commands waiting for 2.5 s. They also name a host
+whose processor, disk or link is much slower than the others', but not the leader's own link.
+Different timeouts show only if you compare several nodes. Forward the other hosts' sockets, as with
+`ssh -N -L /tmp/n2.sock:/run/shop/raft.sock shop@n2`, and pass them all.
 """
 
 SERVE = """
