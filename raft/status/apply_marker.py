@@ -41,7 +41,9 @@ class Unfinished(NamedTuple):
             entries = f"the batch of entries {self.first} to {self.last}"
             steps = ["Let the server run, so that it tries these entries one at a time."]
         summary = f"This server was last seen applying {entries}, and has not finished that."
-        if self.times > 1:
+        if self.times == 1:
+            summary += " A kill or a power cut can also leave it there."
+        else:
             summary += (
                 f" Its process has ended there {self.times} times, so that command is probably"
                 " the cause."
