@@ -55,7 +55,7 @@ def _parse(
     options, unknown = parse(["NAME", "COMMAND", *own], namespace)
     options.name, options.command = name, command
     try:
-        check_name("the name of the lock", name)
+        check_name("the name of the lock", name, is_text=True)
     except ValueError as error:
         _refuse(parser, str(error))
     if options.wait is not None and isnan(options.wait):

@@ -42,7 +42,7 @@ def make_namespace(kind: str, name: str) -> str:
 
     Raise `ValueError` if the name is invalid.
     """
-    check_name(f"the name of a {kind}", name)
+    check_name(f"the name of a {kind}", name, is_text=True)
     warn_if_stored_by_name(name)
     return f"{kind}/{name}"
 

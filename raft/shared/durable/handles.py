@@ -454,7 +454,7 @@ class Run(Generic[T]):
         check_name("the name of a message", name)
         key = str(id) if type(id) is int else id
         if key != "":
-            check_name("the id of a message", key)
+            check_name("the id of a message", key, is_text=True)
         packed = pack_result("the message", value)
         if isinstance(attempt := current_context.get(), Attempt):
             if (starts := task_starts.get()) is not None and starts.is_active:

@@ -20,6 +20,7 @@ from raft.cli.admin import status
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError
+from raft.sessions import _check_id
 from raft.shared import (
     LockLostError,
     LockTakenError,
@@ -181,6 +182,23 @@ def test_a_time_to_live_that_cannot_be_is_refused(hosts: list[Shared], ttl: floa
         hosts[0].dict("codes").set("x", 1, ttl=ttl)
     with pytest.raises(InvalidConfigError, match="ttl"):
         hosts[0].lock("x", ttl=ttl)
+
+
+@pytest.mark.parametrize(
+    "name", ["\u5c71\u7530\u3000\u592a\u90ce", "mi\u200cravam", "a\xa0b", "\U0001fae8"], ids=ascii
+)
+def test_a_name_may_be_written_in_any_language(hosts: list[Shared], name: str) -> None:
+    with hosts[0].lock(name):
+        hosts[0].counter(name).add(2)
+
+    assert hosts[1].counter(name).get() == 2
+    _check_id("operation_id", name)
+
+
+@pytest.mark.parametrize("name", ["a\nb", "\x1b[2J", "a\u202eb", "a\u2028b", "\ud83d"], ids=ascii)
+def test_a_name_with_a_control_character_is_rejected(hosts: list[Shared], name: str) -> None:
+    with pytest.raises(ValueError, match="cannot be printed"):
+        hosts[0].counter(name)
 
 
 def test_invalid_values_and_dict_names_are_rejected(hosts: list[Shared]) -> None:
