@@ -4,47 +4,22 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.disk_loss.incarnations import EPOCHS_KEY
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.messages import AppendEntriesRequest, Note, RequestPreVoteResponse, RequestVoteResponse
-from raft.testing.script import DEADLINE, Asked, ScriptedNode, entries, header
+from raft.testing.script import DEADLINE, Asked, ScriptedNode, header
 from raft.types import RaftState
 from tests.unit.engine.cores import describe_local_problems
+from tests.unit.engine.old_copies import (
+    begin_run,
+    copy_and_later_run,
+    node_with_a_run,
+    note_on,
+    probe,
+)
 from tests.unit.roles.fixtures import LeaderHarness
 from tests.votes import pre_vote, vote
-
-
-def node_with_a_run():
-    node = ScriptedNode(log=entries(2, terms=(1, 1)))
-    begin_run(node)
-    return node
-
-
-def begin_run(node, term=None):
-    """Return the run that a node begins with a leader of another term."""
-    node.core.epochs.advance_if_due(term or node.core.epochs.latest() + 1, 0)
-    node.runtime.run()
-    return node.core.epochs.latest()
-
-
-def copy_and_later_run():
-    """Return a node over an older copy, and the note on it that others have."""
-    node = node_with_a_run()
-    copied = node.store.get(EPOCHS_KEY)
-    note = note_on(node, begin_run(node))
-    node.store.set(EPOCHS_KEY, copied)
-    return node.restarted(), note
-
-
-def note_on(node, run, has=0):
-    return Note("n1", node.core.header.incarnation, 1, run, has)
-
-
-def probe(note, leader="n2"):
-    return AppendEntriesRequest(header(leader), 1, 3, 1, notes=(note,))
-
 
 # ---- runs ----
 

@@ -1,6 +1,5 @@
 """Test that a server never discards committed entries silently when a leader lacks them."""
 
-import io
 import json
 from dataclasses import replace
 
@@ -9,48 +8,17 @@ import pytest
 from raft.codec import MAX_TERM_RANGES, decode_message, encode_message, unpack_term_ranges
 from raft.engine.disk_loss.commit_history import Conflict, find_conflict, merge
 from raft.engine.disk_loss.incarnations import INCARNATION_KEY
-from raft.engine.roles.follower import Follower
 from raft.errors import CommittedConflictError, ProtocolError
-from raft.messages import AppendEntriesRequest, InstallSnapshotRequest, TermRange
+from raft.messages import InstallSnapshotRequest, TermRange
 from raft.snapshots import FileSnapshotStore
-from raft.testing.determinism import persisted
-from raft.testing.fsm import RecordedSnapshot
-from raft.testing.script import Asked, ScriptedNode, entries, header, servers
+from raft.testing.script import ScriptedNode, entries, header, servers
 from raft.types import EntryID, Log
 from tests.unit.engine.cores import describe_local_problems, explain
+from tests.unit.engine.forked_logs import FORKED, append, install, old_leader, overwrite, saved
 from tests.unit.engine.stopped_server import Site
 
-CONTENT = persisted(RecordedSnapshot(entries(2, terms=(1, 1))))
 # The committed entries of a leader that has entries 1 to 3 of `old_leader`, and lacks the others.
-FORKED = (TermRange(1, 1, 3), TermRange(2, 4, 9))
 LOST = [(4, "lost"), (5, "lost"), (6, "maybe_committed")]
-
-
-def append(term, prev, logs=(), commit=0, ranges=()):
-    """Return a request of n2. `prev` is the index and the term of the preceding entry."""
-    return AppendEntriesRequest(header("n2"), term, *prev, tuple(logs), commit, (), ranges)
-
-
-def overwrite(node):
-    """Send the entry with which a leader of term 2 replaces entry 4."""
-    return node.ask(append(2, (3, 1), entries(4, terms=(2,))))
-
-
-def install(node, last, ranges=()):
-    members = servers("n1", "n2", "n3")
-    request = InstallSnapshotRequest(
-        header("n2"), last.term, last.index, last.term, members, 1, len(CONTENT), term_ranges=ranges
-    )
-    asked = Asked(request, io.BytesIO(CONTENT))
-    node.play(Follower, asked)
-    return asked
-
-
-def old_leader(snapshots=None):
-    """Return a node with entries 1 to 6 of term 1, which has applied them up to entry 5."""
-    node = ScriptedNode(log=entries(2, terms=[1] * 5), snapshots=snapshots)
-    node.ask(append(1, (6, 1), commit=5))
-    return node
 
 
 @pytest.fixture
@@ -62,12 +30,6 @@ def running(tmp_path):
 def restarted(running):
     """The same node after a crash, which has cost it the commit index."""
     return running.restarted()
-
-
-def saved(folder):
-    """Return the index and the status of each entry in the only file of lost entries."""
-    (path,) = folder.glob("lost-entries*")
-    return [(e["index"], e["status"]) for e in map(json.loads, path.read_text().splitlines())]
 
 
 def findings(node):
