@@ -77,14 +77,18 @@ class ApplyMarker:
     """A running node's side of the file. Only the FSM thread writes, and any thread may read."""
 
     def __init__(self, folder: Path | None = None) -> None:
-        self.folder = folder or Path()
+        self.folder, self._has_file = folder or Path(), folder is not None
         self.unfinished = None if folder is None else read_unfinished(folder)
         content = _SLOTS.pack(0, 0, *(self.unfinished or (0, 0, 0)))
         # The caller assigns to `slots` itself, because a method call would cost more than that.
         self.slots = memoryview(bytearray(content)).cast("Q")
-        if folder is not None:
+
+    def open(self) -> None:
+        """Begin to write the file. A start that is refused before this leaves the folder alone."""
+        if self._has_file:
             with suppress(OSError, ValueError):
-                self.slots = memoryview(_map_file(folder / _FILE_NAME, content)).cast("Q")
+                mapped = _map_file(self.folder / _FILE_NAME, bytes(self.slots))
+                self.slots = memoryview(mapped).cast("Q")
 
     def advance_to(self, index: int) -> None:
         """Forget the unfinished entries if the state at `index` includes them."""

@@ -127,6 +127,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
     core.commit_history.load(core.header.incarnation, settled, core.raft_log)
     core.halted_index = halted_at(core.stable)
+    core.apply_marker.open()
     if unfinished := core.apply_marker.unfinished:
         core.logger.warning("%s", unfinished.describe(core.apply_marker.folder))
     check_changed_code(core, with_callers_context(call), meta)

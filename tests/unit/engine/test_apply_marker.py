@@ -29,6 +29,7 @@ class BatchingShop(Shop):
 def run(folder, kind=Shop, *, crash_in=0, upto=5):
     """Start, apply one batch, and return what the file says afterwards."""
     fsm, marker = kind(folder / "raft.applying", crash_in), ApplyMarker(folder)
+    marker.open()
     logs = [Log(index=i, term=1, type=LogType.COMMAND, data=b"x") for i in range(1, upto + 1)]
     Applier(fsm, InmemSnapshotStore(), None, marker=marker).apply(logs)
     marker.close()
