@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypedDict
@@ -21,6 +21,7 @@ from raft.util.variables import read_variable, split_list
 _log = get_logger(__name__)
 
 _MAX_SECRET_BYTES = 16 * MIB
+_PUBLIC_TLS_FILES = ("server.crt", "authority.crt", "revoked.crl")
 STRAY_CHARACTER = re.compile(r"""[\s;,="']""")  # left by a wrong separator, or by quoting
 BLANK_SECRET_MESSAGE = (
     "SECRET_FILE names a file that is blank, or nearly so, and protects nothing. Create a secret"
@@ -70,37 +71,53 @@ def read_secret_or_tls(
             " one on all servers"
         )
     return (
-        _read_secrets(secret_file) if secret_file else None,
+        _read_secrets(secret_file, _secret_paths(secret_file)) if secret_file else None,
         _read_certificates(Path(tls)) if tls else None,
     )
 
 
-class CertificateFolder:
-    """Notices that a client's files in RAFT_TLS were renewed. Create it before reading them."""
+class CredentialFiles:
+    """Notices changes of a client's files in SECRET_FILE or RAFT_TLS.
+
+    Create it before reading them, so that it misses no change.
+    """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
-        self._path = Path(_read_path(environment, "RAFT_TLS")).absolute()
+        tls = _read_path(environment, "RAFT_TLS")
+        self._folder = Path(tls).absolute() if tls else None
+        if self._folder:
+            self._files = [self._folder / name for name in _PUBLIC_TLS_FILES]
+        else:
+            paths = _secret_paths(_read_path(environment, "SECRET_FILE"))
+            is_rereadable = all(map(os.path.isfile, paths))  # a pipe can be read only once
+            self._files = [Path(each).absolute() for each in paths if is_rereadable]
         self._loaded = self._rejected = self._contents()
 
-    def _contents(self) -> dict[str, bytes]:
+    def _contents(self) -> dict[Path, bytes | None]:
         contents = {}
-        for name in ("server.crt", "authority.crt", "revoked.crl"):
-            with suppress(OSError):
-                if (file := self._path / name).is_file():
-                    contents[name] = file.read_bytes()
+        for path in filter(os.path.isfile, self._files):
+            with suppress(OSError), path.open("rb") as file:
+                contents[path] = read_limited(file, _MAX_SECRET_BYTES)
         return contents
 
-    def read_if_changed(self) -> MutualTLS | None:
-        """Return the new certificates, or None if the files are unchanged or invalid."""
+    def read_if_changed(self) -> MutualTLS | list[bytes] | None:
+        """Return the new certificates or secrets, or None if the files are unchanged or invalid."""
         if (contents := self._contents()) != self._loaded:
             try:
-                tls, self._loaded = _read_certificates(self._path), contents
-                return tls
+                renewed, self._loaded = self._read(), contents
+                return renewed
             except InvalidConfigError as error:
                 if contents != self._rejected:
-                    _log.warning("keeping the old certificates error=%s", error)
+                    kind = "certificates" if self._folder else "secret"
+                    _log.warning("keeping the old %s error=%s", kind, error)
                 self._rejected = contents
         return None
+
+    def _read(self) -> MutualTLS | list[bytes]:
+        if self._folder:
+            return _read_certificates(self._folder)
+        paths = [str(each) for each in self._files]
+        return _read_secrets(",".join(paths), paths)
 
 
 def _read_path(environment: Mapping[str, str], name: str) -> str:
@@ -109,14 +126,18 @@ def _read_path(environment: Mapping[str, str], name: str) -> str:
     return literal if os.path.exists(literal) else read_variable(environment, name)
 
 
-def _read_secrets(listed: str) -> list[bytes]:
-    """Read one secret from each file in a comma-separated list. The first is used for dialing.
+def _secret_paths(listed: str) -> list[str]:
+    return [listed] if os.path.exists(listed) else split_list(listed)
+
+
+def _read_secrets(listed: str, paths: Sequence[str]) -> list[bytes]:
+    """Read one secret from each of the files that SECRET_FILE lists. The first is used for dialing.
 
     Each secret needs its own file, because a long or binary secret may contain newlines.
     """
     secrets = []
     try:
-        for path in [listed] if os.path.exists(listed) else split_list(listed):
+        for path in paths:
             with Path(path).open("rb") as file:
                 secret = read_limited(file, _MAX_SECRET_BYTES)
             if secret is None:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 
 from raft.errors import InvalidConfigError
 from raft.ipc import isolation
-from raft.ipc.credentials import CertificateFolder, read_credentials
+from raft.ipc.credentials import CredentialFiles, read_credentials
 from raft.ipc.failover import Nodes
 from raft.ipc.protocol import AddressOrList, normalize_address, parse_addresses
 from raft.runtime import THREADS, Deadline
@@ -142,16 +142,15 @@ class Route:
         if not self._own:
             address = default_address() if self._given is None else self._given
             secret, tls, authorize = self._credentials
-            folder = None
+            files = None
             if secret is None and tls is None and address.startswith("tcp://"):
                 check_address(address)
-                if read_variable(os.environ, "RAFT_TLS"):
-                    folder = CertificateFolder(os.environ)
+                files = CredentialFiles(os.environ)
                 found = read_credentials(os.environ, address)
                 secret, tls = found["secret"], found["tls"]
                 authorize = authorize or found["authorize"]
             nodes = _parse(address, secret, tls, authorize)
-            nodes.certificates = folder
+            nodes.files = files
             self._own.append(nodes)
         return self._own[0]
 

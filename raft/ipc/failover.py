@@ -29,7 +29,7 @@ from raft.encoding.results import decode_result
 from raft.encoding.values import dump_value
 from raft.errors import ProtocolError, RaftError, ResultTimeoutError, describe_error
 from raft.futures import Future
-from raft.ipc.credentials import CertificateFolder
+from raft.ipc.credentials import CredentialFiles
 from raft.ipc.protocol import CLOSING_NOTICE, LARGE_PAYLOAD_BYTES, Address, frame, read_frames
 from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline
@@ -85,7 +85,7 @@ class Nodes:
         # The address and IP address that were chosen last.
         self.preferred: tuple[Address | None, AddressInfo] = None, ()
         self.cluster_id = ""  # of the last ready node that the client has used
-        self.certificates: CertificateFolder | None = None
+        self.files: CredentialFiles | None = None  # if the credentials are from the environment
         self._seed = THREADS.random()
 
     def __str__(self) -> str:
@@ -95,6 +95,15 @@ class Nodes:
         """Use new TLS certificates for future connections."""
         for address in self.addresses:
             address.reload(tls)
+
+    def refresh_credentials(self) -> None:
+        """Reread the files that have changed."""
+        renewed = files.read_if_changed() if (files := self.files) else None
+        if isinstance(renewed, MutualTLS):
+            self.reload(renewed)
+        elif renewed:
+            for address in self.addresses:
+                address.replace_secret(renewed)
 
     def dial(self, timeout: float) -> SocketStream:
         """Connect to a ready node, or else to any. Raise `OSError` or `RaftError` on failure."""
@@ -175,8 +184,7 @@ class _Search:
         ):
             self._waiting.append((address, partial(self._resolve, address)))
         self._nodes.refresh_names()
-        if (folder := self._nodes.certificates) and (renewed := folder.read_if_changed()):
-            self._nodes.reload(renewed)
+        self._nodes.refresh_credentials()
         try:
             while (self._waiting or self._running) and not all(self.rank(self._best)):
                 if not self._step():

@@ -1110,6 +1110,29 @@ def test_a_new_connection_uses_renewed_files_unless_they_are_invalid(
 
 
 @pytest.mark.slow
+def test_a_new_connection_uses_a_changed_secret_unless_it_is_invalid(
+    follower: Member, port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def call_node_with(secret: bytes) -> int:
+        with Endpoint(follower.node, port, secret=secret):
+            return client.call(b"a", WAIT_TIMEOUT)
+
+    (file := tmp_path / "secret").write_bytes(SECRET)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SECRET_FILE", file.name)
+    with RaftClient(port) as client:
+        monkeypatch.chdir("/")
+        file.write_text("half copied")
+        assert call_node_with(SECRET) == 1
+
+        file.unlink()
+        assert call_node_with(SECRET) == 2
+
+        file.write_bytes(b"new" * 11)
+        assert call_node_with(b"new" * 11) == 3
+
+
+@pytest.mark.slow
 def test_doctor_and_backups_reach_a_full_node(
     client: RaftClient,
     address: str,
