@@ -209,7 +209,7 @@ METRICS: Mapping[str, Metric] = {
     "raft.lostWrites": _gauge("1 while this node reports lost writes, otherwise 0"),
     "raft.leaderKnown": _gauge("1 if this node knows a leader, otherwise 0"),
     "raft.certificate.secondsLeft": _gauge(
-        "seconds until this server's certificate or revocation list expires"
+        "seconds until the first certificate or CRL of this server or a TCP client expires"
     ),
     "raft.backup.age": _gauge(
         "time since the cluster's last backup began; absent until there is one",

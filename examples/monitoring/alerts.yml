@@ -132,4 +132,4 @@ groups:
         expr: raft_certificate_seconds_left < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.node_id }}, or its list of revoked ones, ends in {{ $value | humanizeDuration }}. Renew it."
+          summary: "A certificate, authority or revocation list of {{ $labels.node_id }} or its clients ends in {{ $value | humanizeDuration }}. `raft doctor` says which."

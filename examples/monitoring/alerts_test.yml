@@ -124,7 +124,7 @@ tests:
         alertname: RaftCertificateEnds
         exp_alerts:
           - exp_labels: {severity: warning, job: raft, instance: a, node_id: n1}
-            exp_annotations: {summary: "The certificate of n1, or its list of revoked ones, ends in 1d 0h 0m 0s. Renew it."}
+            exp_annotations: {summary: "A certificate, authority or revocation list of n1 or its clients ends in 1d 0h 0m 0s. `raft doctor` says which."}
 
   - name: writes stop although there is a leader, and later no server answers
     interval: 1m

@@ -27,6 +27,7 @@ from raft.cli.admin import CommandResult
 from raft.cli.certificate_arguments import add_actions
 from raft.cli.output import print_error
 from raft.errors import InvalidConfigError, RaftError
+from raft.status.expiry import DAY, Expiry, Part
 from raft.transport.certificates import certificate_ids, server_uri
 from raft.types import ServerID, check_name, escape_unprintable
 from raft.util.files import make_directories, open_file, warn_if_insecure
@@ -105,6 +106,10 @@ class Authority:
         _write_atomically(folder / "authority.crt", self._certificate.public_bytes(_PEM))
         _write_atomically(folder / "server.crt", data)
         return folder
+
+    def end(self) -> datetime:
+        """Return when the CA expires. No certificate that it has issued is accepted after that."""
+        return self._certificate.not_valid_after_utc
 
     def _server_folder(self, server_id: ServerID) -> Path:
         # Escape the id, including a dot, so that an id such as `..` cannot cause path traversal.
@@ -252,7 +257,13 @@ def run(options: argparse.Namespace) -> CommandResult:
     if options.command == "issue":
         made = {each: str(authority.issue(each, options.days)) for each in options.ids}
         lines = [f"{i}: copy {path} to that server only" for i, path in made.items()]
-        return CommandResult("\n".join(lines), {"folders": made})
+        if authority.end() < datetime.now(UTC) + timedelta(days=options.days):
+            lines.append(
+                f"the certificate authority ends first, on {authority.end():%Y-%m-%d}, and these"
+                " certificates with it:\nsee `raft help replacing the certificate authority`"
+            )
+        data = {"folders": made, "authority_ends_at": authority.end().timestamp()}
+        return CommandResult("\n".join(lines), data)
     if options.command == "revoke":
         path = authority.revoke(options.ids, options.days)
         end = datetime.now(UTC) + timedelta(days=options.days)
@@ -268,10 +279,17 @@ def run(options: argparse.Namespace) -> CommandResult:
 def _list_certificates(authority: Authority) -> CommandResult:
     revoked, lines, rows = authority.revoked_serial_numbers(), [], []
     for server_id, certificate in authority.issued_certificates():
-        number, end = certificate.serial_number, certificate.not_valid_after_utc
-        state = "revoked" if number in revoked else f"{(end - datetime.now(UTC)).days} days left"
-        lines.append(f"{server_id}  {number:x}  {state}")
-        row = {"id": server_id, "serial": f"{number:x}", "ends_at": end.timestamp()}
+        number = certificate.serial_number
+        end = min(
+            Expiry(certificate.not_valid_after_utc.timestamp(), Part.CERTIFICATE),
+            Expiry(authority.end().timestamp(), Part.AUTHORITY),
+        )
+        days = (end.at - datetime.now(UTC).timestamp()) / DAY
+        state = f"{days:.0f} days left" if days > 0 else "expired"
+        if end.part is Part.AUTHORITY:
+            state += " (the certificate authority ends first)"
+        lines.append(f"{server_id}  {number:x}  {'revoked' if number in revoked else state}")
+        row = {"id": server_id, "serial": f"{number:x}", "ends_at": end.at, "ends_with": end.part}
         rows.append(row | {"revoked": number in revoked})
     return CommandResult("\n".join(lines), {"certificates": rows})
 

@@ -35,6 +35,7 @@ from raft.shared.inspection import diagnose_functions
 from raft.status.findings import Finding, Kind
 from raft.status.merged_findings import MergedFinding, merge_findings
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
+from raft.util.network_errors import EXPIRED_ADVICE
 
 _SAMPLE_INTERVAL = 1.0  # seconds between the two samples of a node's stats
 _WRITE_TIMEOUT = 3.0  # seconds to wait for the test write
@@ -223,10 +224,11 @@ def compare(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
         for peer in node.peers:
             is_silent = node.view is None or peer.id in node.view.own.health.get("silent", ())
             if peer.failures and is_silent and peer.id in running:
+                step = "Look at the network between them, firewalls included."
                 yield Finding(
                     Kind.UNREACHABLE,
                     f"{peer.id} runs, but {node.id} does not reach it at {peer.address}.",
-                    steps=["Look at the network between them, firewalls included."],
+                    steps=[EXPIRED_ADVICE if "expired" in peer.last_error else step],
                     servers=[peer.id],
                     cause=f"failure of {peer.id}",
                 )

@@ -30,9 +30,17 @@ from raft.encoding.values import dump_value
 from raft.errors import ProtocolError, RaftError, ResultTimeoutError, describe_error
 from raft.futures import Future
 from raft.ipc.credentials import CredentialFiles
-from raft.ipc.protocol import CLOSING_NOTICE, LARGE_PAYLOAD_BYTES, Address, frame, read_frames
+from raft.ipc.protocol import (
+    CLOSING_NOTICE,
+    LARGE_PAYLOAD_BYTES,
+    REPORT_EXPIRIES,
+    Address,
+    frame,
+    read_frames,
+)
 from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline
+from raft.status.expiry import ExpiryLog
 from raft.transport.certificates import MutualTLS
 from raft.transport.dialing import AddressInfo, Resolver
 from raft.transport.stream import SocketStream
@@ -86,6 +94,7 @@ class Nodes:
         self.preferred: tuple[Address | None, AddressInfo] = None, ()
         self.cluster_id = ""  # of the last ready node that the client has used
         self.files: CredentialFiles | None = None  # if the credentials are from the environment
+        self._expiry_log = ExpiryLog()
         self._seed = THREADS.random()
 
     def __str__(self) -> str:
@@ -97,13 +106,15 @@ class Nodes:
             address.reload(tls)
 
     def refresh_credentials(self) -> None:
-        """Reread the files that have changed."""
+        """Reread the files that have changed, and warn of certificates that expire soon."""
         renewed = files.read_if_changed() if (files := self.files) else None
         if isinstance(renewed, MutualTLS):
             self.reload(renewed)
         elif renewed:
             for address in self.addresses:
                 address.replace_secret(renewed)
+        now = THREADS.wall_time_ns() / 1e9
+        self._expiry_log.warn(self.addresses[0].own_expiries(), now, str(self))
 
     def dial(self, timeout: float) -> SocketStream:
         """Connect to a ready node, or else to any. Raise `OSError` or `RaftError` on failure."""
@@ -252,13 +263,17 @@ class _Search:
     def _connect(self, address: Address, target: AddressInfo) -> _Responder:
         stream = address.dial(self._deadline.remaining() or 0.0, target)
         try:
-            stream.send(_FIRST_REQUESTS, self._deadline.remaining())
+            requests, awaited = _FIRST_REQUESTS, {1, 2}
+            if expiries := [[each.at, str(each.part)] for each in address.own_expiries()]:
+                requests += frame(3, dump_value([REPORT_EXPIRIES, *expiries]))
+                awaited.add(3)
+            stream.send(requests, self._deadline.remaining())
             results: dict[int, Any] = {}
             for number, data in read_frames(stream, LARGE_PAYLOAD_BYTES, self._deadline):
                 if number == CLOSING_NOTICE:
                     break
                 results[number] = data and decode_result(data)
-                if results.keys() == {1, 2}:
+                if results.keys() == awaited:
                     cluster_id = _cluster_id(results[2])
                     return _Responder(address, target, stream, results[1] is True, cluster_id)
             raise ProtocolError(f"{address} closed the connection during the handshake")

@@ -25,6 +25,7 @@ from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
 from raft.messages import RPC, RPCHeader, SnapshotReader
 from raft.node import Raft
 from raft.runtime import Deadline
+from raft.status.expiry import Expiry
 from raft.types import LogType, ServerID, SnapshotMeta
 
 _ENTRY_TIMEOUT, _POLL_INTERVAL = 30.0, 0.05  # seconds
@@ -50,6 +51,7 @@ class NodeInternals(Protocol):
     fsm_layers: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps
     session_holders: dict[object, object]  # the endpoint of each connection that has a session
     failed_endpoints: dict[str, str]  # the error by address; any of them makes the node not ready
+    endpoint_expiries: dict[object, list[Expiry]]  # of each TLS endpoint and its connections
     # Handles admin requests forwarded by other servers. Set by an endpoint; must not block.
     admin_request_handler: Callable[[RPC, bool], None] | None
 

@@ -9,17 +9,27 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 from urllib.parse import quote, unquote
 
 from raft.errors import InvalidConfigError
+from raft.status.expiry import Expiry, Part, name_expired
 from raft.status.findings import Finding, Kind
-from raft.transport.pem import crl_expiry, diagnose_pem_file, is_encrypted, latest_valid_from
+from raft.transport.chain import chain_expiry
+from raft.transport.pem import (
+    Certificate,
+    crl_expiries,
+    diagnose_pem_file,
+    is_encrypted,
+    latest_valid_from,
+    parse_certificates,
+    read_certificates,
+)
 from raft.types import ServerID
 from raft.util.files import warn_if_secret_exposed
 
@@ -91,10 +101,15 @@ class MutualTLS:
     revoked_until: float | None = None
     """Unix time at which the certificate revocation list (CRL) expires, or None without a CRL.
 
-    After this time OpenSSL rejects every peer.
+    After this time OpenSSL rejects every peer of this server's CA.
     """
     read_again: Callable[[], MutualTLS] | None = field(default=None, repr=False, compare=False)
     """Builds new contexts by reading the same files again. None for custom contexts."""
+    # What `ssl` does not reveal about the files: the presented chain, and each CA's CRL expiry.
+    _chain: Sequence[Certificate] = field(default=(), init=False, repr=False, compare=False)
+    _crl_ends: Mapping[bytes, float] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         self.check()
@@ -154,9 +169,7 @@ class MutualTLS:
                 has expired, is not yet valid, or was not issued by `authority`.
         """
         read = partial(cls.from_files, certificate, key, authority, password, revoked=revoked)
-        contexts = replace(
-            cls._load(certificate, key, authority, password, revoked), read_again=read
-        )
+        contexts = cls._load(certificate, key, authority, password, revoked, read)
         warn_if_secret_exposed(key, "private key")
         try:
             contexts.own_certificate()
@@ -165,6 +178,8 @@ class MutualTLS:
             files = certificate, authority, *([] if revoked is None else [revoked])
             if _NOT_YET_VALID in str(exc) and (start := latest_valid_from(*files)):
                 text += f". These files are valid from {start:{_TIME_FORMAT}}"
+            if "certificate has expired" in str(exc):
+                text += name_expired(contexts._expiries(), datetime.now(UTC).timestamp())
             raise InvalidConfigError(text) from exc
         return contexts
 
@@ -176,6 +191,7 @@ class MutualTLS:
         authority: _Path,
         password: str | None,
         revoked: _Path | None = None,
+        read_again: Callable[[], MutualTLS] | None = None,
     ) -> MutualTLS:
         for path in (certificate, key, authority, *([] if revoked is None else [revoked])):
             if os.path.exists(path) and not os.path.isfile(path):
@@ -219,7 +235,33 @@ class MutualTLS:
                         f"list of revoked certificates {revoked} also contains certificates: the"
                         " file must contain only the revocation list"
                     )
-        return cls(server, client, None if revoked is None else crl_expiry(revoked))
+        chain, crl_ends = read_certificates(certificate), crl_expiries(revoked) if revoked else {}
+        # While the CA is replaced, the file also has the list of the other one.
+        own_ends = [crl_ends[each.issuer] for each in chain[:1] if each.issuer in crl_ends]
+        contexts = cls(server, client, min(own_ends or crl_ends.values(), default=None), read_again)
+        object.__setattr__(contexts, "_chain", chain)
+        object.__setattr__(contexts, "_crl_ends", crl_ends)
+        return contexts
+
+    def _expiries(self) -> list[Expiry]:
+        """Return the ends of this side's own chain and CRL, as far as they can be read."""
+        own = self._chain[:1]
+        with suppress(InvalidConfigError):  # the contexts may be custom ones, or have been changed
+            own = list(parse_certificates([self._connect_to_self().getpeercert(True) or b""]))
+        return [*map(self._chain_expiry, own), *_crl_expiry(self.revoked_until)]
+
+    def _peer_expiries(self, der: bytes) -> tuple[list[Expiry], list[Expiry]]:
+        """Return the ends of a peer's chain, and of this side's CRL for it.
+
+        The intermediate certificates that the peer has sent are unknown.
+        """
+        for peer in parse_certificates([der]):
+            return [self._chain_expiry(peer)], _crl_expiry(self._crl_ends.get(peer.issuer))
+        return [], []
+
+    def _chain_expiry(self, certificate: Certificate) -> Expiry:
+        trusted = set(parse_certificates(self.client.get_ca_certs(binary_form=True)))
+        return chain_expiry(certificate, set(self._chain), trusted)
 
     def own_certificate(self) -> Mapping[str, Any]:
         """Return this server's certificate, as seen by a peer that trusts the same CA.
@@ -228,6 +270,9 @@ class MutualTLS:
             InvalidConfigError: such a peer would reject the certificate, for example because it has
                 expired or is not yet valid.
         """
+        return self._connect_to_self().getpeercert() or {}
+
+    def _connect_to_self(self) -> ssl.SSLObject:
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         client = self.client.wrap_bio(to_client, to_server, server_side=False)
         waiting = [client, self.server.wrap_bio(to_server, to_client, server_side=True)]
@@ -239,7 +284,7 @@ class MutualTLS:
                         waiting.remove(side)
                     except ssl.SSLWantReadError:
                         pass  # this side needs data from the other side first
-            return client.getpeercert() or {}
+            return client
         except ssl.SSLError as exc:
             reason = getattr(exc, "verify_message", None) or describe_ssl_error(exc)
             if _NOT_YET_VALID in reason:
@@ -257,6 +302,10 @@ class MutualTLS:
             raise InvalidConfigError(
                 f"peers that use these files would reject this server's certificate: {reason}"
             ) from exc
+
+
+def _crl_expiry(end: float | None) -> list[Expiry]:
+    return [] if end is None else [Expiry(end, Part.REVOCATIONS)]
 
 
 def _explain_key_pair_error(

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import base64
+import codecs
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import NamedTuple
 
-_CRL_PATTERN = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
-_CERT_OR_CRL_PATTERN = re.compile(
-    rb"-----BEGIN (CERTIFICATE|X509 CRL)-----(.*?)-----END \1-----", re.DOTALL
-)
 # ASN.1 UTCTime and GeneralizedTime, by tag.
 _ASN1_TIME_FORMATS = {
     0x17: "%y%m%d%H%M%SZ",
     0x18: "%Y%m%d%H%M%SZ",
 }
 _DER_SEQUENCE_TAG = b"\x30"  # the first byte of a certificate or key in DER format
+_EXTENSIONS_TAG, _KEY_ID_TAG = 0xA3, 0x80  # in a certificate, and in its authority key identifier
+_SUBJECT_KEY_OID, _AUTHORITY_KEY_OID = b"\x55\x1d\x0e", b"\x55\x1d\x23"
 
 _Path = str | os.PathLike[str]
 
@@ -55,51 +56,88 @@ def is_encrypted(key: _Path) -> bool:
 # ---- validity periods ----
 
 
-def latest_valid_from(*paths: _Path) -> datetime | None:
-    """Return the time from which all certificates and CRLs in the files are valid.
+# These functions read only what OpenSSL has loaded. See RFC 5280, sections 4.1 and 5.1.
 
-    Return None if the files contain neither. OpenSSL must already have validated their format.
-    """
+
+class Certificate(NamedTuple):
+    """The fields that place a certificate in a chain. Names are in DER, and times Unix times."""
+
+    subject: bytes
+    issuer: bytes
+    key_id: bytes  # either id may be empty
+    issuer_key_id: bytes
+    start: float
+    end: float
+
+
+def parse_certificates(encoded: Iterable[bytes]) -> Iterator[Certificate]:
+    """Parse certificates in DER format. Skip those with a deviation that OpenSSL tolerates."""
+    for der in encoded:
+        with suppress(ValueError, IndexError, StopIteration):
+            yield _parse_certificate(der)
+
+
+def _parse_certificate(der: bytes) -> Certificate:
+    fields = _signed_fields(der)
+    _algorithm, issuer, validity, subject, _key = _sequences(fields)
+    extensions = {}
+    for _, listed in _der_elements(dict(fields).get(_EXTENSIONS_TAG, b"")):
+        for _, extension in _der_elements(listed):
+            (_, oid), *_, (_, value) = _der_elements(extension)
+            if oid in (_SUBJECT_KEY_OID, _AUTHORITY_KEY_OID):
+                extensions[oid] = next(_der_elements(value))[1]
+    key_id = extensions.get(_SUBJECT_KEY_OID, b"")
+    authority = dict(_der_elements(extensions.get(_AUTHORITY_KEY_OID, b"")))
+    start, end = _times(_der_elements(validity))
+    return Certificate(subject, issuer, key_id, authority.get(_KEY_ID_TAG, b""), start, end)
+
+
+def read_certificates(path: _Path) -> list[Certificate]:
+    """Return the certificates in a file, in their order."""
+    return list(parse_certificates(_pem_blocks(path, b"CERTIFICATE")))
+
+
+def latest_valid_from(*paths: _Path) -> datetime | None:
+    """Return the time from which all certificates and CRLs in the files are valid, if any."""
     starts = []
     for path in paths:
-        for kind, encoded in _CERT_OR_CRL_PATTERN.findall(Path(path).read_bytes()):
-            _, signed = next(_der_elements(base64.b64decode(encoded)))
-            fields = list(_der_elements(next(_der_elements(signed))[1]))
-            # The validity period is the third SEQUENCE, after the algorithm and the issuer (RFC
-            # 5280).
-            if kind == b"CERTIFICATE":
-                fields = list(
-                    _der_elements(
-                        [value for tag, value in fields if tag == _DER_SEQUENCE_TAG[0]][2]
-                    )
-                )
-            tag, since = next((tag, value) for tag, value in fields if tag in _ASN1_TIME_FORMATS)
-            starts.append(
-                datetime.strptime(since.decode(), _ASN1_TIME_FORMATS[tag]).replace(tzinfo=UTC)
-            )
-    return max(starts, default=None)
+        starts += [each.start for each in read_certificates(path)]
+        starts += [_times(_signed_fields(der))[0] for der in _pem_blocks(path, b"X509 CRL")]
+    return datetime.fromtimestamp(max(starts), UTC) if starts else None
 
 
-def crl_expiry(path: _Path) -> float | None:
-    """Return the earliest expiry of the CRLs in a file as a Unix time, or None if they have none.
+def crl_expiries(path: _Path) -> dict[bytes, float]:
+    """Return when the CRLs in a file expire, by issuer. The `ssl` module does not expose this."""
+    ends: dict[bytes, float] = {}
+    for fields in map(_signed_fields, _pem_blocks(path, b"X509 CRL")):
+        issuer = _sequences(fields)[1]
+        for end in _times(fields)[1:]:  # skip thisUpdate, the time at which the CRL was issued
+            ends[issuer] = min(end, ends.get(issuer, end))
+    return ends
 
-    The `ssl` module does not expose this value. OpenSSL has already loaded the file, so the CRLs
-    are known to follow RFC 5280, section 5.1.
-    """
-    ends = []
-    for encoded in _CRL_PATTERN.findall(Path(path).read_bytes()):
-        ((_, signed),) = _der_elements(base64.b64decode(encoded))
-        _, content = next(_der_elements(signed))
-        times = [
-            (tag, value.decode())
-            for tag, value in _der_elements(content)
-            if tag in _ASN1_TIME_FORMATS
-        ]
-        for tag, until in times[1:]:  # skip thisUpdate, the time at which the CRL was issued
-            ends.append(
-                datetime.strptime(until, _ASN1_TIME_FORMATS[tag]).replace(tzinfo=UTC).timestamp()
-            )
-    return min(ends, default=None)
+
+def _pem_blocks(path: _Path, kind: bytes) -> Iterator[bytes]:
+    pattern = b"^-----BEGIN %b-----(.*?)-----END" % kind
+    data = Path(path).read_bytes().removeprefix(codecs.BOM_UTF8)
+    return map(base64.b64decode, re.findall(pattern, data, re.DOTALL | re.MULTILINE))
+
+
+def _signed_fields(der: bytes) -> list[tuple[int, bytes]]:
+    _, signed = next(_der_elements(der))
+    _, content = next(_der_elements(signed))
+    return list(_der_elements(content))
+
+
+def _sequences(fields: Iterable[tuple[int, bytes]]) -> list[bytes]:
+    return [value for tag, value in fields if tag == _DER_SEQUENCE_TAG[0]]
+
+
+def _times(fields: Iterable[tuple[int, bytes]]) -> list[float]:
+    return [
+        datetime.strptime(value.decode(), _ASN1_TIME_FORMATS[tag]).replace(tzinfo=UTC).timestamp()
+        for tag, value in fields
+        if tag in _ASN1_TIME_FORMATS
+    ]
 
 
 def _der_elements(sequence: bytes) -> Iterator[tuple[int, bytes]]:

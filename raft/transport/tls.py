@@ -14,6 +14,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import TypeAlias, cast
 
 from raft.errors import (
@@ -26,6 +27,7 @@ from raft.errors import (
 from raft.interfaces import ServerAddressProvider
 from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline, Runtime
+from raft.status.expiry import Expiry, ExpiryLog, Part
 from raft.transport.certificates import (
     MutualTLS,
     certificate_expiry,
@@ -48,9 +50,6 @@ from raft.types import ServerAddress, ServerID, sanitize_for_log
 
 logger = get_logger(__name__)
 
-_DAY = 86400.0  # seconds per day
-# Start warning this many seconds before a certificate or CRL expires.
-_EXPIRY_WARNING_PERIOD = 14 * _DAY
 # Maximum bytes of OpenSSL's own replies, such as key updates, left unsent.
 _MAX_PENDING_TLS_BYTES = 4096
 _ALERT_TIMEOUT = 1.0  # seconds to wait for a rejected peer to read the TLS alert
@@ -110,6 +109,12 @@ class TLSStream(WrappedStream):
             raise self._connection_lost_error(exc) from exc
         finally:
             self._end_io()
+
+    def peer_certificate(self) -> tuple[frozenset[ServerID], bytes]:
+        """Return the peer's ids, and its certificate in DER format. Call it after `secure`."""
+        with self._tls_lock:
+            ids = certificate_ids(self._tls.getpeercert() or {})
+            return ids, self._tls.getpeercert(binary_form=True) or b""
 
     def _filter_authorized(self, ids: frozenset[ServerID]) -> frozenset[ServerID]:
         """Return the ids that `authorize` allows. Raise `WrongServerError` if it rejects all."""
@@ -211,15 +216,13 @@ class TLSStreamLayer(TCPStreamLayer):
     ) -> None:
         self.contexts = _require_mutual_tls(contexts)
         self._authorize = authorize
-        self.expires_at: float | None = None  # Unix time at which this server's certificate expires
-        self._warned_at = 0.0
+        self.expires_at: float | None = None  # Unix time of the first end in this server's chain
+        self._expiries: list[Expiry] = []
+        self._expiry_log = ExpiryLog()
         super().__init__(bind, advertise, runtime, bind_timeout)
-        try:
-            self.expires_at = certificate_expiry(contexts.own_certificate())
-        except InvalidConfigError:
-            # Custom contexts may fail the self-check. Each connection will report any real problem.
-            pass
-        self._warn_if_expiring()
+        # Custom contexts may fail the self-check. Each connection will report any real problem.
+        with suppress(InvalidConfigError):
+            self._read_expiries(contexts)
 
     def warn_unprotected(self, host: str) -> None:
         """Do nothing. The warning about unauthenticated TCP does not apply to TLS."""
@@ -241,29 +244,21 @@ class TLSStreamLayer(TCPStreamLayer):
 
     def reload(self, contexts: MutualTLS) -> None:
         """Use new SSL contexts for all future connections. Thread-safe."""
-        self.expires_at = certificate_expiry(_require_mutual_tls(contexts).own_certificate())
+        self._read_expiries(_require_mutual_tls(contexts))
         self.contexts = contexts
-        self._warned_at = 0.0
-        self._warn_if_expiring()
         logger.info("certificates replaced address=%s", self.local_addr())
 
+    def _read_expiries(self, contexts: MutualTLS) -> None:
+        """Raise `InvalidConfigError`, and change nothing, if peers would reject the contexts."""
+        own_end = certificate_expiry(contexts.own_certificate())
+        self._expiries, self._expiry_log = contexts._expiries(), ExpiryLog()
+        in_chain = [each.at for each in self._expiries if each.part is not Part.REVOCATIONS]
+        self.expires_at = min(in_chain, default=own_end)
+        self._warn_if_expiring()
+
     def _warn_if_expiring(self) -> None:
-        """Warn, at most once a day, if the certificate or the CRL expires within two weeks."""
         now = self._runtime.wall_time_ns() / 1e9
-        if now - self._warned_at < _DAY:
-            return
-        for what, end in (
-            ("certificate", self.expires_at),
-            ("list of revoked certificates", self.contexts.revoked_until),
-        ):
-            if end is not None and end - now < _EXPIRY_WARNING_PERIOD:
-                self._warned_at = now
-                logger.warning(
-                    "%s expires soon, replace it address=%s days_left=%.1f",
-                    what,
-                    self.local_addr(),
-                    (end - now) / _DAY,
-                )
+        self._expiry_log.warn(self._expiries, now, self.local_addr())
 
     def accept(self, timeout: float) -> SocketStream | None:
         """Return the next inbound connection, or None on timeout."""
@@ -366,8 +361,11 @@ class TLSTransport(NetworkTransport):
         return not self._has_authorize
 
     def certificate_end(self) -> float | None:
-        """Return the Unix time at which this server's certificate expires, or None if unknown."""
+        """Return the Unix time of the first end in this server's chain, or None if unknown."""
         return self._tls.expires_at
+
+    def _expiries(self) -> list[Expiry]:
+        return self._tls._expiries
 
     def revocations_end(self) -> float | None:
         """Return the Unix time at which the revocation list expires, or None if there is none."""

@@ -13,6 +13,11 @@ from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError
 SILENCE = (PeerUnreachableError, ConnectionLostError, OSError)
 """The errors of a request that got no answer. Timeouts are among the `OSError`s."""
 
+EXPIRED_ADVICE = (
+    "A certificate, an authority or a revocation list has expired. The servers' logs say which one:"
+    " replace that (`raft help transports`)."
+)
+
 _ADVICE = (
     (
         r" (\d+(\.\d+){3}|\[.*\]|localhost):\d+: .*Connection refused",
@@ -37,10 +42,10 @@ _ADVICE = (
     ),
     (
         "alert certificate expired",
-        "The certificate of this server has expired. Issue a new one, copy it here, and restart"
-        " this service.",
+        "The certificate of this server, or an authority in its chain, has expired. Its log says"
+        " which one: replace that (`raft help transports`).",
     ),
-    ("expired", "Issue a new certificate, copy it to its server, and restart that server."),
+    ("expired", EXPIRED_ADVICE),
     ("certificate", "Check the certificates of both servers."),
     ("No space left|disk", "Check the disk of that server."),
     (

@@ -21,10 +21,10 @@ from raft.errors import ClusterMismatchError, WrongServerError
 from raft.status.findings import Finding, Kind
 from raft.types import Peer, ServerSuffrage, sanitize_for_log
 from raft.util.durations import format_duration
-from raft.util.network_errors import RemoteConflictError, RemoteStorageError, advise
+from raft.util.network_errors import EXPIRED_ADVICE, RemoteConflictError, RemoteStorageError, advise
 
 BROKEN_LINKS = "broken links"  # the cause of all findings of the kind `CONNECTION`
-LINK_ADVICE = "Check the firewalls and the names of these hosts, and stop no server meanwhile."
+_LINK_ADVICE = "Check the firewalls and the names of these hosts, and stop no server meanwhile."
 # A peer that refuses heartbeats can send no status, so its error has to tell the cause.
 _KINDS_OF_REFUSALS: dict[type[BaseException] | None, Kind] = {
     ClusterMismatchError: Kind.SECOND_CLUSTER,
@@ -141,6 +141,11 @@ def _relayed_problems(
             yield Finding(Kind.WRONG_CODE, summary, ["Upgrade its application."], [peer])
 
 
+def link_advice(error: str) -> str:
+    """Return what to do about an error with which one server fails to connect to another."""
+    return f"{EXPIRED_ADVICE} Stop no server meanwhile." if "expired" in error else _LINK_ADVICE
+
+
 def _broken_links(reports: PeerReports) -> Iterator[Finding]:
     if links := reports.broken_links():
         listed = ", and ".join(f"from {source} to {target}" for source, target in links)
@@ -148,7 +153,7 @@ def _broken_links(reports: PeerReports) -> Iterator[Finding]:
         ends = [set(each) for each in links]
         servers = sorted(set.intersection(*ends) or set.union(*ends))
         summary = f"The next election may fail, because no new connection opens {listed}: {error}"
-        yield Finding(Kind.CONNECTION, summary, [LINK_ADVICE], servers, BROKEN_LINKS)
+        yield Finding(Kind.CONNECTION, summary, [link_advice(error)], servers, BROKEN_LINKS)
 
 
 def _wrong_clocks(reports: PeerReports) -> Iterator[Finding]:

@@ -94,6 +94,20 @@ def test_the_list_counts_down_the_days_of_a_certificate(folder, capsys):
     assert " 9 days left" in capsys.readouterr().out
 
 
+def test_issue_and_list_say_when_the_authority_ends_first(tmp_path, capsys):
+    folder = str(tmp_path / "authority")
+    assert main(["create", folder, "--days", "20"]) == 0
+
+    assert main(["issue", folder, "a", "--days", "5"]) == 0
+    assert "ends first" not in capsys.readouterr().out
+    assert main(["issue", folder, "b"]) == 0
+    assert "the certificate authority ends first, on 20" in capsys.readouterr().out
+
+    assert main(["list", folder]) == 0
+    states = [line.split("  ")[2] for line in sorted(capsys.readouterr().out.splitlines())]
+    assert states == ["5 days left", "20 days left (the certificate authority ends first)"]
+
+
 def test_a_revoked_server_is_refused_until_it_gets_a_new_key(folder, capsys):
     revoked = folder / "revoked.crl"
     assert main(["issue", str(folder), "a"]) == 0  # the certificate of before counts, too

@@ -224,6 +224,7 @@ TOPICS = {
     "bootstrap_cluster": "[backup] ### `bootstrap_cluster` and `peers.json`\n",
     "rebuilding a server": "[messages] ## Rebuilding a server\n",
     "acknowledged writes are lost": '[messages] ### "Acknowledged writes are lost"\n',
+    "replacing the certificate authority": "[security] ### Replacing the certificate authority\n",
     "damaged files": "[messages] ## Damaged files\n",
     "embedded": "# An embedded node inside the web server",
     "containers": "# Containers and Kubernetes\n",

@@ -36,16 +36,26 @@ def _builder(subject, issuer, key, until, since=_EARLIER):
 class Authority:
     """A test certificate authority that writes into `folder`. `file` is the CA certificate."""
 
-    def __init__(self, folder, name="cluster ca"):
+    def __init__(self, folder, name="cluster ca", *, days=3650, parent=None, key=None):
+        """With a `parent`, it is an intermediate CA, which the files that it issues include."""
         self._folder = folder
         self._name = name
-        self._key = ec.generate_private_key(ec.SECP256R1())
+        self.key = key or ec.generate_private_key(ec.SECP256R1())
         self._numbers = count(1)
-        builder = _builder(name, name, self._key, _NOW + _DAY).add_extension(
-            x509.BasicConstraints(ca=True, path_length=None), critical=True
+        signer = parent or self
+        builder = (
+            _builder(name, signer._name, self.key, _NOW + days * _DAY)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()), False)
         )
         self.file = folder / f"{name}.crt"
-        self.file.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM))
+        self.file.write_bytes(signer._sign(builder))
+        self._chain = self.file.read_bytes() + parent._chain if parent else b""
+
+    def _sign(self, builder):
+        key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        signed = builder.add_extension(key_id, critical=False).sign(self.key, hashes.SHA256())
+        return signed.public_bytes(_PEM)
 
     def issue(self, *ids, names=None, expired=False, early=False, password=None, days=60):
         """Issue a certificate for the server `ids`, and return the certificate and key paths.
@@ -62,7 +72,7 @@ class Authority:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         stem = self._folder / f"{self._name}-{next(self._numbers)}"
         certificate, key_file = stem.with_suffix(".crt"), stem.with_suffix(".key")
-        certificate.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM))
+        certificate.write_bytes(self._sign(builder) + self._chain)
         encryption = (
             serialization.NoEncryption()
             if password is None
@@ -89,7 +99,7 @@ class Authority:
             .last_update(_NOW + _DAY if early else _EARLIER)
             .next_update(_NOW + days * _DAY)
             .add_revoked_certificate(revoked.build())
-            .sign(self._key, hashes.SHA256())
+            .sign(self.key, hashes.SHA256())
         )
         path = self._folder / f"{self._name}-{next(self._numbers)}.crl"
         path.write_bytes(made.public_bytes(_PEM))

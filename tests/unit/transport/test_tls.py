@@ -778,7 +778,7 @@ def test_a_certificate_is_warned_of_two_weeks_ahead(make, authority, caplog, day
 def test_a_certificate_is_warned_of_though_nobody_connects(make, caplog, monkeypatch):
     a = make("a")
     a.consumer()
-    monkeypatch.setattr("raft.transport.tls._EXPIRY_WARNING_PERIOD", 100 * 86400)
+    monkeypatch.setattr("raft.status.expiry._WARNING_PERIOD", 100 * 86400)
 
     wait_for(lambda: "certificate expires soon" in caplog.text)
 
