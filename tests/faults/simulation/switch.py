@@ -1,9 +1,11 @@
 """A simulated cluster in which n1 and n2 get a new release, so that n3 leads the switch."""
 
+from functools import partial
 from itertools import count
 
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.machine import Program
+from raft.testing.simulation.network import _MAX_LONG_DELAY
 from raft.testing.simulation.operations import transfer_to
 from raft.testing.simulation.runtime import Scheduler
 
@@ -29,9 +31,14 @@ class Switch:
         self.cluster.wait_for(lambda: isinstance(host.call(call, 60)[1], int), 60, "a write")
 
     def kill(self, host):
+        killed = self.cluster.network.hosts.get(host.address)
         host.crash(is_power_failure=False)
         for transport in self.cluster.network.hosts.values():
             transport.reset_pipelines_to(host.address)
+            # With TCP, a connection ends after its last request. The simulator's own notice may
+            # overtake that, and misses the peers to which a new leader has no pipeline yet.
+            if killed not in (None, transport):
+                self.scheduler.call_later(_MAX_LONG_DELAY, partial(killed.hang_up, transport))
 
     def begin(self):
         n1, n2, n3 = self.hosts
