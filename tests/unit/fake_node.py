@@ -142,7 +142,7 @@ class FakeCore:
         self.raft_log, self.snapshot = FakeLog(length), NO_ENTRY
         self.raft_log.snapshot_boundary = lambda: self.snapshot
         self.state = Fake(applied_index=length, published=self._published)
-        self.features = Fake(release=ReleaseTracker(release), supported=Versions())
+        self.features = Fake(sessions=None, release=ReleaseTracker(release), supported=Versions())
         self.fsm = Fake(restores=Fake(failure=None), standby=lambda: None, persistent=None)
         self.startup_replay = Fake(is_replaying=lambda: False)
         self.leader_client = Fake(leader_header=RPCHeader())

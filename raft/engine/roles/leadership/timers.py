@@ -10,7 +10,7 @@ from raft.engine.core import Core
 from raft.engine.inbox_messages import Apply
 from raft.futures import IndexFuture
 from raft.interfaces import FarewellFSM, TimedFSM, Wake
-from raft.sessions import name_in_log
+from raft.sessions import CLOCK_ENTRY, name_in_log
 from raft.types import LogType, check_type
 
 _MIN_POLL_INTERVAL = 0.01  # minimum seconds between two polls of the FSM's timers
@@ -73,7 +73,7 @@ class LeaderTimers:
         return self._core.runtime.monotonic() + max(self._seconds_until(wanted), _MIN_POLL_INTERVAL)
 
     def on_tick(self, *, is_refused: bool) -> None:
-        """Append the command that an FSM requests for a due timer or an unreachable peer.
+        """Append the command that an FSM needs for a timer, an unreachable peer or its sessions.
 
         Do nothing if `is_refused` is set, which means that the leader is rejecting new entries.
         Also do nothing until the previous such command has completed.
@@ -85,10 +85,18 @@ class LeaderTimers:
             self._append_command(wanted.command)
         elif self._farewell_fsms and (command := self._unreachable_peer_command()):
             self._append_command(command)
+        elif self._is_session_clock_due():
+            self._append_command(*CLOCK_ENTRY)
 
-    def _append_command(self, command: bytes) -> None:
+    def _is_session_clock_due(self) -> bool:
+        sessions = self._core.features.sessions
+        if sessions is None or self.frozen_at is not None:
+            return False
+        return sessions._needs_clock_entry(self.now())
+
+    def _append_command(self, command: bytes, extensions: bytes = b"") -> None:
         self._pending_command = IndexFuture()
-        self._dispatch(Apply(LogType.COMMAND, command, b"", self._pending_command))
+        self._dispatch(Apply(LogType.COMMAND, command, extensions, self._pending_command))
 
     def _unreachable_peer_command(self) -> bytes:
         """Return the command that a state machine requests for an unreachable peer, or b""."""
