@@ -1,5 +1,6 @@
 """Test that `ExactlyOnce` applies a duplicated command only once, identically on every replica."""
 
+import cProfile
 import hashlib
 import io
 import pickle
@@ -12,15 +13,18 @@ import pytest
 from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError, SnapshotError
 from raft.sessions import (
+    CLOCK_ENTRY,
     ExactlyOnce,
     Operation,
     Refused,
     _CachedResult,
+    encode_limits,
     encode_open_session,
     join_extensions,
 )
 from raft.types import Log, LogType
 from tests.unit.adders import Adder, BatchingAdder
+from tests.unit.session_logs import hash_decisions
 
 SECOND = 10**9
 MINUTE = 60 * SECOND
@@ -483,3 +487,22 @@ def hash_random_history(seed):
 
 def test_results_and_snapshots_are_those_of_version_0_5_0():
     assert hash_random_history(0) == "ef2151a72fcaa895"
+
+
+def test_evictions_and_mixed_lifetimes_are_decided_as_in_0_8_0():
+    hashes = "".join(hash_decisions(seed, CLOCK_ENTRY) for seed in range(20))
+
+    assert hashlib.sha256(hashes.encode()).hexdigest()[:16] == "b967f2a41ee40211"
+
+
+def test_the_cost_of_opening_and_expiring_a_session_does_not_depend_on_their_number():
+    def calls_per_session(count):
+        replica, profile = Replica(lifetime=30), cProfile.Profile()
+        with profile:
+            for _ in range(count):
+                replica.apply(encode_limits(1024, 0), encode_open_session("n1", b"own.", 30))
+            replica.wait(MINUTE)
+        assert len(replica.fsm._sessions) == 1
+        return sum(each.callcount for each in profile.getstats()) / count
+
+    assert calls_per_session(1000) < 1.1 * calls_per_session(50)

@@ -66,7 +66,9 @@ BUGS = (
         "restore keeps the sessions that were there",
         "a user restored another state, to which the answers do not belong",
         "ExactlyOnce._load_rows",
-        "        self._sessions, self._operation_ids = OrderedDict(), OrderedDict()\n",
+        "        self._sessions, self._operation_ids = OrderedDict(), OrderedDict()\n"
+        "        self._by_sender, self._lifetimes, self._longest_lifetime = {}, Counter(),"
+        " _MAX_TABLE_INT\n",
         "",
         caught_by="tests/unit/test_sessions.py::test_a_restore_brings_other_sessions",
     ),
