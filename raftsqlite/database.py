@@ -175,7 +175,7 @@ class Database:
             finally:
                 rows.close()  # the cursor must be closed while the lock is held
 
-    def backup(self, path: str | os.PathLike[str]) -> None:
+    def backup(self, path: str | os.PathLike[str], *, vacuum: bool = False) -> None:
         """Copy the open database to a new file at `path`. See `SQLiteStore.backup`."""
         self._fork_guard.check()
         folder, name = os.path.split(os.fspath(path))
@@ -189,7 +189,7 @@ class Database:
         remove_database_files(temp_path)
         try:
             with translate_errors(f"cannot back up the store {self.path}", target_path):
-                self._copy_to(temp_path)
+                self._copy_to(temp_path, vacuum)
             rename_durably(temp_path, target_path)
             if self.high_water_mark.position == StorePosition():
                 # An empty store without a mark file would be rejected as an incomplete copy.
@@ -198,7 +198,7 @@ class Database:
             remove_database_files(temp_path)
             raise
 
-    def _copy_to(self, path: str) -> None:
+    def _copy_to(self, path: str, vacuum: bool) -> None:
         create_empty_file(path)
         target = UninstrumentedConnection(path, isolation_level=None)
         try:
@@ -214,6 +214,8 @@ class Database:
                 finally:
                     self._active_backups -= 1
                     self._backups_changed.notify_all()
+            if vacuum:
+                target.executescript("PRAGMA incremental_vacuum")
         finally:
             target.close()
 

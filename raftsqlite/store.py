@@ -306,8 +306,13 @@ class SQLiteStore:
 
     # ---- maintenance ----
 
-    def maintain(self) -> None:
-        """Run one pending maintenance step: checkpoint, preallocate the WAL, or vacuum."""
+    def maintain(self) -> bool:
+        """Run one maintenance step. Return True if more steps may shrink the file."""
+        self._maintain()
+        return self._may_need_vacuum and not self._database.is_read_only
+
+    def _maintain(self) -> None:
+        """Checkpoint, preallocate the WAL, or vacuum, whichever is due."""
         is_due = self._wal_bytes >= _CHECKPOINT_BYTES or self._may_need_vacuum
         is_due |= self._needs_wal_preallocation and self._wal_bytes > 0
         if self._database.is_read_only or not is_due:
@@ -390,8 +395,9 @@ class SQLiteStore:
         self._run_uninterrupted(partial(self._database.backup, path))
 
     def copy_for_recovery(self, folder: str) -> None:
-        """Copy the store into `folder`. `recover_cluster` calls this."""
-        self.backup(os.path.join(folder, os.path.basename(self._database.path)))
+        """Copy the store into `folder`, without its free pages. `recover_cluster` calls this."""
+        path = os.path.join(folder, os.path.basename(self._database.path))
+        self._run_uninterrupted(partial(self._database.backup, path, vacuum=True))
 
     def reopen(self) -> None:
         """Recover from a failed write by reopening the file and making its contents durable.

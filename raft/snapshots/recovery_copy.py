@@ -37,14 +37,19 @@ def keep_copy(base: Path, snapshots: Path, others: Sequence[WithRecoveryCopy]) -
                 make_directories(unfinished / "log-store")
                 store.copy_for_recovery(str(unfinished / "log-store"))
         sync_directory(unfinished)
-        names = filter(None, map(_NAME_PATTERN.fullmatch, os.listdir(base)))
-        target = base / f"{_PREFIX}{max((int(name[1]) for name in names), default=0) + 1}"
+        target = base / f"{_PREFIX}{max(list_copies(base), default=0) + 1}"
         unfinished.rename(target)
     except BaseException:
         shutil.rmtree(unfinished, ignore_errors=True)
         raise
     sync_directory(base)
     return target
+
+
+def list_copies(base: Path) -> dict[int, str]:
+    """Return the names of the copies in `base` by their numbers, oldest first."""
+    names = filter(None, map(_NAME_PATTERN.fullmatch, os.listdir(base)))
+    return dict(sorted((int(name[1]), name[0]) for name in names))
 
 
 def _copy_snapshots(source: Path, target: Path) -> None:

@@ -22,7 +22,7 @@ class LogCache:
     is_monotonic: Callable[[], bool]
     stage_commit_index: Callable[[int], None]
     get_commit_index: Callable[[], int]
-    maintain: Callable[[], None]
+    maintain: Callable[[], bool | None]
     reopen: Callable[[], None]
     copy_for_recovery: Callable[[str], None]
     is_full: Callable[[], bool]

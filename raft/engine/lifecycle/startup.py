@@ -133,6 +133,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     check_changed_code(core, with_callers_context(call), meta)
     _apply_committed(core, call)
     _check_sole_voter_version(core)
+    core.compaction.measure_trailing_entries()
     core.publish_log()
     core.logger.info(
         "initial configuration index=%d servers=%s",

@@ -18,12 +18,13 @@ _MAX_TRACKED_MIB = 1 << 16
 class LogSizeIndex:
     """Records one log index for each MiB of applied entries, to convert sizes to indexes.
 
-    Only the entries applied since startup are covered.
+    `before_start` covers the stored entries that the snapshot had replaced when the node started.
     """
 
     def __init__(self) -> None:
         self._mib_end_indexes: deque[int] = deque(maxlen=_MAX_TRACKED_MIB)
         self._bytes = 0
+        self.before_start: LogSizeIndex | None = None  # set once, when it is complete
 
     def add(self, size: int, index: int) -> None:
         """Record that another `size` bytes were applied, ending with the entry at `index`."""
@@ -34,6 +35,8 @@ class LogSizeIndex:
     def index_before_last_mib(self, mib: int) -> int:
         """Return the index after which about `mib` MiB of entries have been applied.
 
-        Return 0 if less than that has been applied since startup.
+        Return 0 if less than that is known.
         """
-        return self._mib_end_indexes[-mib] if len(self._mib_end_indexes) >= mib else NO_INDEX
+        if (missing := mib - len(self._mib_end_indexes)) <= 0:
+            return self._mib_end_indexes[-mib]
+        return self.before_start.index_before_last_mib(missing) if self.before_start else NO_INDEX

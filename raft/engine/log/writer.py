@@ -313,7 +313,7 @@ class StoreMaintenance:
         self._logger = logger
         self._maintained_stores = unique_stores(s for s in stores if isinstance(s, MaintainedStore))
         self._reserving_stores = unique_stores(s for s in stores if isinstance(s, ReservingStore))
-        # When maintenance is next due, or None if nothing was written since it last ran.
+        # When maintenance is next due, or None if no work has come up since it last ran.
         self._due_at: float | None = None
         # Whether the disk is too full for new commands. The writes that Raft itself needs still
         # succeed, because they use reserved space.
@@ -346,7 +346,8 @@ class StoreMaintenance:
         self._due_at = None
         for store in self._maintained_stores if maintains else ():
             try:
-                store.maintain()
+                if store.maintain() is True:
+                    self.schedule(has_failed=False)
             # A third-party store may raise anything. A lasting fault will also fail the next write.
             except Exception:
                 self._logger.exception("store maintenance failed")

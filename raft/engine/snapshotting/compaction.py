@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import suppress
+
 from raft.config import Config
 from raft.engine.context import NodeContext
 from raft.engine.current_leadership import Leadership
@@ -11,8 +14,9 @@ from raft.engine.log.writer import DiskWriter
 from raft.engine.snapshotting.pending_restore import PendingRestore
 from raft.engine.snapshotting.snapshotter import Snapshotter
 from raft.engine.state import NodeState
+from raft.errors import RaftError
 from raft.metrics import timed_steps
-from raft.types import SnapshotMeta
+from raft.types import NO_INDEX, SnapshotMeta, total_size
 
 # Extra entries are kept for a lagging peer, up to this multiple of the log's normal length.
 _LAGGING_ENTRIES_FACTOR = 16
@@ -24,6 +28,7 @@ _MIN_RETAINED_MIB = 32
 _DEFAULT_TRAILING_LOGS = Config().trailing_logs
 _LAGGING_SIZE_FACTOR = 4  # multiplies the retained log's size limit while a peer is lagging
 _FREE_SPACE_INTERVAL = 10  # election timeouts between attempts to free space on a full disk
+_MEASURED_ENTRIES_PER_STEP = 256
 
 
 class Compaction:
@@ -61,6 +66,27 @@ class Compaction:
         """
         self.snapshot_size = meta.size
         self._retained_mib = max(_MIN_RETAINED_MIB, meta.size // MIB)
+
+    def measure_trailing_entries(self) -> None:
+        """Make the stored entries that the snapshot covers count toward the size limit.
+
+        Call at startup. They are never applied again, and may be too many for the start to wait.
+        """
+        covered = self._raft_log.snapshot_boundary().index
+        if NO_INDEX < self._raft_log.first_index() <= covered:
+            steps = self._measure_upto(covered)
+            self._disk.submit_background(lambda: next(steps, False))
+
+    def _measure_upto(self, last: int) -> Iterator[bool]:
+        log, sizes, index = self._raft_log, LogSizeIndex(), NO_INDEX
+        # Compaction or a snapshot from the leader may delete entries between two steps.
+        while log.first_index() and (index := max(index + 1, log.first_index())) <= last:
+            with suppress(RaftError, OSError):  # no state depends on an unreadable entry
+                logs = log.entries(index, min(_MEASURED_ENTRIES_PER_STEP, last + 1 - index), MIB)
+                index = logs[-1].index
+                sizes.add(total_size(logs), index)
+            yield True
+        self._size_index.before_start = sizes
 
     def compact(self, snapshot_index: int, leadership: Leadership | None) -> None:
         """Schedule deletion of the entries that a snapshot covers, except the trailing ones.

@@ -76,7 +76,7 @@ def test_recovery_stops_if_the_copy_fails(tmp_path, opened, monkeypatch):
     store = opened(SQLiteStore(tmp_path / "raft.db"))
     stores = fill(store, store, tmp_path)
     before, files = inspect_stores(stores), set(tmp_path.iterdir())
-    monkeypatch.setattr(SQLiteStore, "backup", fail)
+    monkeypatch.setattr(store._database, "_copy_to", fail)
 
     with pytest.raises(SnapshotError, match=r"nothing was recovered.*No space"):
         recover(stores)
