@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
@@ -350,6 +350,14 @@ class Metrics:
             _log.warning(
                 "metrics sink failed, further errors are ignored name=%s", name, exc_info=error
             )
+
+    def forget_removed(self, members: Set[ServerID]) -> None:
+        """Tell a sink of this library which `peer_id` labels are still in use."""
+        try:
+            if forget_removed := getattr(self._sink, "_forget_removed", None):
+                forget_removed(members)
+        except Exception as error:  # noqa: BLE001 - a faulty sink must not affect the node
+            self._log_sink_error("peer_id", error)
 
     def measure_since(self, name: str, began: float, labels: Labels = NO_LABELS) -> None:
         """Emit the time since `began` as a timer sample, in milliseconds."""

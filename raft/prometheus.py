@@ -12,7 +12,7 @@ values are available with the `peer_id` label.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from copy import copy
 from typing import TypeAlias, TypeVar
 
@@ -75,6 +75,15 @@ class PrometheusSink:
         family = self._families.get(name)
         if isinstance(family, Histogram):
             self._series(family, labels).observe(_to_base_unit(name, value))
+
+    def _forget_removed(self, members: Set[ServerID]) -> None:
+        """Remove this node's series of the servers that have left the cluster."""
+        for name, family in self._families.items():
+            if METRICS[name].labels == ("peer_id",):
+                series = [sample.labels for each in family.collect() for sample in each.samples]
+                peers = {each["peer_id"] for each in series if each[NODE_LABEL] == self._node_id}
+                for peer in peers - members:
+                    family.remove(self._node_id, peer)
 
     def _series(self, family: F, labels: Labels) -> F:
         return family.labels(self._node_id, *(value for _, value in labels))

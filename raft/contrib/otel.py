@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from contextlib import AbstractContextManager
 from functools import partial, wraps
 from types import TracebackType
@@ -50,6 +50,7 @@ _log = get_logger(__name__)
 # ---- metrics ----
 
 _UNITS = {Unit.NUMBER: "", Unit.MILLISECONDS: "ms", Unit.RATIO: "1", Unit.BYTES: "By"}
+_MAX_FORMER_PEERS = 100
 
 
 class OpenTelemetrySink:
@@ -58,6 +59,9 @@ class OpenTelemetrySink:
     Metric names are converted to snake case: `raft.commitTime` becomes `raft.commit_time`. Units
     come from `METRICS`, and metrics that are not listed there are ignored. Every series has a
     `node_id` attribute.
+
+    OpenTelemetry cannot remove the series of a counter or a histogram. So once 100 former members
+    have such series, further servers share those with the `peer_id` "other".
     """
 
     def __init__(self, node_id: ServerID, provider: MeterProvider | None = None) -> None:
@@ -66,6 +70,8 @@ class OpenTelemetrySink:
         self._instruments = {
             name: _create_instrument(meter, name, metric) for name, metric in METRICS.items()
         }
+        self._named_peers: set[ServerID] = set()
+        self._names_new_peers = True
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
         """Set the OpenTelemetry gauge for the metric `name` to `value`."""
@@ -82,7 +88,15 @@ class OpenTelemetrySink:
     def _emit(self, name: str, value: float, labels: Labels) -> None:
         if name in self._instruments:
             attributes = {snake_case(label): text for label, text in labels}
+            if "peer_id" in attributes and METRICS[name].kind is not Kind.GAUGE:
+                if self._names_new_peers:
+                    self._named_peers.add(attributes["peer_id"])
+                elif attributes["peer_id"] not in self._named_peers:
+                    attributes["peer_id"] = "other"
             self._instruments[name](value, self._attributes | attributes)
+
+    def _forget_removed(self, members: Set[ServerID]) -> None:
+        self._names_new_peers = len(self._named_peers.copy() - members) < _MAX_FORMER_PEERS
 
 
 def _create_instrument(

@@ -157,3 +157,16 @@ def test_every_metric_becomes_an_instrument_of_its_kind() -> None:
     assert beat.explicit_bounds[0] == 0.5
     assert found["raft.replication.heartbeat"].unit == "ms"
     assert found["raft.net.rpc_decode"].data.data_points[0].attributes["rpc_type"] == "x"
+
+
+def test_former_members_leave_a_limited_number_of_series():
+    reader = InMemoryMetricReader()
+    sink = OpenTelemetrySink("n1", MeterProvider([reader]))
+    for number in range(300):
+        sink._forget_removed({"n1", "n2", f"web-{number}"})
+        for peer in "n2", f"web-{number}":
+            sink.incr_counter("raft.replication.failed", 1.0, (("peer_id", peer),))
+
+    (metric,) = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    counts = {point.attributes["peer_id"]: point.value for point in metric.data.data_points}
+    assert (len(counts), counts["n2"], counts["other"]) == (102, 300, 200)

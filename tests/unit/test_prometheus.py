@@ -151,3 +151,20 @@ def test_a_running_cluster_is_scraped():
     assert found["raft_peers", of_node(leader.id)] == 2.0
     for server_id in ("n1", "n2"):
         assert found["raft_fsm_apply_seconds_count", of_node(server_id)] == 5.0
+
+
+def test_a_node_removes_only_its_own_series_of_former_members():
+    sink = PrometheusSink("n1")
+    for each in sink, sink.for_node("n3"):
+        for peer in "n2", "gone":
+            each.add_sample("raft.replication.heartbeat", 4.0, (("peer_id", peer),))
+
+    sink._forget_removed({"n1", "n2"})
+
+    assert {
+        labels for name, labels in scrape(sink.registry) if "heartbeat_seconds_sum" in name
+    } == {
+        of_node("n1", peer_id="n2"),
+        of_node("n3", peer_id="n2"),
+        of_node("n3", peer_id="gone"),
+    }

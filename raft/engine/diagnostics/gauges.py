@@ -98,6 +98,7 @@ class Gauges:
         for peer, lag in (dict.fromkeys(self._lags, 0) | lags).items():
             emit("raft.replication.lag", lag, (("peer_id", peer),))
         self._lags = lags
+        self._metrics.forget_removed({server.id for server in now.configuration.servers})
         leads = now.role is RaftState.LEADER
         finding = (leads and core.result_finding) or core.fsm.checks.record.findings.changed
         emit("raft.fsm.resultsDiffer", float(bool(finding)))
