@@ -7,13 +7,16 @@ once, and later ones at most every ten seconds, because a candidate without a qu
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from raft.engine.context import NodeContext
 from raft.messages import RPCHeader
 from raft.runtime import Runtime, Throttle, backoff, random_timeout
 from raft.types import Configuration, ServerID
+
+_TableFactory = Callable[[], dict[ServerID, Any]]  # see `Membership.member_table`
 
 _WARNING_INTERVAL = 10.0  # minimum seconds between warnings about lost elections
 # A leader temporarily ignores newer terms from a non-voter that keeps deposing it. This is the
@@ -52,7 +55,7 @@ class ElectionHistory:
     and is meaningful only while no leader is known.
     """
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, member_table: _TableFactory) -> None:
         self._log, runtime = context.logger, context.runtime
         self._runtime, self._config = runtime, context.config
         self._throttle = Throttle(runtime, _WARNING_INTERVAL)
@@ -63,7 +66,7 @@ class ElectionHistory:
         # The servers that a sole voter is still waiting to hear from at startup, before it elects
         # itself (see `engine/disk_loss/startup_probe.py`).
         self.unprobed_servers: tuple[ServerID, ...] = ()
-        self.disruptive_servers = DisruptiveServers(runtime)
+        self.disruptive_servers = DisruptiveServers(runtime, member_table)
         # The latest candidate that was not a member or used the wrong address, and the time of its
         # vote request.
         self.non_member_candidate: tuple[RPCHeader, float] = RPCHeader(), 0.0
@@ -78,7 +81,7 @@ class ElectionHistory:
         self.no_campaign_until = 0.0
         # For each higher-priority server: the time of the last leadership transfer to it, and the
         # seconds for which it must be healthy before the next one.
-        self.priority_transfers: dict[ServerID, tuple[float, float]] = {}
+        self.priority_transfers: dict[ServerID, tuple[float, float]] = member_table()
         # The times of the first and the latest refusal in the current series of candidates that
         # this node refused for their shorter logs.
         self._first_refusal_at = self._latest_refusal_at = -math.inf
@@ -178,10 +181,10 @@ class DisruptiveServers:
     Main thread only.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, member_table: _TableFactory) -> None:
         self._runtime = runtime
-        self._disruption_counts: dict[ServerID, int] = {}
-        self._ignored_until: dict[ServerID, float] = {}
+        self._disruption_counts: dict[ServerID, int] = member_table()
+        self._ignored_until: dict[ServerID, float] = member_table()
 
     def record_disruption(self, server_id: ServerID, pause: float) -> float:
         """Record that a server deposed this node, and return how many seconds to ignore its terms.

@@ -138,7 +138,7 @@ class FakeCore:
         self.runtime = ManualRuntime()
         self.config = Config(local_id="n1", election_timeout=1.0, shutdown_timeout=1.0)
         self.header = header("n1")
-        self.membership = Fake(latest=configuration, latest_index=1)
+        self.membership = Fake(latest=configuration, latest_index=1, member_table=dict)
         self.raft_log, self.snapshot = FakeLog(length), NO_ENTRY
         self.raft_log.snapshot_boundary = lambda: self.snapshot
         self.state = Fake(applied_index=length, published=self._published)

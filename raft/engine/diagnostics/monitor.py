@@ -88,6 +88,9 @@ class Monitor:
             else:
                 self._worked_at[server] = began
                 self._failed_at.pop(server, None)
+        for times in self._worked_at, self._failed_at:
+            for server in [each for each in times if now.configuration.server(each.id) is None]:
+                del times[server]
         status.failed_links, status.reached = failed, frozenset(self._worked_at)
 
 

@@ -346,6 +346,8 @@ class Incarnations:
         self._forget(
             record for record in self.records if committed.server(record.server_id) is None
         )
+        throttles = self._report_throttles.items()
+        self._report_throttles = {key: each for key, each in throttles if committed.server(key[0])}
 
     def truncate(self, first: int) -> None:
         """Adjust the records after the log was truncated from index `first`.

@@ -32,7 +32,7 @@ class VoterTracker:
         self._last_broadcast = core.incarnations.records, core.epochs.latest()
         self._next_check_at = core.runtime.monotonic() + core.config.heartbeat_timeout
         self._reported_incarnations: dict[ServerID, str] = {}
-        self._counted_incarnations: dict[ServerID, str] = {}
+        self._counted_incarnations: dict[ServerID, str] = core.membership.member_table()
         self.excluded: set[ServerID] = set()  # voters that do not count toward a quorum
 
     def on_peer_identified(self, message: PeerIncarnationSeen) -> None:

@@ -173,7 +173,8 @@ class PeerAnswers:
             pass  # it is down, or has an earlier version of the library
         now = self._runtime.monotonic()
         if not (isinstance(response, RelayResponse) and response.first_index):
-            self._failed_at[peer.id] = now
+            failed = self._failed_at | {peer.id: now}
+            self._failed_at = {i: at for i, at in failed.items() if self._state.address_of(i)}
             return False
         if not self._await_commit(response.first_index):
             return False

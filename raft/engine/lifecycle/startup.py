@@ -88,7 +88,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
     if core.config.restore_committed_logs:
         core.raft_log.track_commits()
     core.publish_cluster_id(load_cluster_id(core.stable))
-    for record in (core.incarnations, core.epochs, core.feature_records, core.last_backup):
+    for record in (core.incarnations, core.epochs, core.last_backup):
         record.load()
     recall_migrations(core)
     meta, lost = _restore_newest(core, with_callers_context(call))
@@ -119,6 +119,7 @@ def load_state(core: Core, call: Caller = call_directly) -> None:
                 raise _explain_gap(error, lost) from error
     if lost is not None and core.raft_log.durable_index() == NO_INDEX:
         _handle_lost_snapshot(core, lost)
+    core.feature_records.load()
     _check_state_on_disk(core)
     _restore_if_still_sealed(core, with_callers_context(call), meta)
     core.corruption.clear_if_repaired()

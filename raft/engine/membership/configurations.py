@@ -7,6 +7,8 @@ appended.
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from raft.codec import decode_configuration
 from raft.errors import (
@@ -32,6 +34,11 @@ from raft.types import (
 VOTER = ServerSuffrage.VOTER
 NONVOTER = ServerSuffrage.NONVOTER
 STAGING = ServerSuffrage.STAGING
+
+# The latest removals that are remembered, to tell an operator that a removed server still runs.
+_MAX_REMOVED_ADDRESSES = 64
+
+T = TypeVar("T")
 
 
 def configuration_of(log: Log) -> Configuration | None:
@@ -116,6 +123,10 @@ def _changed_server(server: Server, kind: ChangeKind, address: ServerAddress) ->
     return server
 
 
+class _MemberTable(dict[ServerID, T]):
+    """A dict that allows weak references."""
+
+
 class Membership:
     """The committed and the latest cluster configuration. Owned by the main thread.
 
@@ -127,9 +138,19 @@ class Membership:
         self.committed_index = NO_INDEX
         self.latest = EMPTY_CONFIGURATION
         self.latest_index = NO_INDEX
+        self._tables: WeakValueDictionary[int, _MemberTable[Any]] = WeakValueDictionary()
         # For each server, the index of the configuration that last made it a voter.
-        self._voting_since: dict[ServerID, int] = {}
-        self._removed: dict[ServerAddress, ServerID] = {}
+        self._voting_since: dict[ServerID, int] = self.member_table()
+        self._removed: dict[ServerAddress, ServerID] = {}  # oldest first
+
+    def member_table(self) -> dict[ServerID, Any]:
+        """Return a new dict, which loses the keys of non-members whenever a change is committed.
+
+        Use it for whatever the main thread keeps about each server, so that it leaves with them.
+        """
+        table = _MemberTable[Any]()
+        self._tables[id(table)] = table
+        return table
 
     def voting_since(self, server_id: ServerID) -> int:
         """Return the index of the entry that last made a server a voter.
@@ -141,7 +162,7 @@ class Membership:
     def removed_from(self, address: ServerAddress) -> ServerID:
         """Return the server that was last removed at an address, unless it is a member again.
 
-        Return "" if there is none, or if its removal is unknown because it was compacted.
+        Return "" if there is none, or if its removal is too old to be known.
         """
         server_id = self._removed.get(address, "")
         return "" if self.latest.server(server_id) else server_id
@@ -149,7 +170,9 @@ class Membership:
     def _set_latest(self, index: int, configuration: Configuration) -> None:
         for server in self.latest.servers:
             if configuration.server(server.id) is None:
+                self._removed.pop(server.address, None)
                 self._removed[server.address] = server.id
+        self._removed = dict(list(self._removed.items())[-_MAX_REMOVED_ADDRESSES:])
         for server in configuration.voters():
             if not self.latest.has_vote(server.id):
                 self._voting_since[server.id] = index
@@ -191,6 +214,9 @@ class Membership:
         if self.is_stable() or commit_index < self.latest_index:
             return False
         self.committed, self.committed_index = self.latest, self.latest_index
+        for table in self._tables.values():
+            for server_id in [each for each in table if self.latest.server(each) is None]:
+                del table[server_id]
         return True
 
     def truncate(self, first: int) -> None:

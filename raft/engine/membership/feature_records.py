@@ -15,6 +15,7 @@ release reads. Releases up to 0.1.0 ignore them. A server without `raft.shared` 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple
 
 from raft.codec import MAX_UINT64, dumps, loads
@@ -29,6 +30,7 @@ from raft.types import NO_TERM, ServerID
 FEATURE_RECORDS_KEY = b"Features"
 
 _MAX_ITEMS = 8 * 1024  # maximum CBOR items in the encoded records; one record takes six
+_MAX_RECORDS = _MAX_ITEMS // 8
 
 
 class FeatureRecord(NamedTuple):
@@ -49,13 +51,15 @@ def encode_feature_records(term: int, records: Mapping[ServerID, FeatureRecord])
     return dumps([term, [[server_id, *record] for server_id, record in records.items()]])
 
 
-def decode_feature_records(data: bytes) -> tuple[int, dict[ServerID, FeatureRecord]]:
+def decode_feature_records(
+    data: bytes, max_items: int | None = _MAX_ITEMS
+) -> tuple[int, dict[ServerID, FeatureRecord]]:
     """Decode the output of `encode_feature_records`, ignoring fields that later versions add.
 
     Raises `ProtocolError` if the data is invalid.
     """
     try:
-        term, rows, *_ = loads(data, _MAX_ITEMS)
+        term, rows, *_ = loads(data, max_items)
         records = {server_id: FeatureRecord(a, b, c, d) for server_id, a, b, c, d, *_ in rows}
     except (TypeError, ValueError) as error:
         raise ProtocolError(f"the feature records are malformed: {error}") from None
@@ -88,18 +92,24 @@ class FeatureRecords:
         self._supported = supported
         self._term = NO_TERM  # the term of the latest leader that has maintained the records
         self._records: dict[ServerID, FeatureRecord] = {}  # replaced atomically
-        self._votes: dict[ServerID, tuple[int, RPCHeader]] = {}
+        self._votes: dict[ServerID, tuple[int, RPCHeader]] = membership.member_table()
         self.encoded = b""  # the records to send to peers; empty if this server keeps none
         # Set to `encoded` while this server knows of a withdrawn consent that the leader may have
         # missed. Heartbeat responses then carry it, and the leader repeats the exchange.
         self.unreported = b""
 
     def load(self) -> None:
-        """Load the records from the stable store. Call before the node starts."""
+        """Load the records from the stable store. Call once the configuration is loaded.
+
+        Up to 0.8.0, a leader kept the records of removed servers, even more than a peer can decode.
+        """
         if self._supported:
+            decode = partial(decode_feature_records, max_items=None)
             self._term, records = read_value(
-                self._stable, FEATURE_RECORDS_KEY, decode_feature_records, (NO_TERM, self._records)
+                self._stable, FEATURE_RECORDS_KEY, decode, (NO_TERM, self._records)
             )
+            if len(records) > _MAX_RECORDS:
+                records = self._of_members(records)
             self._publish(records, is_durable=False)
 
     def get(self, server_id: ServerID) -> FeatureRecord:
@@ -145,12 +155,21 @@ class FeatureRecords:
 
         Raises `ProtocolError` if the data is invalid.
         """
-        merged = self._merged(decode_feature_records(data)[1])
-        members = {i: r for i, r in merged.items() if self._membership.latest.server(i)}
+        members = self._of_members(self._merged(decode_feature_records(data)[1]))
         is_changed = any(record != self.get(i) for i, record in members.items())
         if is_changed:
             self._publish(members)
         return is_changed
+
+    def forget_removed(self) -> bool:
+        """Drop the records of non-members. Return True if there were any.
+
+        A follower waits for the leader to do this, because its configuration may lack new members.
+        """
+        members = self._of_members(self._records)
+        if has_removed := len(members) < len(self._records):
+            self._publish(members)
+        return has_removed
 
     # ---- as follower ----
 
@@ -201,6 +220,9 @@ class FeatureRecords:
     def vote_headers(self, term: int) -> dict[ServerID, RPCHeader]:
         """Return the headers of the voters that responded to this server's campaign in `term`."""
         return {i: header for i, (at, header) in self._votes.items() if at == term}
+
+    def _of_members(self, records: dict[ServerID, FeatureRecord]) -> dict[ServerID, FeatureRecord]:
+        return {i: each for i, each in records.items() if self._membership.latest.server(i)}
 
     def _merged(self, others: Mapping[ServerID, FeatureRecord]) -> dict[ServerID, FeatureRecord]:
         return self._records | {

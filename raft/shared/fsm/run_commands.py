@@ -371,6 +371,9 @@ class RunCommandHandler:
         session = self.keyspace.caller_session
         server = session.partition(b"/")[0]
         if not node_process:
+            if server not in self.last_heartbeats:
+                known = self.last_heartbeats.items()
+                self.last_heartbeats = {i: version for i, version in known if self.workers_of(i)}
             self.last_heartbeats[server] = self.keyspace.version
         for other in self.workers_of(server) if node_process else ():
             if other.home not in (0, node_process):

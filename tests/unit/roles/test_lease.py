@@ -72,7 +72,7 @@ def request(verifications):
 
 
 def test_a_quorum_of_confirmations_answers():
-    verifications = Verifications()
+    verifications = Verifications({})
     future = request(verifications)
 
     settle(verifications, THREE, "n1")
@@ -85,7 +85,7 @@ def test_a_quorum_of_confirmations_answers():
 
 def test_confirmations_of_others_than_voters_do_not_count():
     """Covers leadership verification."""
-    verifications = Verifications()
+    verifications = Verifications({})
     future = request(verifications)
 
     verifications.confirm("n4", 1)
@@ -97,7 +97,7 @@ def test_confirmations_of_others_than_voters_do_not_count():
 
 def test_a_confirmation_counts_for_what_was_asked_before_its_round_only():
     """Covers leadership verification."""
-    verifications = Verifications()
+    verifications = Verifications({})
     first, second = request(verifications), request(verifications)
 
     verifications.confirm("n2", 1)
@@ -107,7 +107,7 @@ def test_a_confirmation_counts_for_what_was_asked_before_its_round_only():
 
 
 def test_a_late_confirmation_of_an_older_round_does_not_undo_a_newer_one():
-    verifications = Verifications()
+    verifications = Verifications({})
     future = request(verifications)
     verifications.confirm("n2", 1)
 

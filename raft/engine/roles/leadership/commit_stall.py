@@ -80,7 +80,7 @@ class CommitStallDetector:
         self._peers = peers
         self._is_restoring = is_restoring
         self._commit_index = NO_INDEX
-        self._voters: dict[ServerID, _VoterProgress] = {}
+        self._voters: dict[ServerID, _VoterProgress] = core.membership.member_table()
         self._checked_at = core.runtime.monotonic()
         self._stalled_seconds = 0.0
 

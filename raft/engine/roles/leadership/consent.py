@@ -53,7 +53,7 @@ class Consent:
         self._peers = peers
         self._term = core.hard_state.term
         # The peers whose feature records this leader has merged, and their incarnations.
-        self._reporters: dict[ServerID, str] = {}
+        self._reporters: dict[ServerID, str] = core.membership.member_table()
 
     # ---- keeping the feature records ----
 

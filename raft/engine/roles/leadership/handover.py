@@ -71,7 +71,7 @@ class CaretakerHandover:
         self._peers = peers
         self._transfers = transfers
         self.is_active = not core.is_alone() and core.fsm.restores.failure is not None
-        self._asked_at: dict[ServerID, float] = {}
+        self._asked_at: dict[ServerID, float] = core.membership.member_table()
 
     def rejection(self) -> LeadershipTransferInProgressError | None:
         """Return the error for new entries if this leader is a caretaker, or else None."""

@@ -23,20 +23,21 @@ class Readmissions:
         self._core, self._peers = core, peers
         self.demoted = {core.incarnations.pending_readmission()}  # those that await a promotion
         # Each disk is readmitted once, or two machines at one address would take turns forever.
-        self._readmitted: set[tuple[ServerID, str]] = set()
+        self._readmitted: dict[ServerID, set[str]] = core.membership.member_table()
 
     def next_change(self) -> ChangeConfiguration | None:
         """Return the change that is due, which the caller must append now."""
         core, members = self._core, self._core.membership
         for peer in self._peers.asking_for_vote():
-            server, disk = peer.server, (peer.server.id, peer.header.incarnation)
+            server, disk = peer.server, peer.header.incarnation
             counting = sum(map(members.latest.has_vote, self._peers.counting_servers()))
             if counting < members.latest.quorum() or core.incarnations.is_distrusted(server.id):
                 continue
             is_demoted = server.id in self.demoted and not members.latest.has_vote(server.id)
             is_demoted |= is_staging(members.latest, server.id)
-            if server.id in self._peers.voters.excluded and disk not in self._readmitted:
-                self._readmitted.add(disk)
+            readmitted = self._readmitted.setdefault(server.id, set())
+            if server.id in self._peers.voters.excluded and disk not in readmitted:
+                readmitted.add(disk)
                 self.demoted.add(server.id)
                 kind = ChangeKind.DEMOTE_VOTER
                 core.logger.warning("readmitting a voter that has lost its data peer=%s", server.id)

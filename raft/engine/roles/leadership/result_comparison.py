@@ -39,7 +39,8 @@ class ResultComparison:
         self._verdict = NO_INDEX
         self._looked_at = self._appended_at = self._next_check_at = -math.inf
         self._pause = _MIN_PAUSE
-        self._agreeing: Reports = {}  # each peer's latest report that showed no difference
+        # Each peer's latest report that showed no difference.
+        self._agreeing: Reports = core.membership.member_table()
         self._situation: object = None
         core.result_finding = core.size_forecast = None
 
