@@ -45,4 +45,12 @@ BUGS = (
         "now - self._counted_at",
         caught_by="tests/faults/simulation/test_fleet.py::test_a_pause_of_all_voters_counts_against_no_server",
     ),
+    bug(
+        "leader remembers the disk of every former host",
+        "0.8.0: a dozen tables kept an item for each server that had ever been a member",
+        "VoterTracker.__init__",
+        "core.membership.member_table()",
+        "{}",
+        caught_by="tests/faults/simulation/test_aging.py::test_nothing_grows_with_ten_times_as_many_events",
+    ),
 )

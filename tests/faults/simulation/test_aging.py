@@ -1,0 +1,106 @@
+"""Test that an old cluster keeps no more than a young one."""
+
+from benchmarks.fleet.simulated import VOTERS, Fleet, Total
+from raft.engine.membership.feature_records import (
+    FEATURE_RECORDS_KEY,
+    FeatureRecord,
+    decode_feature_records,
+    encode_feature_records,
+)
+from raft.sessions import ExactlyOnce
+from raft.shared import SharedMachine
+from tests.faults.simulation.aging import AgingCluster
+
+EVENTS = 3  # of each kind in the young cluster
+
+# What grows only up to a limit gets one that the young cluster reaches.
+SMALL_LIMITS = {
+    "raft.engine.disk_loss.commit_history.MAX_TERM_RANGES": 4,
+    "raft.engine.disk_loss.incarnations._EPOCHS_KEPT": 4,
+    "raft.engine.fsm.result_record.WINDOW": 64,
+    "raft.engine.lifecycle.code_record._KEPT_RELEASES": 2,
+    "raft.engine.membership.configurations._MAX_REMOVED_ADDRESSES": 4,
+    "raft.engine.snapshotting.kept_states._KEPT_SWITCHES": 1,
+    "raft.engine.state._MAX_HISTORY_EVENTS": 4,
+}
+
+
+def grown(young, old, slack):
+    return {key: (young[key], count) for key, count in old.items() if count > young[key] + slack}
+
+
+def test_nothing_grows_with_ten_times_as_many_events(tmp_path, monkeypatch):
+    def story(cluster):
+        cluster.age(EVENTS)
+        young = cluster.measure()
+        cluster.age(10 * EVENTS)
+        old = cluster.measure()
+        assert len(cluster.hosts_with_receipts) > 10 * EVENTS
+        for name in list(cluster.nodes):
+            cluster.stop(name)
+        return young, old
+
+    for name, limit in SMALL_LIMITS.items():
+        monkeypatch.setattr(name, limit)
+
+    (young_items, young_bytes), (old_items, old_bytes) = AgingCluster(tmp_path).run(story)
+
+    # A leak costs an item, or several bytes, for each of at least `9 * EVENTS` further events.
+    leaks = grown(young_items, old_items, 4 * EVENTS) | grown(young_bytes, old_bytes, 30 * EVENTS)
+    assert not leaks, f"these have grown: {leaks}"
+    assert {"metrics", "files", "Membership._voting_since"} <= old_items.keys()
+    assert {"stable store: Features", "folder: snapshots"} <= old_bytes.keys()
+
+
+def stored_records(cluster, name):
+    return decode_feature_records(cluster._disks[name][0].get(FEATURE_RECORDS_KEY))[1]
+
+
+def test_no_voter_stores_the_record_of_a_removed_server():
+    def story(fleet):
+        fleet.grow(4)
+        assert all(len(stored_records(fleet, name)) == 4 for name in VOTERS)
+        fleet.on(fleet.leader, lambda node: node.remove_server(fleet.nonvoters[0]).result())
+        fleet.scheduler.sleep(1.0)
+        return [sorted(stored_records(fleet, name)) for name in VOTERS]
+
+    assert Fleet(lambda: SharedMachine(Total())).run(story) == [list(VOTERS)] * 3
+
+
+def test_servers_start_with_more_feature_records_than_a_message_can_hold():
+    def story(fleet):
+        former = {f"host-{number}": FeatureRecord(1, 1, "disk", 1) for number in range(1400)}
+        for name in VOTERS:
+            fleet.stop(name)
+            records = encode_feature_records(1, stored_records(fleet, name) | former)
+            fleet._disks[name][0].set(FEATURE_RECORDS_KEY, records)
+        for name in VOTERS:
+            fleet.start(name)
+        total = fleet.on("n1", lambda node: node.call(b"command"))
+        fleet.scheduler.sleep(1.0)
+        return total, [sorted(stored_records(fleet, name)) for name in VOTERS]
+
+    assert Fleet(lambda: SharedMachine(Total())).run(story) == (2, [list(VOTERS)] * 3)
+
+
+def test_an_operation_id_lasts_for_its_lifetime_in_a_quiet_cluster():
+    def story(fleet):
+        def call_after(seconds):
+            fleet.scheduler.sleep(seconds)
+            return fleet.on(fleet.followers[0], lambda node: node.call(b"x", operation_id="daily"))
+
+        results = [call_after(seconds) for seconds in (0, 290, 20, 400)]
+        fleet.scheduler.sleep(400)
+        last_index = fleet.nodes["n1"].last_index()
+        fleet.scheduler.sleep(200)
+        return results, fleet.nodes["n1"].last_index() - last_index
+
+    slow_timers = dict.fromkeys(
+        ["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 3
+    )
+    fleet = Fleet(lambda: ExactlyOnce(Total(), lifetime=300), **slow_timers)
+
+    results, entries_without_ids = fleet.run(story)
+
+    assert results == [2, 2, 3, 4]
+    assert entries_without_ids == 0
