@@ -136,7 +136,7 @@ def test_an_authority_is_replaced_under_load(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("RAFT_TLS", str(tmp_path / "tls-web"))
     monkeypatch.setenv("RAFT_AUTHORIZE", ",".join(NAMES))
     cluster.add_counting_clients()
-    # Unlike a call, a barrier or `apply` is never resent, so it fails if its connection is cut.
+    # A barrier needs the leader, so this client also shows that no reload causes an election.
     leader = leader_of(cluster.hosts)
     direct = cluster.stack.enter_context(RaftClient(f"tcp://{cluster.ports[leader.name]}"))
     cluster.repeat(lambda: direct.barrier(WAIT_TIMEOUT).result(WAIT_TIMEOUT))

@@ -1,5 +1,6 @@
 """Test that the first end in each chain in use is announced, and no other end."""
 
+import threading
 import time
 from contextlib import ExitStack
 
@@ -26,9 +27,9 @@ def stack():
         yield stack
 
 
-def start(stack, contexts):
+def start(stack, contexts, make_fsm=RecordingFSM):
     store, transport = InmemStore(), TLSTransport("127.0.0.1:0", ssl_context=contexts)
-    node = Raft(fast_config("n1"), RecordingFSM(), store, store, InmemSnapshotStore(), transport)
+    node = Raft(fast_config("n1"), make_fsm(), store, store, InmemSnapshotStore(), transport)
     stack.enter_context(node)
     node.bootstrap_cluster(Configuration([Server("n1", transport.local_addr())])).result(
         WAIT_TIMEOUT
@@ -136,6 +137,31 @@ def test_a_client_is_covered_though_its_report_is_rejected(stack, tmp_path, monk
     client = connect(stack, node, own, authority.contexts("web", days=5))
 
     assert client.stats()["certificate_days_left"] == "5.0"
+
+
+def test_a_command_in_flight_survives_the_renewal_of_a_certificate(stack, tmp_path):
+    is_applying = threading.Event()
+
+    class WaitingFSM(RecordingFSM):
+        def apply(self, log):
+            is_applying.set()
+            wait_for(lambda: not connection.leads_to(connection.address))  # it was told, or cut
+            return super().apply(log)
+
+    authority, address = Authority(tmp_path), f"tcp://{free_address()}"
+    node = start(stack, own := authority.contexts("n1"), WaitingFSM)
+    endpoint = stack.enter_context(Endpoint(node, address, tls=own, authorize=["web"]))
+    client = stack.enter_context(
+        RaftClient(address, tls=authority.contexts("web"), authorize=["n1"])
+    )
+    client.stats()
+    connection = client._connection
+    future = client.apply(b"a")
+    assert is_applying.wait(WAIT_TIMEOUT)
+
+    endpoint.reload(authority.contexts("n1"))
+
+    assert future.exception(WAIT_TIMEOUT) is None
 
 
 def test_an_expired_authority_is_named_at_the_start(tmp_path):
