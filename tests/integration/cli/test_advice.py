@@ -28,6 +28,8 @@ import pytest
 from examples.ports import free_address
 from raft import Configuration, ExactlyOnce, Raft, RaftClient, RaftError, Server
 from raft.backup import open_backup
+from raft.encoding.health import HostDelays
+from raft.engine.diagnostics.slow_hosts import DelayMeter
 from raft.engine.disk_loss.incarnations import COMMIT_FLOOR_KEY
 from raft.engine.state import encode_entry_id
 from raft.errors import LogCorruptError, PeerUnreachableError
@@ -1103,6 +1105,25 @@ def test_the_writes_between_a_change_and_its_rollback_are_kept(hosts):
     message(hosts, "n1", "are back").run("log", "accept")
 
     hosts.assert_healthy()
+
+
+@follows(slow_hosts="transfer")
+def test_a_transfer_takes_the_leadership_from_a_slow_host(hosts, monkeypatch):
+    hosts.form()
+    slow = hosts.leader()
+
+    def report_delays(meter, seconds):
+        core = meter._core
+        core.status.delays = HostDelays(processor=0.0, disk=0.2 if core.local_id == slow else 0.001)
+        return not core.main_exited.wait(seconds)
+
+    monkeypatch.setattr(DelayMeter, "sleep", report_delays)
+    advice = message(hosts, slow, "It leads, so it may slow all hosts down")
+
+    advice.run("transfer")
+
+    assert hosts.leader() != slow
+    assert "It leads" not in hosts.read(hosts.leader(), "probably because of its disk")
 
 
 @follows(_describe_postponement="transfer")

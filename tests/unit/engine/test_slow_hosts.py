@@ -4,27 +4,14 @@ from types import SimpleNamespace as Fake
 
 import pytest
 
-from raft.encoding.health import HostDelays, ServerStatus
-from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.slow_hosts import DelayMeter
 from raft.status.findings import Kind, problem_texts
 from tests.unit.engine.cores import leader_with
+from tests.unit.engine.host_delays import LOSSY, QUICK, SLOW_DISK, THROTTLED, delays_of, report_of
 
 # The delays of a host's processor, disk and link.
-QUICK = 0.0002, 0.002, 0.0005
-THROTTLED, SLOW_DISK, LOSSY = (0.03, 0.002, 0.04), (0.0002, 0.05, 0.0005), (0.0002, 0.002, 0.02)
 BUSY = None, None, 0.05  # or of an earlier version
-
-
-def delays_of(host):
-    return None if host[0] is None else HostDelays(*host[:2])
-
-
-def report_of(host, now=0.0):
-    status = ServerStatus("9.9", True, [], {}, delays=delays_of(host))
-    data = ServerStatus.add_times(status.encode(), 100.0, now)
-    return HeartbeatReport(data, now, answered_for=50.0, delay=host[2])
 
 
 def findings(own, *others, leading_for=60.0):

@@ -15,7 +15,7 @@ from raft.futures import IndexFuture
 from raft.messages import AppendEntriesRequest, TimeoutNowRequest, TimeoutNowResponse
 from raft.testing.script import header, servers
 from raft.types import ChangeKind, LogType, Peer, RaftState, ServerSuffrage
-from tests.unit.engine.test_slow_hosts import QUICK, SLOW_DISK, report_of
+from tests.unit.engine.host_delays import QUICK, SLOW_DISK, report_of
 from tests.unit.roles.fixtures import NOOP, TERM, LeaderHarness
 
 FOUR = servers("l", "a", "b", "c")

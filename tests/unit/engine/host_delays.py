@@ -1,0 +1,19 @@
+"""The reports of quick and slow hosts."""
+
+from raft.encoding.health import HostDelays, ServerStatus
+from raft.engine.current_leadership import HeartbeatReport
+
+QUICK = 0.0002, 0.002, 0.0005
+
+
+THROTTLED, SLOW_DISK, LOSSY = (0.03, 0.002, 0.04), (0.0002, 0.05, 0.0005), (0.0002, 0.002, 0.02)
+
+
+def delays_of(host):
+    return None if host[0] is None else HostDelays(*host[:2])
+
+
+def report_of(host, now=0.0):
+    status = ServerStatus("9.9", True, [], {}, delays=delays_of(host))
+    data = ServerStatus.add_times(status.encode(), 100.0, now)
+    return HeartbeatReport(data, now, answered_for=50.0, delay=host[2])
