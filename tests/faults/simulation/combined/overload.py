@@ -102,9 +102,15 @@ class OverloadTrials(FaultGroup):
 
     @contextmanager
     def _measuring(self) -> Iterator[None]:
+        """Also stop the drift of the clocks. A tenth would use up the time for a refusal."""
+        servers = list(self._cluster.servers.values())
+        for each in servers:
+            each.set_clock_speed(1.0 / each.clock_rate)
         self.is_measuring = True
         yield
         self.is_measuring = False
+        for each in servers:
+            each.set_clock_speed()
 
     def _draw_calls(self, load: Load) -> Stream:
         """Return calls at the capacity, on all hosts or on some, whose callers may retry."""
