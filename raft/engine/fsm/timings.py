@@ -35,6 +35,11 @@ class Timings:
         began, ended = self._spans[method]
         return began if ended == math.inf else None
 
+    def ran_until(self, method: str, longest: float) -> float:
+        """Return when the latest call of `method` ended, but at most `longest` after its start."""
+        began, ended = self._spans[method]
+        return min(ended, began + longest)
+
     def blame(self, seconds: float) -> str:
         """Return the method that ran for most of a stall that has just ended, or ""."""
         now = self._now()

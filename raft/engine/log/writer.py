@@ -9,6 +9,7 @@ until that write has ended and a *probe* is durable. A probe is a small write th
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
@@ -85,6 +86,8 @@ class DiskWriter:
         # Failed writes whose submitter gave no `on_done` callback, and so never learned of the
         # failure. `probe` retries them, in order, before the disk counts as healthy again.
         self._writes_to_retry: list[Callable[[], None]] = []
+        # Returns until when a restore may have held the GIL, which delays a write to any disk.
+        self.excused_until: Callable[[], float] = lambda: -math.inf
         self.average_write_seconds = 0.0  # moving average of the write duration, in seconds
         # Set when a write fails or stalls, and cleared when a test write (`probe`) succeeds.
         self.is_unhealthy = False
@@ -170,7 +173,9 @@ class DiskWriter:
     def is_stalled(self) -> bool:
         """Return True if the current write has been running longer than `disk_stall_timeout`."""
         begun = self._operation_started_at
-        return begun is not None and self._runtime.monotonic() - begun > self._stall_timeout
+        if begun is None:
+            return False
+        return self._runtime.monotonic() - max(begun, self.excused_until()) > self._stall_timeout
 
     @property
     def is_full(self) -> bool:

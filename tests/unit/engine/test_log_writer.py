@@ -2,6 +2,7 @@
 
 import pytest
 
+from raft.engine.fsm.timings import Timings
 from raft.engine.log.writer import PROBE_KEY, DiskWriter
 from raft.errors import RaftInternalError, StorageFailedError
 from raft.logs import get_logger
@@ -183,6 +184,33 @@ def test_a_write_under_way_for_too_long_is_a_stall(runtime, disk):
 
     assert (write.done, write.error) == (True, None)
     assert (disk.is_stalled(), disk.is_healthy()) == (False, False)
+
+
+def test_the_time_of_a_restore_does_not_count_toward_a_stall(runtime, disk):
+    timings, door = Timings(runtime), runtime.event()
+    disk.excused_until = lambda: timings.ran_until("restore", 3 * STALL)
+    disk.submit("a", door.wait)
+
+    with timings.timing("restore"):
+        runtime.advance(2 * STALL)
+        assert disk.is_healthy()
+    runtime.advance(STALL / 2)
+    assert disk.is_healthy()
+    runtime.advance(STALL)
+
+    assert disk.is_stalled()
+    door.set()
+
+
+def test_a_restore_that_never_ends_does_not_hide_a_stall(runtime, disk):
+    timings, door = Timings(runtime), runtime.event()
+    disk.excused_until = lambda: timings.ran_until("restore", 3 * STALL)
+    disk.submit("a", door.wait)
+
+    with timings.timing("restore"):
+        runtime.advance(4.1 * STALL)
+        assert disk.is_stalled()
+    door.set()
 
 
 def test_waiting_for_a_write_is_no_stall(runtime, disk):
