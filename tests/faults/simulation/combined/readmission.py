@@ -17,7 +17,7 @@ class UnattendedDisks(DiskFaults):
 
     def __init__(self, cluster, operations, repair) -> None:
         super().__init__(cluster, operations.is_idle)
-        self._setup = TrialSetup(cluster, operations, repair)
+        self._setup, self._heal = TrialSetup(cluster, operations, repair), repair
 
     def _repair_replaced_disk(self, server: SimServer) -> None:
         if server.disk.is_rolled_back:
@@ -51,6 +51,7 @@ class UnattendedDisks(DiskFaults):
         if self._scheduler.pick(2):
             cut_power(cluster)
         victim.start()
+        self._heal()  # during a deployment, a server may have restarted with code that is too old
         cluster.wait_for(
             lambda: self._has_vote(victim) and victim.is_up() and victim.node.is_ready(),
             _READMISSION_SECONDS,
