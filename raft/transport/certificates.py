@@ -297,7 +297,8 @@ class MutualTLS:
             elif "CRL" in reason:
                 reason += (
                     ". The list of revoked certificates was issued by a different CA: while you"
-                    " rotate the CA, concatenate the lists of both CAs in one file"
+                    " rotate the CA, concatenate the lists of both CAs in one file. If the old CA"
+                    " has no list, install none until the rotation is complete"
                 )
             raise InvalidConfigError(
                 f"peers that use these files would reject this server's certificate: {reason}"
