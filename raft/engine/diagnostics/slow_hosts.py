@@ -14,6 +14,7 @@ from raft.compat.texts import FORECAST
 from raft.encoding.health import SLOW_HOST, HostDelays
 from raft.engine.core import Core
 from raft.engine.diagnostics.peer_reports import PeerReports
+from raft.engine.fsm.releases import Report
 from raft.status.findings import Finding, Kind
 from raft.util.system import processor_seconds
 
@@ -63,6 +64,21 @@ class DelayMeter:
         return True
 
 
+def processor_advice(core: Core) -> list[str]:
+    """Return a first step against a backlog if this process waits for a processor, or none."""
+    least, _, advice = _CAUSES["processor"]
+    delays = core.status.delays
+    is_waiting = delays is not None and delays.processor >= least
+    return [f"Its process waits for a processor. {advice}"] if is_waiting else []
+
+
+def _has_successor(core: Core) -> bool:
+    """Return True if another voter applies commands, and does not stand by."""
+    unable = {i.id for i in core.peer_headers() if not Report.decode(i.release).can_apply()}
+    voters = {each.id for each in core.state.published().configuration.voters()}
+    return bool(voters - unable - {core.local_id})
+
+
 def slow_hosts(core: Core, reports: PeerReports) -> Iterator[Finding]:
     """Yield the leader's forecast about each slow host, with the likeliest cause."""
     hosts = {i: each.delays for i, each in reports.current().items()}
@@ -86,7 +102,7 @@ def slow_hosts(core: Core, reports: PeerReports) -> Iterator[Finding]:
                 f" {1000 * delay:.0f} ms or more on average."
             )
             steps = [advice]
-            if server_id == core.local_id:
+            if server_id == core.local_id and _has_successor(core):
                 steps.insert(0, "It leads, so it may slow all hosts down. Run `raft transfer`.")
             yield Finding(Kind.FORECAST, summary, steps, [server_id], f"{cause} of {server_id}")
             break

@@ -6,6 +6,8 @@ import pytest
 
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.slow_hosts import DelayMeter
+from raft.engine.fsm.releases import Report
+from raft.messages import RPCHeader
 from raft.status.findings import Kind, problem_texts
 from tests.unit.engine.cores import leader_with
 from tests.unit.engine.host_delays import LOSSY, QUICK, SLOW_DISK, THROTTLED, delays_of, report_of
@@ -14,13 +16,17 @@ from tests.unit.engine.host_delays import LOSSY, QUICK, SLOW_DISK, THROTTLED, de
 BUSY = None, None, 0.05  # or of an earlier version
 
 
-def findings(own, *others, leading_for=60.0):
+def findings(*hosts, leading_for=60.0):
+    return find_problems(leader_of(*hosts, leading_for=leading_for))
+
+
+def leader_of(own, *others, leading_for=60.0):
     names = [f"n{number + 2}" for number in range(len(others))]
     core = leader_with(**{name: {} for name in names})
     core.state.leader_since = core.runtime.monotonic() - leading_for
     core.status.delays, now = delays_of(own), core.runtime.wall_time_ns() / 1e9
     core.leadership.reports |= {i: report_of(h, now) for i, h in zip(names, others, strict=True)}
-    return find_problems(core)
+    return core
 
 
 @pytest.mark.parametrize(
@@ -54,6 +60,26 @@ def test_a_slow_host_is_a_forecast_and_only_a_leader_is_advised_to_transfer():
     assert (leader.kind, leader.servers, problem_texts([leader])) == (Kind.FORECAST, ["n1"], [])
     assert "`raft transfer`" in str(leader)
     assert "transfer" not in str(follower)
+
+
+def test_a_slow_leader_is_not_advised_to_transfer_while_all_others_stand_by():
+    core, standby = leader_of(THROTTLED, QUICK, QUICK), Report("new", "standby").encode()
+    headers = [RPCHeader(id=name, release=standby) for name in ("n2", "n3")]
+    core.leadership.peer_headers = lambda: headers
+
+    (forecast,) = [each for each in find_problems(core) if each.cause == "processor of n1"]
+
+    assert "transfer" not in str(forecast)
+
+
+@pytest.mark.parametrize(("host", "advice"), [(THROTTLED, "CPU quota"), (QUICK, "FSM.apply")])
+def test_the_first_advice_about_a_backlog_depends_on_the_processor(host, advice):
+    core = leader_of(host, QUICK, QUICK)
+    core.fsm.backlog, core.fsm.seconds_per_entry = lambda: 500, 0.01
+
+    (backlog,) = [each for each in find_problems(core) if each.kind == Kind.BACKLOG]
+
+    assert advice in backlog.steps[0]
 
 
 def measure(rounds):
