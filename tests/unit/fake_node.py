@@ -142,8 +142,10 @@ class FakeCore:
         self.raft_log, self.snapshot = FakeLog(length), NO_ENTRY
         self.raft_log.snapshot_boundary = lambda: self.snapshot
         self.state = Fake(applied_index=length, published=self._published)
+        self.state.last_log_index = self.raft_log.last_index
         self.features = Fake(sessions=None, release=ReleaseTracker(release), supported=Versions())
         self.fsm = Fake(restores=Fake(failure=None), standby=lambda: None, persistent=None)
+        self.fsm.timings = Fake(seconds={"snapshot": 0.0, "persist": 0.0, "restore": 0.0})
         self.startup_replay = Fake(is_replaying=lambda: False)
         self.leader_client = Fake(leader_header=RPCHeader())
         self.snapshotter, self.others = FakeSnapshotter(), FakePeers(self)

@@ -18,6 +18,22 @@ _LEADER_TIMEOUTS = 4  # election timeouts to wait for a leader
 _SEALED_FACTOR = 30
 
 
+class _Backlog:
+    """The entries that a server had not applied when its stop began. A seal has to follow them."""
+
+    def __init__(self, core: Core, began: float) -> None:
+        self._core, self._end = core, core.state.last_log_index()
+        self._applied, self._progress_at = core.state.applied_index, began
+        self._latest = began + (_SEALED_FACTOR - 1) * core.config.shutdown_timeout
+
+    def progress_at(self) -> float:
+        """Return when the backlog last shrank, but no time that would exceed the stop's bound."""
+        applied = min(self._core.state.applied_index, self._end)
+        if applied > self._applied:
+            self._applied, self._progress_at = applied, self._core.runtime.monotonic()
+        return min(self._progress_at, self._latest)
+
+
 def ask_to_stop(core: Core, began: float) -> None:
     """Wait until the others have the sealed state, or the leader has found that they need none."""
     release, runtime = core.features.release, core.runtime
@@ -26,7 +42,8 @@ def ask_to_stop(core: Core, began: float) -> None:
     answered_at = began
     # The leader sends the sealed state. If its snapshot costs an election, it must stay for that.
     may_be_sender = core.snapshotter.is_busy()
-    while _may_wait(core, began, began):
+    backlog = _Backlog(core, began)
+    while _may_wait(core, began, backlog.progress_at()):
         may_be_sender |= core.leader_client.is_local_leader()
         if not core.state.published().configuration.has_vote(core.local_id):
             return

@@ -80,6 +80,24 @@ def test_a_server_whose_sealed_state_is_needed_waits_much_longer(caplog):
     assert (Stopping(SEALED).ask(), caplog.text) == (SEALED_TIMEOUT, "")
 
 
+@pytest.mark.parametrize(
+    ("backlog", "applied", "seconds"),
+    [(10, 3, 1.5 + TIMEOUT), (4, 100, 2 + TIMEOUT), (100, 100, SEALED_TIMEOUT)],
+    ids=["stalls", "later entries", "too long"],
+)
+def test_a_server_waits_while_its_backlog_shrinks(backlog, applied, seconds):
+    node = Stopping()
+    node.state.last_log_index = lambda end=node.state.applied_index + backlog: end
+
+    def apply():
+        for _ in range(applied):
+            node.runtime.event().wait(0.5)
+            node.state.applied_index += 1
+
+    node.runtime.spawn("fsm", apply)
+    assert node.ask() == seconds
+
+
 @pytest.mark.parametrize("cause", ["inherited", "standby"])
 def test_a_server_that_cannot_pass_the_state_on_waits_no_longer(cause):
     node = Stopping(SEALED)
