@@ -21,7 +21,7 @@ class HeartbeatReport(NamedTuple):
     round_trip: float = 0.0  # of that heartbeat
     answered_for: float = 0.0  # the seconds since heartbeats have begun to succeed
     error: type[BaseException] | None = None  # of the latest heartbeat
-    replay_seconds: float = 0.0  # more than 0 until the peer has caught up after its start
+    replay_seconds: float = 0.0  # of the peer's replay since its start, or of a long backlog
     wants_snapshot: int = 0  # see `AppendEntriesResponse`
     delay: float = 0.0  # the mean seconds by which recent heartbeats were later than the fastest
 

@@ -7,6 +7,9 @@ heartbeat, and the leader decides whether a snapshot is cheap enough (`leadershi
 The results of a server's calls come from its own state machine, so a snapshot must not cover them.
 The server therefore holds its first calls back, which would wait for the replay anyway. Once it has
 sent one, it skips no entries.
+
+A server that falls seconds behind later reports that backlog in the same way, so that the leader
+does not choose it as a successor. It asks for no snapshot.
 """
 
 from __future__ import annotations
@@ -71,7 +74,8 @@ class StartupReplay:
     def report(self) -> tuple[int, int]:
         """Return the fields `replay` and `wants_snapshot` of a response to a heartbeat."""
         if not self.is_replaying():
-            return 0, NO_INDEX
+            backlog = self.remaining_seconds() if self._fsm.restores.is_ready() else 0.0
+            return int(1000 * backlog) if backlog >= _MIN_REPLAY_SECONDS else 0, NO_INDEX
         seconds = self.remaining_seconds()
         if seconds and self._fsm.restores.is_ready():
             self._replaying_since = min(self._replaying_since, self._now())

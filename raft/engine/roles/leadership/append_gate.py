@@ -122,7 +122,7 @@ class AppendGate:
         if not has_committed:
             return NOTHING_COMMITTED
         if self.deployments.is_holding():
-            return "it is switching releases"
+            return self.deployments.describe_backlog() or "it is switching releases"
         if self.upgrades.is_holding():
             return _MIGRATING
         if self.upgrades.schema_rejection():

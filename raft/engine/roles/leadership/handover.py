@@ -168,8 +168,8 @@ class HealthHandover:
     """Transfers leadership if the leader's disk is full or its FSM lags. Main thread only.
 
     A transfer starts only if another voter is healthy. If the FSM is the reason, that voter must
-    also have finished its replay. It never replays again, so leadership cannot go round in circles
-    after a restart of all servers.
+    also have no replay or long backlog ahead, so leadership cannot go round in circles after a
+    restart of all servers.
 
     While the disk is full, the leader also rejects client entries. It does so before writing or
     sending them, so they are certain to have no effect. Votes, no-ops, membership changes and
@@ -183,6 +183,7 @@ class HealthHandover:
         self._transfers = transfers
         self._may_hand_over_at = self._next_attempt_time()
         self._has_tried = False
+        self._last_inherited = core.raft_log.last_index()  # the last entry of earlier terms
 
     def _next_attempt_time(self) -> float:
         """Return the earliest time for the next transfer attempt, counted from now."""
@@ -220,9 +221,12 @@ class HealthHandover:
             self._hand_over("own replay is long" if is_replaying else "own state machine lags")
 
     def _has_long_replay(self) -> bool:
-        replay = self._core.startup_replay
-        limit = max(_MIN_REPLAY_SECONDS, self._core.config.election_timeout)
-        return replay.is_replaying() and replay.remaining_seconds() > limit
+        """Return True if this leader was elected far behind, after a start or while it ran."""
+        core, replay = self._core, self._core.startup_replay
+        has_backlog = core.state.applied_index < self._last_inherited
+        is_behind = replay.is_replaying() or (has_backlog and core.fsm.restores.is_ready())
+        limit = max(_MIN_REPLAY_SECONDS, core.config.election_timeout)
+        return is_behind and replay.remaining_seconds() > limit
 
     def _has_current_voter(self) -> bool:
         """Return True if a healthy voter has told this leader that it has no replay ahead."""
