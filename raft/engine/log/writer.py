@@ -60,10 +60,16 @@ class DiskWriter:
     """
 
     def __init__(
-        self, runtime: Runtime, stores: Sequence[object], stall_timeout: float, logger: Logger
+        self,
+        runtime: Runtime,
+        stores: Sequence[object],
+        stall_timeout: float,
+        logger: Logger,
+        excused_until: Callable[[], float] = lambda: -math.inf,
     ) -> None:
+        """`excused_until` says until when a restore may have held the GIL, which delays a write."""
         self._runtime = runtime
-        self._stall_timeout = stall_timeout
+        self._stall_timeout, self._excused_until = stall_timeout, excused_until
         self._logger = logger
         self._reopenable = unique_stores(s for s in stores if isinstance(s, ReopenableStore))
         self._thread: object = None  # the disk thread
@@ -86,8 +92,6 @@ class DiskWriter:
         # Failed writes whose submitter gave no `on_done` callback, and so never learned of the
         # failure. `probe` retries them, in order, before the disk counts as healthy again.
         self._writes_to_retry: list[Callable[[], None]] = []
-        # Returns until when a restore may have held the GIL, which delays a write to any disk.
-        self.excused_until: Callable[[], float] = lambda: -math.inf
         self.average_write_seconds = 0.0  # moving average of the write duration, in seconds
         # Set when a write fails or stalls, and cleared when a test write (`probe`) succeeds.
         self.is_unhealthy = False
@@ -175,7 +179,7 @@ class DiskWriter:
         begun = self._operation_started_at
         if begun is None:
             return False
-        return self._runtime.monotonic() - max(begun, self.excused_until()) > self._stall_timeout
+        return self._runtime.monotonic() - max(begun, self._excused_until()) > self._stall_timeout
 
     @property
     def is_full(self) -> bool:

@@ -188,7 +188,7 @@ def test_a_write_under_way_for_too_long_is_a_stall(runtime, disk):
 
 def test_the_time_of_a_restore_does_not_count_toward_a_stall(runtime, disk):
     timings, door = Timings(runtime), runtime.event()
-    disk.excused_until = lambda: timings.ran_until("restore", 3 * STALL)
+    disk._excused_until = lambda: timings.ran_until("restore", 3 * STALL)
     disk.submit("a", door.wait)
 
     with timings.timing("restore"):
@@ -204,7 +204,7 @@ def test_the_time_of_a_restore_does_not_count_toward_a_stall(runtime, disk):
 
 def test_a_restore_that_never_ends_does_not_hide_a_stall(runtime, disk):
     timings, door = Timings(runtime), runtime.event()
-    disk.excused_until = lambda: timings.ran_until("restore", 3 * STALL)
+    disk._excused_until = lambda: timings.ran_until("restore", 3 * STALL)
     disk.submit("a", door.wait)
 
     with timings.timing("restore"):
