@@ -45,12 +45,11 @@ def test_a_stopping_endpoint_waits_while_clients_keep_leaving(clock, interval, d
         return set(clients[int((clock.now - began) / interval) :])
 
     stopping = SimpleNamespace(
-        _clients_to_drain=remaining_clients,
         _announce_closing=lambda clients, told: None,
         _has_commands_in_progress=lambda clients: False,
     )
 
-    endpoint.Endpoint._drain(stopping)
+    endpoint.Endpoint._drain(stopping, remaining_clients)
 
     assert clock.now - began == pytest.approx(drain_seconds, abs=0.5)
 

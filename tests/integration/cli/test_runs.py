@@ -102,6 +102,9 @@ def test_metrics_have_the_runs_and_the_age_of_the_oldest_ready_one(node, shared)
 
         incr_counter = set_gauge
 
+        def forget_removed(self, members):
+            pass
+
     gauges = Gauges(node._core, Sink())
     sell = shared.durable(lambda: 1, name="sell")
     sell.start()
