@@ -93,9 +93,11 @@ def slow_hosts(cluster: SimCluster) -> Iterator[None]:
         server.durations = common or draw()
         scheduler.note(f"slow {server} {server.durations}")
     rng = scheduler.rng
+    # A new server may have the address of a former one, and two bottlenecks would cut it off.
+    chosen = {i.address: i for i in rng.sample(servers, min(len(servers), rng.randint(1, 2)))}
     bottlenecks = [
         Bottleneck(server, rng.choice(Bottleneck.KINDS), rng.uniform(0.3, 1.0))
-        for server in rng.sample(servers, min(len(servers), rng.randint(1, 2)))
+        for server in chosen.values()
     ]
     yield
     for bottleneck in bottlenecks:
