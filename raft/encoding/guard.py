@@ -19,7 +19,7 @@ _MAX_DECIMAL_LENGTH = 40_000  # `load_value` accepts 16 KiB, which are 39,457 di
 _QUICK_DEPTH = 12
 _MAX_WALK_DEPTH = 100_000  # a lazy sequence may make new ones without end
 _TOO_DEEP = f"it is nested more than {_MAX_DEPTH} levels deep"
-_LEAF_TYPES = frozenset({type(None), bool, int, float, str, bytes, date, datetime})
+LEAF_TYPES = frozenset({type(None), bool, int, float, str, bytes, date, datetime})
 _FLAT_SEQUENCES = (str, bytes, bytearray, memoryview, range)
 
 
@@ -33,7 +33,7 @@ def check_limits(value: object, encode: Callable[[object], object]) -> None:
     Any other defect of such a value takes precedence, so `encode` is tried on its leaves. Releases
     up to 0.8.0 reported only those defects, and `SQLiteFSM` must still tell the two cases apart.
     """
-    if type(value) in _LEAF_TYPES or _is_shallow((value,), _QUICK_DEPTH):
+    if type(value) in LEAF_TYPES or _is_shallow((value,), _QUICK_DEPTH):
         return
     problem, leaves = "", []
     # The walk does not recurse, because its outcome must not depend on the caller's stack.
@@ -43,7 +43,7 @@ def check_limits(value: object, encode: Callable[[object], object]) -> None:
         if len(path) > _MAX_DEPTH + 2:  # besides the root's holder, and an empty last container
             problem = _TOO_DEEP
         for item in next(reversed(path.values())):
-            if type(item) in _LEAF_TYPES:
+            if type(item) in LEAF_TYPES:
                 leaves.append(item)
             elif isinstance(item, Decimal) and _is_too_long(item):
                 problem = "a decimal has too many digits"
@@ -66,7 +66,7 @@ def _is_shallow(items: Iterable[Any], room: int) -> bool:
     """Return True if `items` hold only the usual types, in at most `room` levels. A fast path."""
     for item in items:
         kind = type(item)
-        if kind in _LEAF_TYPES:
+        if kind in LEAF_TYPES:
             continue
         if kind is dict:
             if not (room and _is_shallow([*item, *item.values()], room - 1)):

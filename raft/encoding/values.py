@@ -14,14 +14,15 @@ from typing import Any
 import cbor2
 
 from raft.encoding.cbor_limits import reject_tag
-from raft.encoding.guard import UnreadableError, check_limits
+from raft.encoding.guard import LEAF_TYPES, UnreadableError, check_limits
 from raft.errors import ProtocolError
 
 
 def dump_value(value: object) -> bytes:
     """Encode an application value as CBOR. Raise `ValueError` if it is not plain data."""
     try:
-        check_limits(value, _dump_with_frozen_dates)
+        if type(value) not in LEAF_TYPES:  # most arguments of a request need no check
+            check_limits(value, _dump_with_frozen_dates)
         try:
             return cbor2.dumps(value)
         except cbor2.CBOREncodeError:  # the hook is only a fallback, because passing it takes time

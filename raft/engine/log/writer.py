@@ -179,7 +179,8 @@ class DiskWriter:
         begun = self._operation_started_at
         if begun is None:
             return False
-        return self._runtime.monotonic() - max(begun, self._excused_until()) > self._stall_timeout
+        limit = self._runtime.monotonic() - self._stall_timeout
+        return begun < limit and self._excused_until() < limit
 
     @property
     def is_full(self) -> bool:
