@@ -47,6 +47,7 @@ class StartupReplay:
         """Note the commit index in a leader's request. Main thread only."""
         self._leader_commit = leader_commit
         if self._goal == math.inf:
+            self._replaying_since = self._now()
             self._goal = self._fsm.replay_goal = leader_commit
 
     def on_elected(self) -> None:
@@ -78,7 +79,6 @@ class StartupReplay:
             return int(1000 * backlog) if backlog >= _MIN_REPLAY_SECONDS else 0, NO_INDEX
         seconds = self.remaining_seconds()
         if seconds and self._fsm.restores.is_ready():
-            self._replaying_since = min(self._replaying_since, self._now())
             is_measured = self._now() >= self._replaying_since + _MEASURING_SECONDS
             self._has_asked |= is_measured and seconds >= _MIN_REPLAY_SECONDS
         is_asking = self._has_asked and self._can_skip() and self._goal < math.inf

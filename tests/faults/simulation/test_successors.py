@@ -83,7 +83,7 @@ def test_a_handover_passes_over_a_voter_that_replays(replaying, current):
 
 
 @pytest.mark.usefixtures("_without_catch_up_snapshots")
-@pytest.mark.parametrize(("seconds", "terms"), [(6.0, 3), (1.5, 2)], ids=["long", "short"])
+@pytest.mark.parametrize(("seconds", "terms"), [(6.0, 3), (1.0, 2)], ids=["long", "short"])
 def test_a_new_leader_hands_over_only_if_its_replay_is_long(seconds, terms):
     def program(world):
         restart_with_replay(world, seconds, [FOLLOWER])

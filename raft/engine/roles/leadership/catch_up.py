@@ -36,9 +36,10 @@ class CatchUpSnapshots:
             if not is_sent and self._taken_for < wanted <= core.state.applied_index:
                 self._taken_for = core.state.applied_index
                 core.logger.info("taking a snapshot to shorten a replay peer=%s", server_id)
-                core.snapshotter.take_now(self._on_snapshot_taken)
+                core.snapshotter.take_now(lambda _: self.wake())
 
-    def _on_snapshot_taken(self, _error: BaseException | None) -> None:
+    def wake(self) -> None:
+        """Let the main thread call `on_tick` now. Thread-safe."""
         self._core.inbox.post(LeaderCallback(self._term, self.on_tick))
 
     def _is_cheap(self, server_id: ServerID, replay_seconds: float) -> bool:
