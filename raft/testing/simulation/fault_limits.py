@@ -133,6 +133,12 @@ def possible_configurations(cluster: SimCluster) -> list[Configuration]:
     return [configuration for index, configuration in found if index >= max(committed_index, 1)]
 
 
+def is_stored_as_sole_voter(server: SimServer) -> bool:
+    """Return True if the latest configuration on a server's disk has no other voter."""
+    _, configuration = _latest_stored_configuration(server.disk.content)
+    return [each.id for each in configuration.voters()] == [server.id]
+
+
 def _latest_stored_configuration(content: DiskContent) -> tuple[int, Configuration]:
     """Return the latest configuration on a disk, with its index.
 

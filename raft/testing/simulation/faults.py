@@ -10,6 +10,7 @@ from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.fault_limits import (
     can_elect_leader,
     can_tolerate_loss_of,
+    is_stored_as_sole_voter,
     would_detect_disk_loss,
 )
 from raft.testing.simulation.runtime import SimRuntime, SimTask
@@ -241,7 +242,10 @@ class DiskFaults(FaultGroup):
             server.disk.is_full = False
             if server.disk.content.was_replaced and not server.lost:
                 self._repair_replaced_disk(server)
-        if not can_elect_leader(self._cluster, list(self._cluster.servers.values())):
+        servers = list(self._cluster.servers.values())
+        # The servers that a sole voter has removed may not know that, and look like a majority.
+        is_sole_voter_lost = any(each.lost and is_stored_as_sole_voter(each) for each in servers)
+        if is_sole_voter_lost or not can_elect_leader(self._cluster, servers):
             self._undo_corruption()
 
     def _repair_replaced_disk(self, server: SimServer) -> None:
