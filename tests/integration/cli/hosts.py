@@ -61,7 +61,10 @@ def awaits_opening_snapshot(node):
     release, snapshotter = node._core.features.release, node._core.snapshotter
     if not release.own:
         return False
-    return snapshotter.is_busy() or not (snapshotter.written_bytes or snapshotter.failure)
+    # With `trailing_logs=0`, a late server gets the leader's snapshot, and takes none itself.
+    is_covered = release.label and node._core.raft_log.snapshot_boundary().index >= release.since
+    is_done = snapshotter.written_bytes or snapshotter.failure or is_covered
+    return snapshotter.is_busy() or not is_done
 
 
 def has_stored(node, index):
