@@ -216,6 +216,8 @@ class AgingCluster(Fleet):
         for path in folder.rglob("*"):
             if path.is_file() and not path.name.startswith("raft.db"):
                 sizes[f"folder: {path.relative_to(folder).parts[0]}"] += path.stat().st_size
+        # The kept states count as files. Their size is that of a snapshot at an arbitrary moment.
+        del sizes["folder: before-switch"]
         sizes["folder: raft.db"] = store.stats()["live_bytes"]  # the rest is reused
         with store._database.lock, store._database.reading() as connection:
             for key, size in connection.execute("SELECT key, length(value) FROM stable").fetchall():
