@@ -433,4 +433,6 @@ def test_views_that_use_apply_within_keep_an_overloaded_cluster_useful(
     assert share >= 0.9
     assert views.count(Outcome.UNKNOWN) <= 0.02 * len(views)
     assert views.longest() <= TIMEOUT + 0.01
-    assert cheap.failures() == 0
+    # Nothing is shed until some caller has timed out, and that one may have sent a cheap call.
+    failed = [each for each in Group.merge([views, cheap]).requests if each.error]
+    assert [each for each in failed[1:] if each in cheap.requests] == []
