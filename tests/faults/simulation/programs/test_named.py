@@ -11,6 +11,7 @@ from itertools import repeat
 
 import pytest
 
+from raft.engine.fsm.window import WINDOW_SECONDS
 from tests.faults.simulation.programs.world import (
     FOLLOWER,
     LEADER,
@@ -433,6 +434,7 @@ def test_views_that_use_apply_within_keep_an_overloaded_cluster_useful(
     assert share >= 0.9
     assert views.count(Outcome.UNKNOWN) <= 0.02 * len(views)
     assert views.longest() <= TIMEOUT + 0.01
-    # Nothing is shed until some caller has timed out, and that one may have sent a cheap call.
-    failed = [each for each in Group.merge([views, cheap]).requests if each.error]
-    assert [each for each in failed[1:] if each in cheap.requests] == []
+    # Nothing is shed until a caller has timed out. What is in the log by then may be late too.
+    first_timeout = min(each.ended for each in Group.merge([views, cheap]).requests if each.error)
+    lost = [each.ended for each in cheap.requests if each.error]
+    assert len(lost) <= 1 and all(ended <= first_timeout + WINDOW_SECONDS for ended in lost)
