@@ -437,4 +437,5 @@ def test_views_that_use_apply_within_keep_an_overloaded_cluster_useful(
     # Nothing is shed until a caller has timed out. What is in the log by then may be late too.
     first_timeout = min(each.ended for each in Group.merge([views, cheap]).requests if each.error)
     lost = [each.ended for each in cheap.requests if each.error]
-    assert len(lost) <= 1 and all(ended <= first_timeout + WINDOW_SECONDS for ended in lost)
+    assert len(lost) <= 1
+    assert all(ended <= first_timeout + WINDOW_SECONDS for ended in lost)
