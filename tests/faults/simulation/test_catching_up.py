@@ -86,7 +86,8 @@ def test_the_calls_of_a_starting_host_keep_their_results(setup, latency, install
     def program(world):
         others = offer(world, 0.5, 20.0)
         restart(world, after=12.0)
-        return others, world.stream(FOLLOWER, random_arrivals(10, 4.0, seed=2), repeat(COST), 10.0)
+        arrivals = [0.0, *random_arrivals(10, 4.0, seed=2)]  # the first precedes any snapshot
+        return others, world.stream(FOLLOWER, arrivals, repeat(COST), 10.0)
 
     others, own = run_program(program, setup._replace(latency=latency))
 
