@@ -114,7 +114,25 @@ def test_a_section_is_found_by_words_of_its_heading():
 
 
 @pytest.mark.parametrize(
-    ("words", "answer"), [("fsync", "pages mention it: "), ("elephants", "Its pages are ")]
+    ("words", "heading"),
+    [
+        ("lost majority", "When a majority is lost"),
+        ("node halted", "When a node has halted"),
+        ("expired certificate", "Renewing a certificate that has expired"),
+        ("renew certificate", "Renewing a certificate that has expired"),
+    ],
+)
+def test_the_words_of_a_heading_may_come_in_any_order(words, heading):
+    assert f"] ## {heading}\n" in show(words.split(), {})
+
+
+@pytest.mark.parametrize(
+    ("words", "answer"),
+    [
+        ("fsync", "pages mention it: "),
+        ("quorum lost", "pages mention it: backup"),
+        ("elephants", "Its pages are "),
+    ],
 )
 def test_a_topic_without_a_heading_suggests_pages(words, answer):
     with pytest.raises(RaftError, match=answer):
