@@ -251,7 +251,8 @@ def run(options: argparse.Namespace) -> CommandResult:
     if options.command == "create":
         Authority.create(folder, options.name, options.days)
         return CommandResult(
-            f"created a CA in {folder}: next, run `issue {folder} ID...`", {"folder": str(folder)}
+            f"created a CA in {folder}: next, run `raft certificates issue {folder} ID...`",
+            {"folder": str(folder)},
         )
     authority = Authority(folder)
     if options.command == "issue":
@@ -268,9 +269,9 @@ def run(options: argparse.Namespace) -> CommandResult:
         path = authority.revoke(options.ids, options.days)
         end = datetime.now(UTC) + timedelta(days=options.days)
         text = (
-            f"copy {path} to all servers, and reload (MutualTLS.from_files(revoked=...))\n"
+            f"copy {path} to all servers, and reload them with SIGHUP or reload_certificates()\n"
             f"the list expires on {end:%Y-%m-%d}, and servers then reject all peers: renew it\n"
-            f"before that date with `revoke {folder}`"
+            f"before that date with `raft certificates revoke {folder}`"
         )
         return CommandResult(text, {"file": str(path), "ends_at": end.timestamp()})
     return _list_certificates(authority)

@@ -25,14 +25,17 @@ class Part(StrEnum):
 
 
 _SERVER_STEPS = {
-    Part.CERTIFICATE: "Issue another one, copy it here, and reload or restart this service.",
+    Part.CERTIFICATE: "Issue another one, copy it here, and reload or restart this service"
+    " (`raft help life of a certificate`).",
     Part.INTERMEDIATE: "Get a new chain from your CA, copy it here, and reload this service.",
     Part.AUTHORITY: "Replace it on all servers and clients, because new certificates from it do not"
     " help (`raft help replacing the certificate authority`).",
-    Part.REVOCATIONS: "Without a valid one it accepts no other server. Renew it (`raft help"
-    " transports`), copy it to all servers, and reload or restart one after the other.",
+    Part.REVOCATIONS: "Without a valid one it accepts no other server. Renew it, copy it to all"
+    " servers, and reload or restart one after the other (`raft help life of a certificate`).",
 }
-_CLIENT_STEP = "Renew it, and copy the new files to that client (`raft help transports`)."
+_CLIENT_STEP = (
+    "Renew it, and copy the new files to that client (`raft help life of a certificate`)."
+)
 
 
 class Expiry(NamedTuple):
@@ -60,7 +63,7 @@ def name_expired(expiries: Iterable[Expiry], now: float) -> str:
     first = min(expiries, default=None)
     if first is None or first.at > now:
         return ""
-    return f". The {first.part} of this process has expired: see `raft help transports`"
+    return f". The {first.part} of this process has expired: see `raft help life of a certificate`"
 
 
 class ExpiryLog:

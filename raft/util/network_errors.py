@@ -15,7 +15,7 @@ SILENCE = (PeerUnreachableError, ConnectionLostError, OSError)
 
 EXPIRED_ADVICE = (
     "A certificate, an authority or a revocation list has expired. The servers' logs say which one:"
-    " replace that (`raft help transports`)."
+    " replace that (`raft help life of a certificate`)."
 )
 
 _ADVICE = (
@@ -42,8 +42,8 @@ _ADVICE = (
     ),
     (
         "alert certificate expired",
-        "The certificate of this server, or an authority in its chain, has expired. Its log says"
-        " which one: replace that (`raft help transports`).",
+        "The certificate of the connecting server, or an authority in its chain, has expired. That"
+        " server's log says which one: replace it (`raft help life of a certificate`).",
     ),
     ("expired", EXPIRED_ADVICE),
     ("certificate", "Check the certificates of both servers."),

@@ -243,6 +243,8 @@ TOPICS = {
     "rebuilding a server": "[messages] ## Rebuilding a server\n",
     "acknowledged writes are lost": '[messages] ### "Acknowledged writes are lost"\n',
     "replacing the certificate authority": "[security] ### Replacing the certificate authority\n",
+    "life of a certificate": "[security] ### The life of a certificate\n",
+    "when a node has halted": "[messages] ## When a node has halted\n",
     "damaged files": "[messages] ## Damaged files\n",
     "embedded": "# An embedded node inside the web server",
     "containers": "# Containers and Kubernetes\n",
