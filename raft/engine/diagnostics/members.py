@@ -182,7 +182,10 @@ def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
             f"{own} is the only voter, unless its data was rolled back. So it waits up to"
             f" {_CAMPAIGN_WINDOW * core.config.election_timeout:g} s after a start for {unheard}"
             " of MEMBERS.",
-            steps=["Start those servers, or remove them from MEMBERS."],
+            steps=[
+                "Wait, start those servers, or remove them from MEMBERS. After a recovery, start"
+                " them only with empty folders."
+            ],
             servers=[own],
         )
     elif finding := core.first_election.describe(now.last_log):
