@@ -289,6 +289,17 @@ def test_the_leader_opens_the_new_release_and_hands_over_to_its_fastest_host(swi
     assert switching.transfers.asked == ["n3"]
 
 
+def test_commands_wait_through_that_handover_although_the_leader_stands_by(switching):
+    switching.tick(n2=ready("new"), n3=ready("new"))
+    [switching.transfers.current] = switching.transfers.asked
+    switching.fsm.restores.failure, switching.is_busy = OSError(), True
+
+    switching.tick(0.9)
+    assert switching.policy.delays_commands()
+    switching.tick(0.2)  # a caretaker may try again and again
+    assert not switching.policy.delays_commands()
+
+
 @pytest.mark.parametrize(("slower", "entries"), [(NEW, ["new"]), (SILENT, [])])
 def test_a_slower_host_that_responds_is_awaited_for_one_election_timeout(
     switching, slower, entries
