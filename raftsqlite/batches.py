@@ -54,17 +54,22 @@ def insert(connection: sqlite3.Connection, batch: Sequence[Log]) -> int:
 
 def split_into_rows(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
     """Split `logs` into batches of consecutive entries that each fit in one row."""
-    size = sum([len(log.data) for log in logs])
-    fits_one_row = 0 < len(logs) <= _MAX_ROW_ENTRIES and size <= _MAX_ROW_BYTES
-    if fits_one_row and logs[-1].index - logs[0].index == len(logs) - 1:
-        yield logs
-        return
+    for start in range(0, len(logs), _MAX_ROW_ENTRIES):
+        part = logs[start : start + _MAX_ROW_ENTRIES]
+        size = sum([len(log.data) for log in part])
+        if size <= _MAX_ROW_BYTES and part[-1].index - part[0].index == len(part) - 1:
+            yield part
+        else:
+            yield from _split_by_size_and_gaps(part)
+
+
+def _split_by_size_and_gaps(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
     batch: list[Log] = []
     size = 0
     for log in logs:
         size += len(log.data)
         is_next = bool(batch) and log.index == batch[-1].index + 1
-        if batch and not (is_next and len(batch) < _MAX_ROW_ENTRIES and size <= _MAX_ROW_BYTES):
+        if batch and not (is_next and size <= _MAX_ROW_BYTES):
             yield batch
             batch, size = [], len(log.data)
         batch.append(log)

@@ -32,6 +32,7 @@ from raft.interfaces import (
 )
 from raft.runtime import Runtime
 from raft.types import (
+    ENTRY_OVERHEAD,
     NO_ENTRY,
     NO_INDEX,
     NO_TERM,
@@ -569,9 +570,12 @@ class RecentEntries:
 
     def shrink(self, max_bytes: int, durable_index: int) -> None:
         """Evict the oldest durable entries until the cache fits in `max_bytes`."""
-        while self.bytes > max_bytes and self.first <= durable_index:
-            self.bytes -= self._logs.pop(self.first).size()
-            self.first += 1
+        size, first, logs = self.bytes, self.first, self._logs
+        while size > max_bytes and first <= durable_index:
+            log = logs.pop(first)
+            size -= len(log.data) + len(log.extensions) + ENTRY_OVERHEAD  # faster than `log.size()`
+            first += 1
+        self.bytes, self.first = size, first
 
     def drop_from(self, first: int) -> None:
         """Remove the entries from index `first` on from the cache."""
