@@ -522,6 +522,9 @@ class Epochs:
     random bits. The number lets peers identify the latest epoch. Without the random bits, a
     rolled-back server could reach the same id again by restarting a few times.
 
+    A follower begins no epoch until it has compared its leader's records with its disk. The peers
+    would otherwise adopt the new epoch of an old copy, and forget the one that reveals it.
+
     Any thread may read the durable state.
     """
 
@@ -532,6 +535,7 @@ class Epochs:
         self._epochs: tuple[int, ...] = ()  # the durable epochs, oldest first; replaced atomically
         # Term, commit index and time at which the latest epoch began.
         self._epoch_start = NO_TERM, NO_INDEX, 0.0
+        self.compared_term = NO_TERM  # of the latest leader whose records this process has checked
         # True from when this server detects that its disk was rolled back, until a peer accepts the
         # directory's new id (its incarnation).
         self.is_rolled_back = False

@@ -30,7 +30,8 @@ def test_a_run_begins_with_each_start_and_each_leader_but_not_without_one():
 
     for term, restarts in [(1, False), (1, False), (2, False), (2, True)]:
         node = node.restarted() if restarts else node
-        node.play(Follower, Asked(AppendEntriesRequest(header("n2"), term)), DEADLINE)
+        records = AppendEntriesRequest(header("n2"), term, notes=(note_on(node, seen[-1]),))
+        node.play(Follower, Asked(records), DEADLINE)
         node.runtime.run()
         seen.append(node.core.epochs.latest())
     node = node.restarted()
@@ -38,6 +39,19 @@ def test_a_run_begins_with_each_start_and_each_leader_but_not_without_one():
     node.runtime.run()
 
     assert seen[0] == 0 < seen[1] == seen[2] < seen[3] < seen[4] == node.core.epochs.latest()
+
+
+@pytest.mark.parametrize("has_met_a_former_leader", [False, True])
+def test_no_run_begins_until_the_leader_has_sent_its_records(has_met_a_former_leader):
+    """The new run of an old copy would replace, on all peers, the run that reveals the copy."""
+    node = ScriptedNode(config={"heartbeat_timeout": 0.1})
+    if has_met_a_former_leader:
+        node.ask(probe(note_on(node, 0)))
+
+    node.play(Follower, Asked(AppendEntriesRequest(header("n3"), 2)), DEADLINE)
+    node.runtime.run()
+
+    assert node.core.epochs.latest() == 0
 
 
 @pytest.mark.parametrize(

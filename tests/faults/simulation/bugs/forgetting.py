@@ -30,6 +30,14 @@ BUGS = (
         caught_by="tests/unit/engine/test_epochs.py::test_a_run_begins_with_each_start_and_each_leader_but_not_without_one",
     ),
     bug(
+        "older copy begins a run before it is compared",
+        "8170fedd: its peers adopted that run, and forgot the one that the copy lacked",
+        "Follower._run_housekeeping",
+        " and core.epochs.compared_term == core.state.term",
+        "",
+        caught_by="tests/unit/engine/test_epochs.py::test_no_run_begins_until_the_leader_has_sent_its_records",
+    ),
+    bug(
         "only the leader knows the runs",
         "it is lost, and nobody who is left can tell the copy what it is",
         "VoterTracker.on_tick",
