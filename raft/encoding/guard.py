@@ -81,6 +81,8 @@ def _is_shallow(items: Iterable[Any], room: int) -> bool:
 
 def _children(item: Any) -> Iterable[Any] | None:
     """Return what the encoder writes inside `item`, or None if that is not a container."""
+    if type(item) is list:  # the tests for abstract classes below are slow
+        return item
     if issubclass(type(item), dict):  # the encoder ignores a subclass's methods, as in a web form
         return chain.from_iterable(dict.items(item))
     if isinstance(item, Mapping):
