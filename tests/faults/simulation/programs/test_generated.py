@@ -5,9 +5,11 @@ import pytest
 from tests.faults.simulation.programs.generator import draw_program, run_trial
 
 HARD_SEEDS = [
+    pytest.param(133, id="quick_burst_between_two_slow_commands"),
     pytest.param(419, id="batches_with_overhead_after_a_slow_command"),
     pytest.param(514, id="timeout_of_few_batches"),
     pytest.param(560, id="apply_without_deadline_beside_slow_queries"),
+    pytest.param(619, id="quick_burst_between_slow_commands_on_a_long_network"),
 ]
 
 
