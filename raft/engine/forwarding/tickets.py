@@ -18,7 +18,7 @@ from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse
 from raft.engine.context import NodeContext
 from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.engine.state import NodeState
-from raft.messages import RPC, ForwardRequest, ForwardResponse, Response
+from raft.messages import RPC, ForwardRequest, ForwardResponse, RelayRequest, Response
 from raft.types import ServerID
 
 _TICKET_BYTES = 7  # of the random first ticket, which keeps those of different servers apart
@@ -123,6 +123,8 @@ class Receipts:
     def attach(self, rpc: RPC, request: ForwardRequest) -> RPC:
         """Drop the receipts that a request acknowledges. Return an RPC that sends the others."""
         member = request.header.id
+        if not (self._by_member.get(member) or isinstance(request, RelayRequest)):
+            return rpc  # only a relay's response may take long, so a new receipt can wait
         for ticket in LineRequest.decode(request.line, len(request.commands)).acknowledged:
             self._by_member.get(member, {}).pop(ticket, None)
 

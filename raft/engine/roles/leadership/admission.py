@@ -29,7 +29,7 @@ from raft.engine.fsm.window import MIN_SIZE, WINDOW_SECONDS
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.forward_queue import Forwarded
 from raft.engine.roles.leadership.line import Line, Waiting
-from raft.errors import EnqueueTimeoutError
+from raft.errors import EnqueueTimeoutError, ProtocolError
 from raft.messages import RPC, ForwardRequest, ForwardResponse, Response
 from raft.runtime import Deadline
 from raft.sessions import opens_session
@@ -142,7 +142,10 @@ class Admission:
         """Return the forwarded requests that need not wait. The others get tickets."""
         admitted = []
         for each in batch:
-            admitted += self._issue_tickets(*each) if each.request.line else [each]
+            try:
+                admitted += self._issue_tickets(*each) if each.request.line else [each]
+            except ProtocolError as error:  # the field `line` is read only when it is needed
+                each.rpc.respond(None, error)
         return admitted
 
     def _issue_tickets(self, rpc: RPC, request: ForwardRequest) -> list[Forwarded]:
