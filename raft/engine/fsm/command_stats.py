@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
-from raft.compat.shared_format import SHARED_COMMAND_PREFIX
 from raft.encoding.results import Raised
+from raft.engine.fsm.versions import LIBRARY_PREFIX
 from raft.interfaces import FSM, PartsFSM, fsm_layers
 from raft.sessions import opens_session
 from raft.types import Log, LogType
@@ -27,6 +27,15 @@ def name_application(fsm: FSM) -> str:
     return type(layers[-1]).__name__
 
 
+def count_application_commands(logs: Sequence[Log]) -> int:
+    """Return how many of the entries are commands for the user's `apply`."""
+    count, command = 0, LogType.COMMAND
+    for log in logs:
+        if log.type is command and not log.data.startswith(LIBRARY_PREFIX):
+            count += not (log.extensions and opens_session(log.extensions))
+    return count
+
+
 class CommandStats:
     """Counts the commands of the last seconds, and remembers the latest ones that raised.
 
@@ -38,17 +47,13 @@ class CommandStats:
         self._counts: deque[list[int]] = deque(maxlen=_WINDOW_SECONDS + 1)  # [second, commands]
         self._failures: deque[tuple[int, str, str]] = deque(maxlen=_MAX_FAILURES)
 
-    def record(self, logs: Sequence[Log], results: Sequence[Any], now: float) -> None:
-        """Note a batch that was applied at the monotonic time `now`."""
+    def record(self, logs: Sequence[Log], results: Sequence[Any], count: int, now: float) -> None:
+        """Note a batch with `count` commands of the application, applied at the monotonic `now`."""
         if not self.application:
             return
-        count, command = 0, LogType.COMMAND
-        for log, result in zip(logs, results, strict=True):
-            if log.type is not command or log.data.startswith(SHARED_COMMAND_PREFIX):
-                continue
-            if not (log.extensions and opens_session(log.extensions)):
-                count += 1
-                if isinstance(result, Raised):
+        if Raised in map(type, results):
+            for log, result in zip(logs, results, strict=True):
+                if isinstance(result, Raised) and count_application_commands([log]):
                     named = _NAME.match(log.data[:100].decode(errors="replace"))
                     error = type(result.error).__name__
                     self._failures.append((log.index, error, named[1] if named else ""))
