@@ -10,8 +10,8 @@ BUGS = (
         "acknowledged before it is stored",
         "nats-server #7564, etcd #14143: fsync after the acknowledgement (S6)",
         "append_entries._store_entries",
-        'core.write("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
-        'core.disk.submit("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
+        '"raft.rpc.appendEntries.storeLogs", core.write)',
+        '"raft.rpc.appendEntries.storeLogs", core.disk.submit)',
         caught_by="tests/unit/engine/test_append_entries.py::test_entries_are_durable_before_they_are_acknowledged",
     ),
     bug(
