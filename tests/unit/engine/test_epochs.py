@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raft.engine.receivers.request_vote import reason_not_to_lead
+from raft.engine.receivers.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.messages import AppendEntriesRequest, Note, RequestPreVoteResponse, RequestVoteResponse
@@ -130,6 +131,18 @@ def test_a_note_on_another_directory_or_of_a_stranger_accuses_nobody():
     node.ask(replace(pre_vote(2, "n9"), known=(note,)))
 
     assert not node.core.epochs.is_rolled_back
+
+
+@pytest.mark.parametrize("request_of", [pre_vote, vote])
+def test_a_stranger_that_can_get_the_vote_also_reveals_a_copy(request_of):
+    """The copy does not know a voter that was added after it was taken."""
+    node, note = copy_and_later_run()
+    node.runtime.advance((LEADERLESS_TRUST_TIMEOUTS + 1) * node.core.config.heartbeat_timeout)
+
+    response = node.ask(replace(request_of(2, "n9"), known=(note,))).response
+
+    assert response.is_copy
+    assert response.header.incarnation != note.incarnation
 
 
 def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():

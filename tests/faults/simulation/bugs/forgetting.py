@@ -38,6 +38,14 @@ BUGS = (
         caught_by="tests/unit/engine/test_epochs.py::test_no_run_begins_until_the_leader_has_sent_its_records",
     ),
     bug(
+        "older copy ignores the record of a voter that joined later",
+        "8170fedd: after ten timeouts it voted for that candidate, which lacked committed entries",
+        "request_vote._exchange_incarnation_records",
+        "if is_trusted and",
+        "if core.membership.may_lead(request.header.id) and",
+        caught_by="tests/unit/engine/test_epochs.py::test_a_stranger_that_can_get_the_vote_also_reveals_a_copy",
+    ),
+    bug(
         "only the leader knows the runs",
         "it is lost, and nobody who is left can tell the copy what it is",
         "VoterTracker.on_tick",
