@@ -4,11 +4,18 @@ from dataclasses import replace
 
 import pytest
 
+from raft.engine.receivers.append_entries import receive_heartbeat
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.receivers.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
-from raft.messages import AppendEntriesRequest, Note, RequestPreVoteResponse, RequestVoteResponse
+from raft.messages import (
+    RPC,
+    AppendEntriesRequest,
+    Note,
+    RequestPreVoteResponse,
+    RequestVoteResponse,
+)
 from raft.testing.script import DEADLINE, Asked, ScriptedNode, header
 from raft.types import RaftState
 from tests.unit.engine.cores import describe_local_problems
@@ -253,3 +260,32 @@ def test_a_leader_spreads_runs_and_reminds_each_voter_of_what_it_has():
     assert sum(
         call.server_id == "n2" and bool(call.request.notes) for call in harness.transport.calls
     ) == len(told)
+
+
+def test_a_leader_repeats_its_records_to_a_follower_that_has_restarted_unnoticed():
+    """Without pipelines, no connection breaks. The follower needs the records to begin a run."""
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.incarnations, harness.runs = {"n2": "b", "n3": "c"}, {"n2": 7, "n3": 9}
+    harness.runtime.advance(1.0)
+    harness.transport.calls.clear()
+
+    harness.runs["n2"] = 0
+    harness.runtime.advance(1.0)
+
+    assert [call.server_id for call in harness.transport.calls if call.request.notes] == ["n2"]
+
+
+def test_a_follower_names_its_run_only_once_it_has_the_records_of_its_leader():
+    node = node_with_a_run().restarted()
+    records = probe(note_on(node, 0))
+    heartbeat = AppendEntriesRequest(records.header, records.term)
+    node.ask(heartbeat)
+
+    def named_run():
+        responses = []
+        receive_heartbeat(node.core, RPC(heartbeat, lambda response, _: responses.append(response)))
+        return responses[0].run
+
+    assert named_run() == 0
+    node.ask(records)
+    assert named_run() == node.core.epochs.latest() > 0
