@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Generator, Iterator, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from raft.encoding.entries import MAX_BATCH_ENTRIES, pack_entries, unpack_entries
@@ -39,6 +40,10 @@ def _decode_row(first: int, last: int, entries: bytes) -> list[Log]:
         pass
     last = min(last, first + MAX_BATCH_ENTRIES - 1)
     return [Log(index, NO_TERM) for index in range(first, last + 1)]
+
+
+# A replay or a slow state machine reads a row in many small parts. The key is the row's content.
+_decode_shared_row = lru_cache(maxsize=1)(_decode_row)
 
 
 def insert(connection: sqlite3.Connection, batch: Sequence[Log]) -> int:
@@ -99,8 +104,8 @@ def _find_row(connection: sqlite3.Connection, index: int) -> _Row | None:
     return _Row(*row) if row and row[1] >= index else None
 
 
-def read(connection: sqlite3.Connection, first: int, last: int) -> Generator[Log]:
-    """Yield the entries from `first` to `last` in index order.
+def read(connection: sqlite3.Connection, first: int, last: int) -> Generator[list[Log]]:
+    """Yield the entries from `first` to `last` in index order, as one list for each row.
 
     The generator holds a cursor, so close it before releasing the database lock.
     """
@@ -110,10 +115,10 @@ def read(connection: sqlite3.Connection, first: int, last: int) -> Generator[Log
         (last, first),
     )
     try:
-        for row in rows:
-            for log in _decode_row(*row):
-                if first <= log.index <= last:
-                    yield log
+        for begin, end, entries in rows:
+            decode = _decode_row if first <= begin and end <= last else _decode_shared_row
+            if logs := decode(begin, end, entries)[max(0, first - begin) : last + 1 - begin]:
+                yield logs
     finally:
         rows.close()
 

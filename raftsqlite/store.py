@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from raft.errors import ForkedProcessError, KeyNotFoundError, LogMovedError, LogNotFoundError
 from raft.futures import run_uninterrupted
-from raft.types import NO_INDEX, SEGMENT_LOG_KEY, Log, check_entries, check_type
+from raft.types import NO_INDEX, SEGMENT_LOG_KEY, Log, check_entries, check_type, total_size
 from raftsqlite import batches
 from raftsqlite.database import Database
 from raftsqlite.high_water_mark import HighWaterMark, StorePosition
@@ -159,13 +159,17 @@ class SQLiteStore:
         with (
             self._database.lock,
             self._database.reading() as connection,
-            closing(batches.read(connection, *ends)) as logs,
+            closing(batches.read(connection, *ends)) as rows,
         ):
-            for log in logs:
-                size += log.size()
-                if log.index != first + len(entries) or (entries and size > max_bytes):
+            for logs in rows:
+                if logs[0].index != first + len(entries):
                     break
-                entries.append(log)
+                entries += logs
+                size += total_size(logs)
+                if size > max_bytes:
+                    break
+        while size > max_bytes and len(entries) > 1:
+            size -= entries.pop().size()
         if not entries:
             raise LogNotFoundError(f"log entry {first} not found")
         return entries

@@ -65,3 +65,19 @@ def test_no_row_has_many_entries_or_much_data():
 
     assert (many, large, largest) == ([256, 256, 88], [2, 2, 1], [1, 1, 1])
     assert list(batches.split_into_rows([])) == []
+
+
+def test_a_row_that_is_read_in_parts_is_decoded_once_until_it_changes(tmp_path, monkeypatch):
+    decoded, unpack = [], batches.unpack_entries
+    monkeypatch.setattr(batches, "unpack_entries", lambda row: decoded.append(row) or unpack(row))
+    batches._decode_shared_row.cache_clear()
+    with SQLiteStore(tmp_path / "raft.db", unsafe_no_sync=True) as store:
+        for term in (1, 2):
+            logs = entries(1, 100, term=term)
+            store.store_logs(logs)
+            decoded.clear()
+
+            parts = [store.get_range(first, first + 9, 10**6) for first in range(1, 101, 10)]
+
+            assert [log for part in parts for log in part] == logs
+            assert len(decoded) == 1
