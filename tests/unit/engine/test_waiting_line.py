@@ -25,8 +25,7 @@ class Service:
         for _ in range(count):
             future = Future()
             self.deadlines[future] = self.runtime.now + timeout
-            self.line.note_timeout(timeout)
-            self.line.add(None, future, timeout)
+            self.line.add(b"", future, timeout)
         return future
 
     def step(self):
