@@ -53,8 +53,6 @@ class Compaction:
         self._size_index = marks
         self._snapshotter = snapshotter
         self._pending_restore = pending_restore
-        # The size limit, in MiB, for the entries that are kept although a snapshot covers them.
-        self._retained_mib = _MIN_RETAINED_MIB
         self.snapshot_size = 0  # of the newest snapshot, in bytes
         # When to try again to free disk space, or None if the disk is not full.
         self._free_space_at: float | None = None
@@ -65,7 +63,6 @@ class Compaction:
         If a peer is missing more than that, sending the snapshot is faster than sending entries.
         """
         self.snapshot_size = meta.size
-        self._retained_mib = max(_MIN_RETAINED_MIB, meta.size // MIB)
 
     def measure_trailing_entries(self) -> None:
         """Make the stored entries that the snapshot covers count toward the size limit.
@@ -98,7 +95,7 @@ class Compaction:
         config, marks = self._config, self._size_index
         # A user who asks for more entries gets as much room for each as the default has.
         requested_mib = _MIN_RETAINED_MIB * config.trailing_logs // _DEFAULT_TRAILING_LOGS
-        retained_mib = max(self._retained_mib, requested_mib)
+        retained_mib = max(_MIN_RETAINED_MIB, self.snapshot_size // MIB, requested_mib)
         upto = min(snapshot_index, self._raft_log.durable_index() - config.trailing_logs)
         upto = max(upto, min(snapshot_index, marks.index_before_last_mib(retained_mib)))
         peer_indexes = [] if leadership is None else leadership.peer_indexes()

@@ -88,8 +88,8 @@ BUGS = (
         "size of the snapshot is not known",
         "too little of the log is kept, so a peer gets one large snapshot after the other",
         "Compaction.update_size_limit",
-        "max(_MIN_RETAINED_MIB, meta.size // MIB)",
-        "_MIN_RETAINED_MIB",
+        "meta.size",
+        "0",
         caught_by="tests/unit/engine/test_snapshotter.py::test_the_retained_log_may_be_as_large_as_the_snapshot",
     ),
     bug(
