@@ -16,15 +16,25 @@ from raft.engine.disk_loss.incarnations import INCARNATION_KEY, new_incarnation
 from raft.messages import Note
 
 
+def reveals_rollback(core: Core, records: Sequence[Note]) -> bool:
+    """Return True if a peer remembers an epoch or an entry of this server that its disk lacks."""
+    return any(
+        core.epochs.is_unknown(each.run) or core.corruption.last_entry_for_voting().index < each.has
+        for each in records
+        if _is_about_this_disk(core, each)
+    )
+
+
+def _is_about_this_disk(core: Core, record: Note) -> bool:
+    return (record.server_id, record.incarnation) == (core.local_id, core.header.incarnation)
+
+
 def check_for_rollback(core: Core, records: Sequence[Note]) -> None:
     """Compare what a peer remembers about this server with its disk, to detect a rollback."""
     for record in records:
-        if (record.server_id, record.incarnation) != (core.local_id, core.header.incarnation):
+        if not _is_about_this_disk(core, record):
             continue
-        if (
-            core.epochs.is_unknown(record.run)
-            or core.corruption.last_entry_for_voting().index < record.has
-        ):
+        if reveals_rollback(core, [record]):
             mark_rolled_back(
                 core, "it is missing state that this server reported to its peers", record.run
             )

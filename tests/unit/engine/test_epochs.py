@@ -141,15 +141,18 @@ def test_a_note_on_another_directory_or_of_a_stranger_accuses_nobody():
 
 
 @pytest.mark.parametrize("request_of", [pre_vote, vote])
-def test_a_stranger_that_can_get_the_vote_also_reveals_a_copy(request_of):
-    """The copy does not know a voter that was added after it was taken."""
+def test_a_copy_refuses_a_stranger_that_remembers_more_of_it_but_stays_unmarked(request_of):
+    """That is a voter that joined after the copy, or a leftover after all servers were restored."""
     node, note = copy_and_later_run()
     node.runtime.advance((LEADERLESS_TRUST_TIMEOUTS + 1) * node.core.config.heartbeat_timeout)
+    known_run = note._replace(run=node.core.epochs.latest())
 
     response = node.ask(replace(request_of(2, "n9"), known=(note,))).response
 
-    assert response.is_copy
-    assert response.header.incarnation != note.incarnation
+    assert not response.granted
+    assert "old copy" in response.reason
+    assert (node.core.epochs.is_rolled_back, node.core.state.term) == (False, 1)
+    assert node.ask(replace(request_of(2, "n9"), known=(known_run,))).response.granted
 
 
 def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():

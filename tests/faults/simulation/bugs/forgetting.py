@@ -40,10 +40,10 @@ BUGS = (
     bug(
         "older copy ignores the record of a voter that joined later",
         "8170fedd: after ten timeouts it voted for that candidate, which lacked committed entries",
-        "request_vote._exchange_incarnation_records",
-        "if is_trusted and",
-        "if core.membership.may_lead(request.header.id) and",
-        caught_by="tests/unit/engine/test_epochs.py::test_a_stranger_that_can_get_the_vote_also_reveals_a_copy",
+        "request_vote._candidate_rejection",
+        "if reveals_rollback(core, request.known) and",
+        "if False and",
+        caught_by="tests/unit/engine/test_epochs.py::test_a_copy_refuses_a_stranger_that_remembers_more_of_it_but_stays_unmarked",
     ),
     bug(
         "only the leader knows the runs",

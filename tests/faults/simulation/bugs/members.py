@@ -61,7 +61,7 @@ BUGS = (
         "non-voter raises the term",
         "its request for a vote deposes the leader, though it gets none",
         "request_vote._candidate_rejection",
-        "    if not is_trusted:\n",
+        "    if not is_trusted_sender(core, candidate.id):\n",
         "    if core.membership.latest.server(candidate.id) is None:\n",
         caught_by="tests/unit/engine/test_request_vote.py::test_a_nonvoter_gets_no_vote_and_cannot_raise_the_term",
     ),
