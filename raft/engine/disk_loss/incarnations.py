@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial
@@ -536,6 +537,7 @@ class Epochs:
         # Term, commit index and time at which the latest epoch began.
         self._epoch_start = NO_TERM, NO_INDEX, 0.0
         self.compared_term = NO_TERM  # of the latest leader whose records this process has checked
+        self.rival_leader = "", -math.inf  # and when it was last heard; see `note_rival_leader`
         # True from when this server detects that its disk was rolled back, until a peer accepts the
         # directory's new id (its incarnation).
         self.is_rolled_back = False

@@ -4,7 +4,7 @@ Vote requests and responses carry the sender's record of the receiver's epoch. A
 the index that the receiver has acknowledged. A receiver that lacks that epoch or those entries
 stores a new incarnation before it responds.
 
-Main thread only.
+Main thread only, unless noted otherwise.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from collections.abc import Sequence
 
 from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import INCARNATION_KEY, new_incarnation
-from raft.messages import Note
+from raft.messages import AppendEntriesRequest, Note
+from raft.status.findings import Finding, Kind
+
+_RIVAL_SECONDS = 30.0  # a leader repeats a refused request at least every ten seconds
 
 
 def reveals_rollback(core: Core, records: Sequence[Note]) -> bool:
@@ -40,6 +43,33 @@ def check_for_rollback(core: Core, records: Sequence[Note]) -> None:
             )
         elif core.epochs.is_rolled_back:  # the peer has accepted this directory's new id
             core.write("older copy", core.epochs.clear_rollback)
+
+
+def note_rival_leader(core: Core, request: AppendEntriesRequest) -> None:
+    """Note if an unknown leader reveals that this server is a copy, and has another leader.
+
+    A copy from before a membership change can form a majority of its old configuration. That is
+    only reported, because no stranger may stop a cluster that has a leader.
+    """
+    if core.state.leader()[1] and reveals_rollback(core, request.notes):
+        is_new = describe_rival_leader(core) is None
+        core.epochs.rival_leader = request.header.id, core.runtime.monotonic()
+        if is_new and core.rpc_log_throttle.allow():
+            core.logger.error("%s", describe_rival_leader(core))
+
+
+def describe_rival_leader(core: Core) -> Finding | None:
+    """Return the finding for a recent `note_rival_leader`, or None. Thread-safe."""
+    (rival, noted_at), own = core.epochs.rival_leader, core.local_id
+    if core.runtime.monotonic() > noted_at + _RIVAL_SECONDS:
+        return None
+    return Finding(
+        Kind.SECOND_CLUSTER,
+        f"{own} was started on an older copy of its data, and runs in a second cluster beside that"
+        f" of the leader {rival}. The writes of one cluster will be lost.",
+        steps=[f'Stop the clients of {own}, and see "a second cluster" in `raft help messages`.'],
+        servers=[own],
+    )
 
 
 def mark_rolled_back(core: Core, reason: str, known_epoch: int = 0) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from raft.engine.core import Core
 from raft.engine.disk_loss.lost_writes import describe_lost_writes
+from raft.engine.disk_loss.rollback_check import describe_rival_leader, note_rival_leader
 from raft.errors import NotAppliedError, RemoteError
 from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import EMPTY_CONFIGURATION, ServerID
@@ -46,6 +47,10 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     if request.term == core.state.term and sender == core.state.leader()[1]:
         return  # keep following the current leader, even if its removal has since been committed
     if not is_trusted_sender(core, sender or _voter_id_by_address(core, request.header.address)):
+        if isinstance(request, AppendEntriesRequest):
+            note_rival_leader(core, request)
+        if finding := describe_rival_leader(core):
+            raise RemoteError(str(finding))
         raise RemoteError(
             f"{sender or request.header.address} is not a voter that {core.local_id} knows; a"
             f" non-member is accepted as leader only after {LEADERLESS_TRUST_TIMEOUTS} heartbeat"

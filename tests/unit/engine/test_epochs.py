@@ -155,6 +155,27 @@ def test_a_copy_refuses_a_stranger_that_remembers_more_of_it_but_stays_unmarked(
     assert node.ask(replace(request_of(2, "n9"), known=(known_run,))).response.granted
 
 
+@pytest.mark.parametrize(
+    ("has_leader", "is_copy", "is_reported"),
+    [(True, True, True), (True, False, False), (False, True, False)],
+)
+def test_a_copy_in_a_second_cluster_says_so_to_both_sides(has_leader, is_copy, is_reported):
+    """It does not know n9, which has joined later, and it is never leaderless for long."""
+    node, note = copy_and_later_run()
+    if not is_copy:
+        note = note_on(node, node.core.epochs.latest())
+    if has_leader:
+        node.ask(AppendEntriesRequest(header("n2"), 1))
+
+    error = node.ask(probe(note, leader="n9")).error
+
+    assert ("second cluster" in str(error)) is is_reported
+    assert ("second cluster" in describe_local_problems(node.core)) is is_reported
+    assert not node.core.epochs.is_rolled_back, "a stranger cannot disqualify a voter"
+    node.runtime.advance(31.0)
+    assert "second cluster" not in describe_local_problems(node.core)
+
+
 def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():
     """Leaders of earlier releases name none."""
     node = node_with_a_run()
