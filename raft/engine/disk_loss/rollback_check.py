@@ -49,7 +49,7 @@ def note_rival_leader(core: Core, request: AppendEntriesRequest) -> None:
     """Note if an unknown leader reveals that this server is a copy, and has another leader.
 
     A copy from before a membership change can form a majority of its old configuration. That is
-    only reported, because no stranger may stop a cluster that has a leader.
+    only reported, because no non-member may stop a cluster that has a leader.
     """
     if core.state.leader()[1] and reveals_rollback(core, request.notes):
         is_new = describe_rival_leader(core) is None

@@ -141,7 +141,7 @@ def test_a_note_on_another_directory_or_of_a_stranger_accuses_nobody():
 
 
 @pytest.mark.parametrize("request_of", [pre_vote, vote])
-def test_a_copy_refuses_a_stranger_that_remembers_more_of_it_but_stays_unmarked(request_of):
+def test_an_old_copy_refuses_a_non_member_that_reveals_it_but_stays_unmarked(request_of):
     """That is a voter that joined after the copy, or a leftover after all servers were restored."""
     node, note = copy_and_later_run()
     node.runtime.advance((LEADERLESS_TRUST_TIMEOUTS + 1) * node.core.config.heartbeat_timeout)
@@ -171,7 +171,7 @@ def test_a_copy_in_a_second_cluster_says_so_to_both_sides(has_leader, is_copy, i
 
     assert ("second cluster" in str(error)) is is_reported
     assert ("second cluster" in describe_local_problems(node.core)) is is_reported
-    assert not node.core.epochs.is_rolled_back, "a stranger cannot disqualify a voter"
+    assert not node.core.epochs.is_rolled_back, "a non-member cannot disqualify a voter"
     node.runtime.advance(31.0)
     assert "second cluster" not in describe_local_problems(node.core)
 

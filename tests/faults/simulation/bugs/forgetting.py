@@ -43,7 +43,7 @@ BUGS = (
         "request_vote._candidate_rejection",
         "if reveals_rollback(core, request.known) and",
         "if False and",
-        caught_by="tests/unit/engine/test_epochs.py::test_a_copy_refuses_a_stranger_that_remembers_more_of_it_but_stays_unmarked",
+        caught_by="tests/unit/engine/test_epochs.py::test_an_old_copy_refuses_a_non_member_that_reveals_it_but_stays_unmarked",
     ),
     bug(
         "only the leader knows the runs",
