@@ -54,7 +54,7 @@ def note_rival_leader(core: Core, request: AppendEntriesRequest) -> None:
     if core.state.leader()[1] and reveals_rollback(core, request.notes):
         is_new = describe_rival_leader(core) is None
         core.epochs.rival_leader = request.header.id, core.runtime.monotonic()
-        if is_new and core.rpc_log_throttle.allow():
+        if is_new:
             core.logger.error("%s", describe_rival_leader(core))
 
 

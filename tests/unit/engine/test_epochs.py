@@ -176,6 +176,18 @@ def test_a_copy_in_a_second_cluster_says_so_to_both_sides(has_leader, is_copy, i
     assert "second cluster" not in describe_local_problems(node.core)
 
 
+def test_a_second_cluster_is_logged_once_even_right_after_another_refusal(caplog):
+    node, note = copy_and_later_run()
+    node.ask(AppendEntriesRequest(header("n2"), 1))
+    node.ask(AppendEntriesRequest(header("n9"), 1))
+
+    for _ in range(3):
+        node.ask(probe(note, leader="n9"))
+
+    errors = [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
+    assert ["second cluster" in each for each in errors] == [True]
+
+
 def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():
     """Leaders of earlier releases name none."""
     node = node_with_a_run()
