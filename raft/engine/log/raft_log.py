@@ -90,6 +90,8 @@ class RaftLog:
         self._durable_index = NO_INDEX
         # The last entry covered by the current snapshot. The log may start right after this entry.
         self._boundary = NO_ENTRY
+        # The later of the log's last entry and the boundary. Reading it needs no lock.
+        self._last = NO_ENTRY
         # The last entry deleted by compaction. An AppendEntries request may still need its term.
         self._last_compacted = NO_ENTRY
         # Whether the disk thread may write the entries that a leader has appended in memory.
@@ -129,15 +131,16 @@ class RaftLog:
 
     def last(self) -> EntryID:
         """Return the ID of the last entry, or of the snapshot's last entry if that is later."""
-        with self._lock:
-            last = self._recent.last
-            return last if last.index > self._boundary.index else self._boundary
+        return self._last
 
     def last_index(self) -> int:
         """Return the last index of the log or of the newest snapshot, whichever is higher."""
-        with self._lock:
-            last, boundary = self._recent.last.index, self._boundary.index
-        return last if last > boundary else boundary
+        return self._last.index
+
+    def _publish_last(self) -> None:
+        """Call this under the lock, after the end of the log or the boundary has changed."""
+        last = self._recent.last
+        self._last = last if last.index > self._boundary.index else self._boundary
 
     def durable_index(self) -> int:
         """Return the last index that is on disk."""
@@ -258,7 +261,7 @@ class RaftLog:
         The entries become durable with the next `store_tail`.
         """
         with self._lock:
-            last_index = max(self._recent.last.index, self._boundary.index)
+            last_index = self._last.index
             if logs[0].index != last_index + 1:
                 raise RaftInternalError(
                     f"appending entry {logs[0].index} after entry {last_index} would leave"
@@ -266,6 +269,7 @@ class RaftLog:
                 )
             self._tail_writable = True
             self._recent.append(logs)
+            self._publish_last()
 
     def store_tail(self, commit_index: int = NO_INDEX) -> int:
         """Write the entries that are only in memory to the store, in one transaction.
@@ -328,6 +332,7 @@ class RaftLog:
             self._durable_index = logs[-1].index
             self._first_index = self._first_index or logs[0].index
             self._recent.shrink(self._memory_bytes, self._durable_index)
+            self._publish_last()
 
     def truncate(self, first: int) -> None:
         """Delete all entries from index `first` on, which must be after the snapshot."""
@@ -344,6 +349,7 @@ class RaftLog:
         with self._lock:
             if snapshot.index > self._boundary.index:
                 self._boundary = snapshot
+                self._publish_last()
 
     def compact_step(self, upto: int) -> bool:
         """Delete one batch of the oldest entries, up to `upto`. Return True if more remain."""
@@ -443,6 +449,7 @@ class RaftLog:
             self._first_index = NO_INDEX
             self._durable_index = NO_INDEX
             self._recent.reset(NO_ENTRY, self._boundary.index + 1)
+            self._publish_last()
 
     def reload(self) -> None:
         """Reread the log's bounds from the store, and discard entries that are not durable."""
@@ -463,6 +470,7 @@ class RaftLog:
                 self._recent.reset(NO_ENTRY, self._boundary.index + 1)
             else:
                 self._recent.reset(EntryID(last_log.term, last), last + 1)
+            self._publish_last()
 
     def is_contiguous_with(self, index: int) -> bool:
         """Return True if there is no gap between a snapshot at `index` and the start of the log."""
