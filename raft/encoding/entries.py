@@ -20,7 +20,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import Any
 
 from raft.errors import ProtocolError
@@ -71,7 +71,12 @@ def pack_entries(logs: Sequence[Log]) -> bytes:
 
 
 def _pack_columns(logs: Sequence[Log]) -> bytes:
-    indexes, terms, types, data, extensions, times, checksums = zip(*logs, strict=True)
+    # `zip(*logs)` would keep an iterator for each entry, and so start the garbage collector.
+    values: tuple[Any, ...] = tuple(chain.from_iterable(logs))
+    width = len(Log._fields)
+    indexes, terms, types, data, extensions, times, checksums = [
+        values[field::width] for field in range(width)
+    ]
     if indexes != tuple(range(indexes[0], indexes[0] + len(indexes))):
         raise ValueError(f"the entries starting at index {indexes[0]} are not consecutive")
     pieces = data + extensions
