@@ -47,6 +47,16 @@ def test_the_newest_goes_first_while_the_oldest_would_probably_be_late(line):
     assert drain(line, 9.6) == "cba"
 
 
+@pytest.mark.parametrize(("now", "expected"), [(9.6, "X"), (9.8, "Y")])
+def test_a_quiet_host_beside_a_flood_keeps_its_order_unless_it_is_certainly_late(
+    line, now, expected
+):
+    add(line, "XY", "n2", step=1.0)
+    add(line, "a" * 50, at=1.0)
+
+    assert line.take_next(now, NEEDED) == expected
+
+
 def test_the_oldest_goes_first_again_once_the_late_one_has_expired(line):
     add(line, "abcd", step=1.0)
     line.is_shedding = True
