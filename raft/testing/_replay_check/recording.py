@@ -91,7 +91,8 @@ class Recording:
         # Drops the retries and the entries that open sessions, as the node's wrapper does.
         sessions = ExactlyOnce(cast(FSM, SimpleNamespace(apply=new.append)))
 
-        def record_commands(logs: Sequence[Log]) -> Any:
+        def record_commands(logs: Sequence[Log], _pause_at: object = None) -> Any:
+            # The whole batch is recorded, so it must not pause.
             new.clear()
             for log in logs:
                 if log.type is LogType.COMMAND:

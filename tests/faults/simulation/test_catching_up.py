@@ -205,6 +205,17 @@ def test_a_replay_of_very_slow_commands_is_replaced_within_a_second():
     assert run_program(program, Setup()) < 1.0
 
 
+def test_a_replay_is_also_replaced_soon_if_it_begins_with_many_quick_commands():
+    def program(world):
+        world.import_rows([0.0] * 600)
+        world.join()
+        world.pool(LEADER, 1, [0.1] * 60, 2.0)
+        restart(world, after=7.0)
+        return seconds_until_served(world)
+
+    assert run_program(program, Setup()) < 1.0
+
+
 def test_a_call_that_times_out_during_the_replay_has_no_effect_and_says_why():
     def program(world):
         offer(world, 0.5, 10.0)

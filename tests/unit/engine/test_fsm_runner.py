@@ -464,9 +464,9 @@ def test_a_snapshot_that_comes_in_between_commits_none_of_the_entries_in_the_log
     given = []
     apply, apply_some = node.core.fsm._machine.apply, node.core.fsm._apply_next_batch
 
-    def recording(logs):
+    def recording(logs, pause_at):
         given.extend(log.index for log in logs)
-        return apply(logs)
+        return apply(logs, pause_at)
 
     def late():
         node.core.fsm._apply_next_batch = apply_some
