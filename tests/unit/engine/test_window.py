@@ -171,7 +171,15 @@ def test_the_window_has_room_for_two_batches_that_are_worth_their_overhead():
     size = machine.fill(0.01, 40)[-1]
 
     assert machine.window.batch_seconds == pytest.approx(2.0)
-    assert size == pytest.approx(350, rel=0.05)
+    assert size == pytest.approx(2 * (2.0 - 0.5) / 0.01, rel=0.05)
+
+
+def test_the_overhead_of_small_batches_does_not_keep_the_window_small():
+    machine = Machine(overhead=0.1)
+    for _ in range(10):
+        machine.apply(1, 0.0)
+
+    assert machine.fill(0.0, 2) == pytest.approx([32, 128])
 
 
 def test_one_slow_command_is_not_taken_for_the_overhead_of_every_batch():
