@@ -134,6 +134,25 @@ def test_the_first_answer_wins():
     assert future.result() == 1
 
 
+def test_of_racing_threads_exactly_one_completes_a_future_and_each_callback_runs():
+    futures, winners, called = [Future() for _ in range(5000)], [], []
+
+    def race(name):
+        for each in futures:
+            each.add_done_callback(called.append)
+            if each.respond(name):
+                winners.append((each, name))
+
+    threads = [threading.Thread(target=race, args=[name]) for name in "abcd"]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+    assert (len(winners), len(called)) == (len(futures), len(threads) * len(futures))
+    assert all(future.result(0) == name for future, name in winners)
+
+
 def test_an_error_that_came_first_wins():
     future = Future()
 
