@@ -57,15 +57,19 @@ def insert(connection: sqlite3.Connection, batch: Sequence[Log]) -> int:
     return len(packed)
 
 
-def split_into_rows(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
+def split_into_rows(logs: Sequence[Log]) -> list[Sequence[Log]]:
     """Split `logs` into batches of consecutive entries that each fit in one row."""
+    if len(logs) == 1:
+        return [logs]
+    rows: list[Sequence[Log]] = []
     for start in range(0, len(logs), _MAX_ROW_ENTRIES):
         part = logs[start : start + _MAX_ROW_ENTRIES]
         size = sum([len(log.data) for log in part])
         if size <= _MAX_ROW_BYTES and part[-1].index - part[0].index == len(part) - 1:
-            yield part
+            rows.append(part)
         else:
-            yield from _split_by_size_and_gaps(part)
+            rows += _split_by_size_and_gaps(part)
+    return rows
 
 
 def _split_by_size_and_gaps(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:

@@ -48,6 +48,19 @@ _BACKUP_STEP_PAGES = 256  # pages that a backup copies per step
 _BACKUP_STEP_DELAY = 0.001
 
 
+class _Writing:
+    """The context of `Database.writing`. A generator would make each write noticeably slower."""
+
+    def __init__(self, database: Database, error_prefix: str) -> None:
+        self._database, self._error_prefix = database, error_prefix
+
+    def __enter__(self) -> sqlite3.Connection:
+        return self._database.begin_write(self._error_prefix)
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self._database.end_write(self._error_prefix, error)
+
+
 class Database:
     """The open database file of a store, locked against other openers. Thread-safe.
 
@@ -136,35 +149,38 @@ class Database:
         with translate_errors("cannot read the store", self.path):
             yield self._usable_connection()
 
-    @contextmanager
-    def writing(self, error_prefix: str) -> Iterator[sqlite3.Connection]:
-        """Yield the connection for writing. The caller must hold `lock`.
+    def writing(self, error_prefix: str) -> _Writing:
+        """Return a context that gives the connection for writing. The caller must hold `lock`.
 
         If the block raises, the transaction is rolled back. If the state of the disk is then
         unknown, later writes are rejected until `reopen`.
         """
-        with translate_errors(error_prefix, self.path):
-            connection = self._usable_connection()
-            if self.is_read_only:
-                raise StoreReadOnlyError(f"{error_prefix}: {self.path} was opened for reading only")
-            if self._failure is not None:
-                raise StoreError(
-                    f"{error_prefix}: an earlier write to {self.path} failed ({self._failure!r}),"
-                    " so"
-                    " writes are rejected until reopen() is called"
-                )
-            self._file_check.check_if_due()
-            self._failure = _INTERRUPTED  # cleared below if the write completes
-            try:
-                yield connection
-            except GeneratorExit:
-                raise  # the caller was interrupted, and another thread may hold the lock by now
-            except BaseException as exc:
-                if connection.in_transaction:
-                    connection.execute("ROLLBACK")
-                self._failure = exc if is_outcome_unknown(exc) else None
-                raise
+        return _Writing(self, error_prefix)
+
+    def begin_write(self, error_prefix: str) -> sqlite3.Connection:
+        """Return the connection, or raise if it may not be written to. See `writing`."""
+        connection = self._usable_connection()
+        if self.is_read_only:
+            raise StoreReadOnlyError(f"{error_prefix}: {self.path} was opened for reading only")
+        if self._failure is not None:
+            raise StoreError(
+                f"{error_prefix}: an earlier write to {self.path} failed ({self._failure!r}), so"
+                " writes are rejected until reopen() is called"
+            )
+        self._file_check.check_if_due()
+        self._failure = _INTERRUPTED  # until `end_write` knows better
+        return connection
+
+    def end_write(self, error_prefix: str, error: BaseException | None) -> None:
+        """Record how a write has ended. Roll a failed one back, and raise its translated error."""
+        if error is None:
             self._failure = None
+            return
+        with translate_errors(error_prefix, self.path):
+            if (connection := self._usable_connection()).in_transaction:
+                connection.execute("ROLLBACK")
+            self._failure = error if is_outcome_unknown(error) else None
+            raise error
 
     def read_row(self, statement: str, values: Sequence[object] = ()) -> Any:
         """Run a query under the lock and return its first row, or None if it has no rows."""

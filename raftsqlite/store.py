@@ -185,7 +185,7 @@ class SQLiteStore:
         check_entries(logs)
         with self._database.lock, self._database.writing("cannot store log entries") as connection:
             sequence, last = self._database.high_water_mark.position
-            rows = list(batches.split_into_rows(logs))
+            rows = batches.split_into_rows(logs)
             if len(rows) == 1 and logs[0].index > last and not self._staged_commit_index:
                 # A single statement needs no BEGIN or COMMIT.
                 size = batches.insert(connection, logs)
@@ -238,9 +238,7 @@ class SQLiteStore:
             highest = batches.index_range(connection)[1]
             with _sequenced_transaction(connection, self._database.high_water_mark):
                 batches.remove(connection, first, max(first, highest))
-                size = _append(
-                    connection, list(batches.split_into_rows(logs)), self._staged_commit_index
-                )
+                size = _append(connection, batches.split_into_rows(logs), self._staged_commit_index)
             self._may_need_vacuum = True
             self._wal_bytes += _estimate_deletion_bytes(max(0, highest - first + 1))
             self._record_append(size)
