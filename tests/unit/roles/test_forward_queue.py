@@ -15,10 +15,12 @@ MAX_WAIT = 0.01
 class Rounds:
     """A queue whose methods return the senders of the requests that are due."""
 
-    def __init__(self, *, is_in_flight=False):
+    def __init__(self, *, is_in_flight=False, distant=()):
         self.now, self.is_in_flight = 1.0, is_in_flight
         shared = Fake(may_wait=b"step".__eq__, is_from_busy_worker=b"step".__eq__)
-        self.queue = ForwardQueue(shared, lambda: self.is_in_flight, lambda: self.now)
+        self.queue = ForwardQueue(
+            shared, lambda: self.is_in_flight, lambda: self.now, lambda: set(distant)
+        )
 
     def add(self, sender, commands=(b"x",), **network):
         request = ForwardRequest(header(sender), tuple((b"", each) for each in commands))
@@ -61,6 +63,13 @@ def test_a_round_waits_for_a_host_that_was_busy_in_the_last_one(commands, is_exp
     assert (rounds.add("n3"), rounds.add("n2")) == (
         ([], ["n3", "n2"]) if is_expected else (["n3"], ["n2"])
     )
+
+
+def test_a_round_does_not_wait_for_the_callers_of_a_distant_voter():
+    rounds = Rounds(distant=["n2"])
+    rounds.add("n2", [b"x"] * 3)
+    rounds.commit()
+    assert rounds.add("n3") == ["n3"]
 
 
 def test_an_idle_leader_waits_for_nobody():
