@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import gc
 import threading
 import time
 import weakref
@@ -151,6 +152,31 @@ def test_of_racing_threads_exactly_one_completes_a_future_and_each_callback_runs
 
     assert (len(winners), len(called)) == (len(futures), len(threads) * len(futures))
     assert all(future.result(0) == name for future, name in winners)
+
+
+@pytest.mark.parametrize("allocations", range(4))
+def test_a_collection_during_the_first_wait_may_wait_for_the_same_future(allocations):
+    future, seen = Future(), []
+
+    class Garbage:
+        def __del__(self):
+            seen.append(future._condition)
+
+    thresholds = gc.get_threshold()
+    gc.collect()
+    spare_dicts = [{} for _ in range(200)]  # a dict that is reused would start no collection
+    garbage = Garbage()
+    garbage.cycle = garbage
+    del garbage
+    gc.set_threshold(gc.get_count()[0] + allocations)
+    try:
+        condition = future._condition
+    finally:
+        gc.set_threshold(*thresholds)
+    del spare_dicts
+    gc.collect()
+
+    assert seen == [condition] == [future._condition]
 
 
 def test_an_error_that_came_first_wins():
