@@ -103,3 +103,14 @@ def test_the_first_leader_stays_if_all_servers_replay():
         return leaders_within(world, 12.0)
 
     assert len(run_program(program, Setup())) == 1
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_new_leader_stays_if_all_servers_have_the_same_backlog(seed):
+    def program(world):
+        world.import_rows([COST] * 80)
+        world.scheduler.sleep(0.5)
+        transfer_to(world, FOLLOWER)  # which first appends all rows
+        return leaders_within(world, 6.0)
+
+    assert run_program(program, Setup(), seed) == [LEADER, FOLLOWER]

@@ -41,6 +41,9 @@ _HEALTH_RETRY_TIMEOUTS = 10.0
 # A handover fails the `apply` calls on the leader, so it needs a replay of more seconds than this,
 # and of more than an election timeout.
 _MIN_REPLAY_SECONDS = 1.0
+# The same for the backlog of a server that was running. A voter reports none below a second, so it
+# may be nearly as far behind as a leader with just over a second.
+_MIN_BACKLOG_SECONDS = 2.0
 
 # Attempts to replace an unreadable snapshot are at least this many election timeouts apart.
 _SNAPSHOT_RETRY_TIMEOUTS = 10.0
@@ -224,9 +227,13 @@ class HealthHandover:
         """Return True if this leader was elected far behind, after a start or while it ran."""
         core, replay = self._core, self._core.startup_replay
         has_backlog = core.state.applied_index < self._last_inherited
-        is_behind = replay.is_replaying() or (has_backlog and core.fsm.restores.is_ready())
-        limit = max(_MIN_REPLAY_SECONDS, core.config.election_timeout)
-        return is_behind and replay.remaining_seconds() > limit
+        if replay.is_replaying():
+            limit = _MIN_REPLAY_SECONDS
+        elif has_backlog and core.fsm.restores.is_ready():
+            limit = _MIN_BACKLOG_SECONDS
+        else:
+            return False
+        return replay.remaining_seconds() > max(limit, core.config.election_timeout)
 
     def _has_current_voter(self) -> bool:
         """Return True if a healthy voter has told this leader that it has no replay ahead."""
