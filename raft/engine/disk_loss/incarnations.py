@@ -437,10 +437,11 @@ class Incarnations:
 
     def pending_readmission(self) -> ServerID:
         """Return the wiped voter that the latest configuration has demoted, or "". Thread-safe."""
-        members = self._membership
-        for each in members.latest.servers:
-            if self.last_change == (members.latest_index, readmission_mark(each.id)):
-                return each.id
+        members, (index, mark) = self._membership, self.last_change
+        if mark and index == members.latest_index:  # each response to a heartbeat asks this
+            for each in members.latest.servers:
+                if mark == readmission_mark(each.id):
+                    return each.id
         return ""
 
     def _prepare_write(self, planned: Iterable[Note]) -> Callable[[], None]:
