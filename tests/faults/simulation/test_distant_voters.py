@@ -14,7 +14,7 @@ NEAR, DISTANT = 0.0002, 0.005  # seconds each way
 
 
 def rounds_for_staggered_calls(world, distant_places):
-    """Let `FOLLOWER` lead, and return how many rounds it needs for six calls in quick succession."""
+    """Let `FOLLOWER` lead, and return the number of its rounds for six calls in a row."""
     distant = {world.hosts[place].node._core.header.address for place in distant_places}
     world._network.delay = lambda target: DISTANT if target in distant else NEAR
     node = world.hosts[FOLLOWER].node
