@@ -305,6 +305,8 @@ class ServiceTrials(ClientTrials):
         state = max(
             server.disk.used_bytes(has_small_state=False, has_log=False) for server in members
         )
+        # Before the first snapshot, the log shows how large the state is.
+        state = state or max(server.disk.used_bytes(has_small_state=False) for server in members)
         # A large state needs room for three snapshots, and for the log between two of them.
         size = (50 + self._scheduler.pick(100)) * MIB if is_small else 300 * MIB + 3 * state
         for server in members:
