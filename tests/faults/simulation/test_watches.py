@@ -68,7 +68,7 @@ def test_a_restore_does_not_overtake_a_queued_query(monkeypatch, seed):
 def test_a_watch_does_not_fall_back_with_a_failed_restore():
     fault = "fall_back_to_older_snapshot"
 
-    assert occurs(lambda seed: run_with_only(fault, seed)[fault], 2, 10)
+    assert occurs(lambda seed: run_with_only(fault, seed)[fault], 6, 20)
 
 
 @pytest.mark.parametrize("seed", [2, 7, 11])
