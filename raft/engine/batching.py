@@ -3,7 +3,8 @@
 A message or a disk write takes almost as long for one command as for sixty, and one heartbeat round
 confirms any number of reads. Callers that get their results together tend to send their next
 requests together. So the first request waits for the others. A small batch also waits while a
-larger one is in flight.
+larger one is in flight. If rounds cannot overlap, it also waits for one of the same size, because
+the two would otherwise take turns forever, and each call would last two rounds.
 
 Callers that do other work between requests do not send the next one promptly. So if a wait collects
 too few requests, the next few batches are sent without waiting.
@@ -38,13 +39,24 @@ class RequestBatcher:
     are dispatched, within a bounded delay; correctness never depends on it.
     """
 
-    def __init__(self, limit: int, slowness: float, *, split_batches: bool = False) -> None:
+    def __init__(
+        self,
+        limit: int,
+        slowness: float,
+        *,
+        split_batches: bool = False,
+        rounds_overlap: bool = True,
+    ) -> None:
         self._limit = min(limit, _MAX_BATCH_SIZE)  # a batch cannot exceed the inbox's capacity
         self._wait_scale = slowness
         # If True, split callers into two batches, so that one gets its results while the other is
         # in flight.
         self._split_batches = split_batches
+        self._rounds_overlap = rounds_overlap
+        # The longest wait for the requests in flight.
+        self._round_wait = _MAX_WAIT if rounds_overlap else slowness * _MAX_WAIT
         self._in_flight = 0  # requests dispatched but not yet completed
+        self._size_to_overlap = 0  # a smaller batch waits for the requests in flight
         # How many requests will be queued once every caller that got a result has sent a new one.
         self._expected_arrivals = 0
         self.target_size = 0  # the batch size worth waiting for; any thread may read it
@@ -73,8 +85,11 @@ class RequestBatcher:
         self._checked_at = None
 
     def _update_target_size(self) -> None:
-        callers = max(self._expected_arrivals, self._in_flight)
-        if self._split_batches and not self._in_flight and callers >= _MIN_SPLIT_SIZE:
+        in_flight = self._in_flight
+        merges_halves = not self._rounds_overlap and 1 < in_flight < _MIN_SPLIT_SIZE // 2
+        self._size_to_overlap = in_flight + 1 if merges_halves else in_flight
+        callers = max(self._expected_arrivals, self._size_to_overlap)
+        if self._split_batches and not in_flight and callers >= _MIN_SPLIT_SIZE:
             callers //= 2
         self.target_size = min(callers, self._limit)
 
@@ -101,8 +116,8 @@ class RequestBatcher:
     def _deadline(self, waiting: int, now: float) -> float:
         if self._wait_started_at is None:
             self._wait_started_at = now
-        if waiting < self._in_flight:
-            return self._wait_started_at + _MAX_WAIT
+        if waiting < self._size_to_overlap:
+            return self._wait_started_at + self._round_wait
         missing = self._expected_arrivals - waiting
         base_wait, caller_wait = (
             self._wait_scale * _BASE_WAIT,
@@ -119,12 +134,17 @@ class RequestBatcher:
         return min(self._wait_started_at + self._wait_scale * _MAX_WAIT, at)
 
 
-def make_request_batcher(capacity: int, runtime: Runtime) -> RequestBatcher:
+def make_request_batcher(
+    capacity: int, runtime: Runtime, *, rounds_overlap: bool = True
+) -> RequestBatcher:
     """Return a request batcher for an inbox that holds up to `capacity` client requests.
 
     Batches are split in two only on a single core. On several cores, the threads that receive
     results and the threads that send requests would slow each other down.
     """
     return RequestBatcher(
-        capacity, wakeup_delay_factor(runtime), split_batches=has_one_core(runtime)
+        capacity,
+        wakeup_delay_factor(runtime),
+        split_batches=has_one_core(runtime),
+        rounds_overlap=rounds_overlap,
     )

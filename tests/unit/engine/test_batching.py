@@ -89,6 +89,34 @@ def test_few_commands_wait_while_more_are_being_committed(harness):
     assert harness.take_group() == (3, 0.002)
 
 
+@pytest.mark.parametrize(
+    ("half", "rounds_overlap", "merges"),
+    [(2, False, True), (31, False, True), (1, False, False), (32, False, False), (2, True, False)],
+)
+def test_equal_halves_of_a_small_batch_merge_unless_rounds_overlap(half, rounds_overlap, merges):
+    batcher = RequestBatcher(ROOM, 1.0, rounds_overlap=rounds_overlap)
+    batcher.record_dispatched(half)
+
+    assert batcher.dispatch_time(half, 0.0) == (_MAX_WAIT if merges else 0.0)
+    if merges:
+        batcher.record_completed(half, half)
+        assert batcher.dispatch_time(half, 0.001) > 0.001
+        assert batcher.dispatch_time(2 * half, 0.0011) == 0.0011
+
+
+def test_halves_seldom_wait_for_each_other_if_rounds_are_long():
+    batcher, waits = RequestBatcher(ROOM, 2.0, rounds_overlap=False), []
+    batcher.record_dispatched(2)
+    for second in range(40):
+        if (at := batcher.dispatch_time(2, second)) > second:
+            waits.append(second)
+            assert at == second + 2 * _MAX_WAIT == batcher.dispatch_time(2, at)
+        batcher.record_dispatched(2)
+        batcher.record_completed(2, 0)
+
+    assert waits == [0, 1, 4, 11, 26]
+
+
 def test_commands_do_not_wait_long_for_callers_who_do_something_else(harness):
     harness.batcher.record_dispatched(2)
     harness.submit()
