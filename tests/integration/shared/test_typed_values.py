@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import gc
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence  # noqa: F401 - used by annotations in strings
 from dataclasses import dataclass, field, make_dataclass
@@ -22,6 +23,8 @@ from typing_extensions import TypeAliasType
 
 from raft.errors import OperationIDError
 from raft.shared import RunFailedError, Shared, StepError, sleep, step
+from raft.shared.durable.values.annotations import Hint
+from raft.shared.durable.values.models import Model
 from raft.testing import check_replay
 from tests.integration.shared.replay_driver import Driver
 
@@ -613,3 +616,33 @@ def test_a_run_waits_for_other_code_if_a_datetime_field_has_become_a_date():
     driver.deploy(annotated(deployed(("due", date)), None)[0], is_wrapped=False)
 
     assert "due was recorded as datetime, not as date" in driver.attempt().why
+
+
+@pytest.mark.parametrize("allocations", range(4))
+@pytest.mark.parametrize(
+    ("kind", "name"), [(Hint, "choices"), (Model, "field_types"), (Model, "_tags")]
+)
+def test_a_collection_during_the_first_use_of_a_class_may_use_it_too(kind, name, allocations):
+    """The finalizer stands for another thread. Python 3.11 crashes if both create the dict."""
+    shared, seen = kind(make_dataclass("Point", [("x", Literal[1])])), []
+
+    class Garbage:
+        def __del__(self):
+            seen.append(getattr(shared, name))
+
+    thresholds = gc.get_threshold()
+    gc.collect()
+    spare_dicts = [{} for _ in range(200)]  # a dict that is reused would start no collection
+    garbage = Garbage()
+    garbage.cycle = garbage
+    del garbage
+    gc.set_threshold(gc.get_count()[0] + allocations)
+    try:
+        seen.append(getattr(shared, name))
+    finally:
+        gc.set_threshold(*thresholds)
+    del spare_dicts
+    gc.collect()
+
+    assert len(seen) == 2
+    assert getattr(shared, name) in seen

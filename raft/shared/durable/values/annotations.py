@@ -58,6 +58,8 @@ class Hint:
 
     def __init__(self, annotation: object = MISSING, scope: Scope | None = None) -> None:
         self.annotation, self._scope = annotation, scope or Scope()
+        # Create the dict for `cached_property` now. Threads that race for it can crash Python 3.11.
+        vars(self)
 
     def __str__(self) -> str:
         return _name_of(self.annotation)
