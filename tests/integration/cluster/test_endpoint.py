@@ -314,8 +314,9 @@ def test_commands_wait_for_others_while_more_are_under_way(cluster: Cluster) -> 
     for _ in range(2):
         batch.open_session()
         assert batch.send() is None, "as many wait as are under way"
-    batch.open_session()
-    assert batch.send()
+    for _ in range(2):
+        batch.open_session()
+    assert batch.send(), "two pairs would take turns forever"
     batch.open_session()
     assert batch.send() is None
 
