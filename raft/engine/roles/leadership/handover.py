@@ -221,7 +221,7 @@ class HealthHandover:
         if core.disk.is_full and self._peers.healthy_voters():
             self._hand_over("own disk is full")
         elif (is_replaying or is_late) and self._has_current_voter():
-            self._hand_over("own replay is long" if is_replaying else "own state machine lags")
+            self._hand_over("own state machine lags")
 
     def _has_long_replay(self) -> bool:
         """Return True if this leader was elected far behind, after a start or while it ran."""
