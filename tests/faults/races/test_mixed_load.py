@@ -16,10 +16,12 @@ pytestmark = pytest.mark.timeout(300)
 @pytest.fixture
 def run_load(tmp_path_factory):
     def run(*arguments):
+        # Without the GIL, Python copies bytecode for each new thread, which would look like a leak.
+        variables = {"TMPDIR": str(tmp_path_factory.mktemp("load")), "PYTHON_TLBC": "0"}
         return subprocess.run(
             [sys.executable, "-m", "tests.faults.races.mixed_load", *arguments],
             cwd=ROOT,
-            env=os.environ | {"TMPDIR": str(tmp_path_factory.mktemp("load"))},
+            env=os.environ | variables,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
