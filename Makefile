@@ -1,8 +1,6 @@
 # `make help` lists the targets. The virtual environment makes itself, in .venv, on first use.
 
-# The newest Python here that can make virtual environments: each is faster than the one before.
-PYTHON ?= $(shell for minor in 15 14 13 12 11; do found=$$(command -v python3.$$minor) && \
-    $$found -c 'import ensurepip' 2>/dev/null && echo $$found && break; done)
+PYTHON ?= $(shell command -v python3.15 || command -v python3)
 VENV := .venv
 RUN := $(VENV)/bin/python
 PIP := $(RUN) -m pip install --quiet --disable-pip-version-check
@@ -32,10 +30,10 @@ LOCK ?=
 IMAGES ?= 20000
 
 # Most of their tests wait: `make --jobs=4 suites` runs them side by side, in two minutes.
-SUITES := suite-of-django suite-of-limits suite-of-cachelib
+SUITES := suite-of-django suite-of-django-tasks suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
-.PHONY: $(SUITES) suite-of-django-6
+.PHONY: $(SUITES)
 .PHONY: help venv test test-slow test-newest test-free-threaded coverage simulate combine explore bugs mutants oracle sqlite-oracle torture fuzz stalls races interrupts interop wan outages guest crash-images windows macos installed released suites lint format demo bench bench-quick bench-web bench-web-distant bench-watch bench-pauses bench-overload bench-fleet bench-tasks bench-deployments bench-stores bench-parts tables docs release clean
 
 ##@ Everyday work
@@ -103,7 +101,7 @@ mutants: $(VENV)/.installed-dev  ## run mutation tests on the consensus code
 oracle: $(VENV)/.installed-dev  ## compare random durable functions, replayed at every step, with plain Python
 	$(RUN) -m tests.faults.oracle.run $(ARGS)
 
-sqlite-oracle: $(VENV)/.installed-dev  ## compare SQLiteFSM with plain SQLite, on a current version (needs micromamba)
+sqlite-oracle: $(VENV)/.installed-dev  ## compare SQLiteFSM with plain SQLite, on other versions (needs micromamba)
 	PYTHON=$(RUN) .ci/sqlite-oracle --numprocesses $(JOBS) --dist worksteal $(ARGS)
 
 torture: $(VENV)/.installed-dev  ## check that real processes stay linearizable under faults (MINUTES=4)
@@ -132,8 +130,8 @@ outages: $(VENV)/.installed-dev  ## measure client pauses during host and DNS ou
 
 ##@ Compatibility and releases
 
-test-newest:  ## run the quick and medium tests on the newest Python and packages; our deprecation warnings fail
-	.ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
+test-newest: $(VENV)/.created  ## run the quick tests with the newest packages; our deprecation warnings fail
+	PYTHON=$(abspath $(RUN)) .ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
 
 test-free-threaded:  ## run the mixed load and the tests of threads on Python without the GIL
 	.ci/free-threaded $(ARGS)
@@ -158,15 +156,11 @@ released: $(VENV)/.installed-dev  ## check compatibility with the data and progr
 	$(RUN) -m tests.released.check $(ARGS)
 
 # The tests of `limits` need five commands within 0.2 s of real time, so they run last and alone.
-suites: $(filter-out suite-of-limits,$(SUITES)) suite-of-django-6  ## run the cache test suites of Django, cachelib and limits
+suites: $(filter-out suite-of-limits,$(SUITES))  ## run the cache test suites of Django, cachelib and limits
 	$(RUN) -m tests.integration.contrib.suites limits
 
 $(SUITES): suite-of-%: $(VENV)/.installed-dev
 	$(RUN) -m tests.integration.contrib.suites $*
-
-# In an environment of its own, as it needs a newer Python than we do.
-suite-of-django-6: $(VENV)/.installed-dev
-	$(RUN) -m tests.integration.contrib.newer_django $(VENV)/newer
 
 release: $(VENV)/.created  ## build and check the wheel and the sdist, without publishing them
 	PYTHON=$(abspath $(RUN)) .ci/release
@@ -213,9 +207,9 @@ bench-parts: $(VENV)/.installed-dev  ## run microbenchmarks of the write path
 # install change: the installation is editable, so the sources need none. `demo` and `bench` do
 # without the linters, which are the larger half of the download.
 $(VENV)/.created:
-	@test -n "$(PYTHON)" || { echo "Python 3.11 or newer is needed: none found" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit( \
-	    "Python 3.11 or newer is needed, this is %s; name another: make PYTHON=..." \
+	@test -n "$(PYTHON)" || { echo "Python 3.15 or newer is needed: none found" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 15) or sys.exit( \
+	    "Python 3.15 or newer is needed, this is %s; name another: make PYTHON=..." \
 	    % sys.version.split()[0])'
 	$(PYTHON) -m venv --clear $(VENV)
 	$(if $(LOCK),$(PIP) --require-hashes --requirement $(LOCK))

@@ -12,9 +12,9 @@ jobs:
   linux:
     runs-on: ubuntu-latest
     timeout-minutes: 120
-    # .ci/run needs root, Python 3.11 and Debian's packages. --init reaps orphaned processes.
+    # .ci/run needs root, Python 3.15 and Debian's packages. --init reaps orphaned processes.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v6
@@ -36,7 +36,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make test PYTHON=python ARGS=--medium
       - run: .venv/bin/python -m pytest tests/platforms/development
         if: ${{ !cancelled() }}
@@ -48,7 +48,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       # The `test` extra has packages that do not run on Windows.
       - run: >-
           python -m pip install --editable ".[cron,hashicorp,simulation,tls,web]"

@@ -83,8 +83,10 @@ def _attributes(value: Any, names: set[str]) -> Iterator[object]:
     for table in tables:
         for attribute in map(table.get, names.intersection(table)):
             with suppress(AttributeError, TypeError):  # an empty slot, or a slot of a class
-                is_slot = type(attribute) is MemberDescriptorType
-                yield attribute.__get__(value) if is_slot else attribute
+                if type(attribute) is MemberDescriptorType:
+                    yield attribute.__get__(value)
+                else:
+                    yield attribute
 
 
 def _used_names(code: CodeType) -> Iterator[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -179,7 +178,6 @@ def test_a_client_without_a_node_is_told_of_endpoints(hosts):
         client.call(b"1", timeout=0.1)
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 15), reason="uWSGI cannot be built for it")
 def test_uwsgi_replaces_its_worker_and_ends_when_told_to(hosts):
     host, _ = hosts
     orders = host.folder / "orders"

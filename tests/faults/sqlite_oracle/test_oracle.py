@@ -1,4 +1,4 @@
-"""Compare `SQLiteFSM` with plain SQLite. `make sqlite-oracle` repeats this on a current SQLite."""
+"""Compare `SQLiteFSM` with plain SQLite. `make sqlite-oracle` repeats this on other versions."""
 
 import re
 import sqlite3

@@ -2,10 +2,10 @@
 
     python -m tests.integration.contrib.suites django-tasks
 
-The tests need Django 6 and a node at RAFT_SOCKET. `manage.py raft work` runs in a separate process.
+The tests need a node at RAFT_SOCKET. `manage.py raft work` runs in a separate process.
 """
 
-# ruff: noqa: PT027 - the environment of Django 6 has no pytest
+# ruff: noqa: PT027 - unittest runs these tests
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,6 @@
 """Run other projects' own test suites against our adapters.
 
-    python -m tests.integration.contrib.suites django limits cachelib
-    python -m tests.integration.contrib.suites django-tasks  # needs Django 6
+    python -m tests.integration.contrib.suites django django-tasks limits cachelib
 
 Each suite is taken from the source archive of the installed version, and gets its own node.
 

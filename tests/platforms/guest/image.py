@@ -18,14 +18,16 @@ FOLDER = ROOT / "build/guest"
 HOSTS = ("n1", "n2", "n3")
 PYTHON_IMAGE = "/opt/python.tar"
 
-_DEBIAN, _DEBIAN_PYTHON = "trixie", "3.13"
+_DEBIAN = "trixie"
+_PYTHON = (ROOT / ".python-version").read_text().strip()  # from conda-forge, as Debian's is older
+_PYTHON_PREFIX = "/opt/python"
 _COMMAND_TIMEOUT = 900
 _TOOLS = "systemd-sysv dbus git openssl sudo passwd procps"
 _PACKAGES = {
     "guest": f"{_TOOLS} linux-image-cloud-amd64 udev kmod iproute2 systemd-container curl"
     " docker.io docker-cli docker-compose docker-buildx",
-    "host": f"{_TOOLS} python3-venv",
-    "python": "python3-venv passwd",
+    "host": _TOOLS,
+    "python": "passwd",
 }
 
 # The other end of `Machine.run`. Each request and each reply is one line on a serial port.
@@ -87,7 +89,7 @@ _MASKED_UNITS = (
 def build_system() -> Path:
     """Return a folder with the files `disk`, `kernel` and `initrd`, which must not be changed."""
     requirements = _read_requirements()
-    system = FOLDER / f"system-{_digest(Path(__file__).read_text(), *requirements)}"
+    system = FOLDER / f"system-{_digest(Path(__file__).read_text(), _PYTHON, *requirements)}"
     if system.exists():
         return system
     for outdated in FOLDER.glob("system-*"):
@@ -95,7 +97,12 @@ def build_system() -> Path:
     with tempfile.TemporaryDirectory(dir=FOLDER, prefix="system-") as name:
         work = Path(name)
         pip = [sys.executable, "-m", "pip", "download", "--quiet", "--only-binary", ":all:"]
-        _run(*pip, "--python-version", _DEBIAN_PYTHON, "--dest", work / "wheels", *requirements)
+        _run(*pip, "--python-version", _PYTHON, "--dest", work / "wheels", *requirements)
+        _run(
+            *("micromamba", "create", "--quiet", "--yes", "--prefix", work / "interpreter"),
+            *("--relocate-prefix", _PYTHON_PREFIX, "--override-channels"),
+            *("--channel", "conda-forge", f"python={_PYTHON}"),
+        )
         guest = _make_guest(work)
         _make_python_image(work, guest / PYTHON_IMAGE.lstrip("/"))
         _make_hosts(work, guest / "var/lib/machines")
@@ -152,9 +159,11 @@ def _make_python_image(work: Path, archive: Path) -> None:
 
 def _make_environment(tree: Path, path: str, work: Path) -> None:
     """Make a virtual environment with our dependencies, which the guest could not download."""
+    shutil.copytree(work / "interpreter", tree / _PYTHON_PREFIX.lstrip("/"), symlinks=True)
     shutil.copytree(work / "wheels", tree / "wheels")
     _write(tree / "etc/pip.conf", "[global]\nno-index = true\n")
-    _run_inside(tree, f"python3 -m venv {path}; {path}/bin/pip install --quiet /wheels/*")
+    _run_inside(tree, f"{_PYTHON_PREFIX}/bin/python -m venv {path}")
+    _run_inside(tree, f"{path}/bin/pip install --quiet /wheels/*")
     shutil.rmtree(tree / "wheels")
 
 

@@ -39,6 +39,8 @@ def check_requirements() -> None:
     missing = [package for tool, package in _PACKAGES_OF_TOOLS.items() if not shutil.which(tool)]
     if missing:
         sys.exit(f"the guest needs more tools: run `apt-get install {' '.join(missing)}`")
+    if not shutil.which("micromamba"):
+        sys.exit("the guest gets its Python from conda-forge: install micromamba")
 
 
 def report(step: str, began: float, shown: str) -> None:

@@ -167,11 +167,11 @@ def _rebuild_error(
     except Exception as cause:  # noqa: BLE001 - new code may have changed a class in any way
         _log.warning("failed to rebuild a step's error exactly cause=%r", cause)
     # Fall back to the fields that 0.1.0 reads, where any string may be the text of an object.
-    error = decode_result(packed).error
+    plain: BaseException = decode_result(packed).error
     rebuilder = Rebuilder(Describer().pack(None), _ERROR_ADVICE)
     rebuilder.on_verdict = on_verdict
-    for name, value in list(vars(error).items()):
+    for name, value in list(vars(plain).items()):
         if type(value) is str:
             facts = KnownFacts(value, value, None, {}, None)
-            vars(error)[name] = rebuilder.make_stand_in([], facts)
-    return error
+            vars(plain)[name] = rebuilder.make_stand_in([], facts)
+    return plain
