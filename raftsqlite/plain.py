@@ -393,7 +393,7 @@ def _check_portable(statement: Statement, verb: str) -> None:
             "a command cannot use EXPLAIN, because its rows differ between servers. Run it with"
             " raftsqlite.reading() or `raft sql`"
         )
-    # Python 3.11 accepts this, 3.12 warns, and 3.14 raises.
+    # Older servers may run on a Python that accepts this, and all must refuse it alike.
     has_list = any(isinstance(each, list) for each in statement.bindings)
     if has_list and _has_marks(statement.sql, *_NAME_MARKS):
         raise sqlite3.ProgrammingError("named placeholders need a dict. Use ? with a list")

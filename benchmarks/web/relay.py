@@ -70,7 +70,7 @@ def main() -> None:
     settings = Settings.from_environment()
     for relay, address in zip(settings.relays, settings.addresses, strict=True):
         _start(_accept, socket.create_server(_split(relay)), address, settings.net_delay / 2)
-    # Once the main thread has returned, Python 3.12 refuses to start threads.
+    # Once the main thread has returned, Python refuses to start threads.
     threading.Event().wait()
 
 

@@ -63,7 +63,7 @@ _COMMAND, _QUERY, _RESTORE = "command", "query", "restore"
 _MIGRATION_MARK = "_raft_is_migration"
 _OPTIONAL_FSM_METHODS = ("apply_batch", "store_configuration")
 _ITEMS_CHECKED_IN_TESTS = 50  # at the end of each container. A node checks one
-_THREADS_INHERIT_CONTEXT = getattr(sys.flags, "thread_inherit_context", False)  # if free-threaded
+_THREADS_INHERIT_CONTEXT = sys.flags.thread_inherit_context  # if free-threaded
 
 # While a marked method or a restore runs: its role, its entry's time in nanoseconds, if it has an
 # entry, and its thread.

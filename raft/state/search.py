@@ -50,10 +50,11 @@ def _parts(
     if tag is RECORD:
         return schema.field_values(value).items()
     if isinstance(value, dict):
-        parts = []
-        for key in keys:  # runs for every command
-            if type(key) in _KEY_TYPES and type(item := value.get(key)) not in JSON_TYPES:
-                parts.append((key, item))  # noqa: PERF401 - a comprehension is a call on 3.11
+        parts = [
+            (key, item)
+            for key in keys
+            if type(key) in _KEY_TYPES and type(item := value.get(key)) not in JSON_TYPES
+        ]
         for key, item in islice(reversed(value.items()), last):
             if type(key) is not str or type(item) not in JSON_TYPES:
                 parts += (key, key), (key, item)

@@ -1,7 +1,7 @@
 """Finds the first certificate of a chain to expire.
 
-Before Python 3.13, `ssl` has no public way to read the chain that OpenSSL has verified. So this
-module rebuilds it by the same rules. It checks no signature, and its result only informs operators.
+`ssl` shows the chain that OpenSSL has verified only for a connection's peer. So this module rebuilds
+a chain by the same rules. It checks no signature, and its result only informs operators.
 """
 
 from __future__ import annotations

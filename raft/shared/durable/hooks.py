@@ -9,7 +9,6 @@ import threading
 from contextvars import Context, copy_context
 from functools import cache, wraps
 
-from raft.shared.durable.checks.source import renew_parsing_lock
 from raft.shared.durable.checks.stray_calls import note_collection
 from raft.shared.durable.context import note_fork
 from raft.util import system
@@ -19,11 +18,10 @@ from raft.util import system
 def install_hooks() -> None:
     """Install the hooks on the first call. It does no harm if two threads both make that call."""
     system.register_at_fork(after_in_child=note_fork)
-    system.register_at_fork(after_in_child=renew_parsing_lock)
     gc.callbacks.append(note_collection)
     # gevent's `threading.local` raises during the interpreter's last collections.
     atexit.register(gc.callbacks.remove, note_collection)
-    if getattr(sys.flags, "thread_inherit_context", False):
+    if sys.flags.thread_inherit_context:
         _start_threads_outside_runs()
 
 

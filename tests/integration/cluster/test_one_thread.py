@@ -152,7 +152,7 @@ def test_a_node_starts_under_the_lock_that_restore_takes(start, machine):
 
 def test_a_lock_that_restore_does_not_take_leaves_the_machine_on_its_thread(start):
     class Lazy(Witness):
-        @cached_property  # which has a lock of its own in Python 3.11
+        @cached_property
         def node(self):
             with LOCK:
                 return start(self)
@@ -186,7 +186,7 @@ def test_a_long_wait_for_restore_logs_where_it_stands(start, caplog, monkeypatch
 
     monkeypatch.setattr("raft.engine.fsm.thread._FIRST_WARNING_DELAY", 0.01)
     with start(Stuck()):
-        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+        has_gil = sys._is_gil_enabled()
         assert ("in restore\n    wait_for(lambda" if has_gil else "no stack") in caplog.text
 
 

@@ -296,8 +296,6 @@ def test_a_cancelled_task_ends_after_its_finished_item_is_removed(shared, monkey
 )
 @pytest.mark.parametrize("kind", ["lock", "queue"])
 def test_a_block_that_wait_for_enters_is_left(shared, interrupt_everywhere, kind):
-    """Python 3.11 enters the block in an inner task, and leaves it in the outer one."""
-
     async def scenario():
         shared.queue("mails").put("hello")
         block = shared.lock("report") if kind == "lock" else shared.aio.queue("mails").take()

@@ -73,7 +73,7 @@ def test_a_thread_of_a_step_inherits_the_variables_of_the_application_as_usual()
     def task():
         return step(read_on_thread)
 
-    inherits = getattr(sys.flags, "thread_inherit_context", False)
+    inherits = sys.flags.thread_inherit_context
     assert Driver().execute(task).result == ("ada" if inherits else "none")
 
 

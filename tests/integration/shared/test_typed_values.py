@@ -623,7 +623,7 @@ def test_a_run_waits_for_other_code_if_a_datetime_field_has_become_a_date():
     ("kind", "name"), [(Hint, "choices"), (Model, "field_types"), (Model, "_tags")]
 )
 def test_a_collection_during_the_first_use_of_a_class_may_use_it_too(kind, name, allocations):
-    """The finalizer stands for another thread. Python 3.11 crashes if both create the dict."""
+    """The finalizer stands for another thread."""
     shared, seen = kind(make_dataclass("Point", [("x", Literal[1])])), []
 
     class Garbage:

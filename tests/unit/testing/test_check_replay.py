@@ -1,6 +1,5 @@
 """Test `check_replay`, which needs no node."""
 
-import ast
 import asyncio
 import collections
 import inspect
@@ -11,7 +10,6 @@ import sys
 import tempfile
 import threading
 import tracemalloc
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -26,7 +24,6 @@ from raft.shared import (
     step_key,
     wait_for,
 )
-from raft.shared.durable.checks import source
 from raft.testing import ReplayError, check_replay
 
 YEAR = 365 * 86400
@@ -415,17 +412,3 @@ def test_a_long_loop_gets_few_replays_which_still_find_a_difference_in_its_middl
     assert len(executions) < 80
     with pytest.raises(ReplayError, match="differs at"):
         check_replay(send_all, 260)
-
-
-def test_source_files_are_parsed_one_at_a_time(monkeypatch):
-    """Python 3.11.7 raises `SystemError` if two threads build syntax trees at once."""
-    parse, overlap = ast.parse, threading.Barrier(2, timeout=0.1)
-
-    def parse_alone(*arguments):
-        with pytest.raises(threading.BrokenBarrierError):
-            overlap.wait()
-        return parse(*arguments)
-
-    with monkeypatch.context() as patch, ThreadPoolExecutor(2) as pool:
-        patch.setattr(ast, "parse", parse_alone)
-        assert all(pool.map(source._compile, ["a.py", "b.py"], ["def f(): pass"] * 2))

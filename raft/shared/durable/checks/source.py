@@ -10,7 +10,6 @@ import ast
 import inspect
 import linecache
 import sys
-import threading
 import tokenize
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -23,14 +22,6 @@ from raft.shared.durable.replay.frames import is_library
 _texts: dict[str, list[str]] = {}  # each version of a file, by its path
 _specs: dict[str, object] = {}  # of the modules that were read; a reload replaces the spec
 _packages: set[str] = set()  # those that define a durable function, or use `step`
-# Python 3.11.7 raises `SystemError` if two threads build syntax trees at once.
-_parsing = threading.RLock()
-
-
-def renew_parsing_lock() -> None:
-    """Replace the lock in a forked child, where the thread that held it does not exist."""
-    global _parsing
-    _parsing = threading.RLock()
 
 
 def _read(path: str, module: dict[str, Any] | None = None) -> None:
@@ -102,8 +93,7 @@ def is_api(value: object) -> bool:
 @lru_cache(maxsize=64)
 def _compile(path: str, text: str) -> tuple[list[Any], list[CodeType]]:
     try:
-        with _parsing:
-            tree = ast.parse(text, path)
+        tree = ast.parse(text, path)
         codes = [compile(tree, path, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
     except (SyntaxError, ValueError, RecursionError):
         return [], []

@@ -116,8 +116,7 @@ def may_use_set() -> bool:
 
 
 def _makes_set(code: CodeType) -> bool:
-    inner = [getattr(each, "co_name", "") for each in code.co_consts]  # for Python 3.11
-    is_named = not {"set", "frozenset", "<setcomp>"}.isdisjoint([*code.co_names, *inner])
+    is_named = not {"set", "frozenset"}.isdisjoint(code.co_names)
     return is_named or dis.opmap["BUILD_SET"] in code.co_code[::2]
 
 

@@ -1,6 +1,6 @@
 """Reads from a code object which `finally`, `except` and `with` handlers surround an instruction.
 
-Since Python 3.11, each handler begins with `PUSH_EXC_INFO`, and the exception table sends the
+Each handler begins with `PUSH_EXC_INFO`, and the exception table sends the
 errors of its own instructions to one further block. That block thus identifies the handler.
 """
 

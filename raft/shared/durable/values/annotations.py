@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections import ChainMap
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -58,8 +59,6 @@ class Hint:
 
     def __init__(self, annotation: object = MISSING, scope: Scope | None = None) -> None:
         self.annotation, self._scope = annotation, scope or Scope()
-        # Create the dict for `cached_property` now. Threads that race for it can crash Python 3.11.
-        vars(self)
 
     def __str__(self) -> str:
         return _name_of(self.annotation)
@@ -135,12 +134,7 @@ def _type_parameters(definition: object) -> dict[str, Any]:
 
 
 def _own_annotations(cls: type) -> Mapping[str, Any]:
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
-    else:
-        return inspect.get_annotations(cls)
+    return get_annotations(cls, format=Format.FORWARDREF)
 
 
 def _find_field_hint(choice: Choice, name: str) -> Hint:
@@ -186,13 +180,8 @@ def _without_partial(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        options["annotation_format"] = annotationlib.Format.FORWARDREF
     try:
-        return inspect.signature(function, **options)
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
     except (TypeError, ValueError):  # a built-in function may have none
         return inspect.Signature()
 

@@ -88,7 +88,6 @@ class Model:
         """The default of each field, in the order of the fields."""
         self.checksum = zlib.crc32(cls.__qualname__.encode())
         """Tells the class from the others that an annotation offers, without naming it."""
-        vars(self)  # for `cached_property`, as in `Hint`
 
     def _read_defaults(self) -> dict[str, _Default]:
         return {each.name: _default_of(each) for each in dataclasses.fields(self.cls)}

@@ -2,7 +2,6 @@
 
 import errno
 import sqlite3
-import sys
 
 import pytest
 
@@ -26,10 +25,7 @@ def aggregate(method):
         if method in ("inverse", "value"):
             db.conn.create_window_function("f", 1, kind)
             return db.execute("select f(v) over (rows 1 preceding) from t").fetchall()
-        if sys.version_info < (3, 13):  # which deprecates these keywords
-            db.conn.create_aggregate("f", n_arg=1, aggregate_class=kind)
-        else:
-            db.conn.create_aggregate("f", 1, kind)
+        db.conn.create_aggregate("f", 1, kind)
         return db.execute("select f(v) from t").fetchall()
 
     return run
