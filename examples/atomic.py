@@ -8,15 +8,11 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from raft.state import StateMachine, command
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def atomic(method: Callable[P, T]) -> Callable[P, T]:
+def atomic[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Restore the machine's fields if `method` raises. Put this below `@command`."""
 
     @wraps(method)

@@ -17,16 +17,13 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
 from types import TracebackType
-from typing import ParamSpec, Protocol, TypeAlias, TypeVar, runtime_checkable
+from typing import Protocol, TypeAlias, runtime_checkable
 
 from raft.logs import get_logger
 from raft.messages import AppendEntriesRequest, Request
 from raft.runtime import THREADS, Runtime
 from raft.types import ServerID
 from raft.util.lockfree import CombiningQueue, drain
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _log = get_logger(__name__)
 
@@ -408,7 +405,7 @@ def measure(metrics: Metrics | None, name: str) -> AbstractContextManager[None]:
     return _NO_OP_TIMER if metrics is None else _Timer(metrics, name)
 
 
-def timed(metrics: Metrics | None, name: str, function: Callable[P, R]) -> Callable[P, R]:
+def timed[**P, R](metrics: Metrics | None, name: str, function: Callable[P, R]) -> Callable[P, R]:
     """Wrap `function` to emit the duration of each call. Return it unchanged if metrics are off."""
     if metrics is None:
         return function
@@ -520,7 +517,7 @@ class Saturation:
             self._idle_time = self._unaccounted_time = 0.0
             self._report(round(ratio, 2))
 
-    def wrap_idle_wait(self, wait: Callable[P, R]) -> Callable[P, R]:
+    def wrap_idle_wait[**P, R](self, wait: Callable[P, R]) -> Callable[P, R]:
         """Wrap the blocking function `wait` so that the time spent in it counts as idle."""
 
         def watched(*args: P.args, **kwargs: P.kwargs) -> R:

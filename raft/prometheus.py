@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 from copy import copy
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
@@ -23,7 +23,6 @@ from raft.metrics import BUCKETS, METRICS, NO_LABELS, Kind, Labels, Metric, Unit
 from raft.types import ServerID
 
 Family: TypeAlias = Counter | Gauge | Histogram
-F = TypeVar("F", Counter, Gauge, Histogram)
 
 NODE_LABEL = "node_id"
 """The label that distinguishes several nodes in one process."""
@@ -85,7 +84,7 @@ class PrometheusSink:
                 for peer in peers - members:
                     family.remove(self._node_id, peer)
 
-    def _series(self, family: F, labels: Labels) -> F:
+    def _series[F: (Counter, Gauge, Histogram)](self, family: F, labels: Labels) -> F:
         return family.labels(self._node_id, *(value for _, value in labels))
 
 

@@ -25,12 +25,10 @@ from contextvars import Context
 from datetime import datetime
 from functools import partial
 from types import MethodType, TracebackType
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raft.errors import ForkedProcessError, InvalidConfigError, NoThreadError
 from raft.util import system
-
-T = TypeVar("T")
 
 QueueEmpty = queue.Empty
 """Raised by `Queue.get` if the queue is still empty when the timeout expires."""
@@ -113,7 +111,7 @@ class LockGate:
         return self._lock.acquire(True, -1 if timeout is None else timeout)
 
 
-class Queue(Protocol, Generic[T]):
+class Queue[T](Protocol):
     """The subset of `queue.Queue` that the engine uses."""
 
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None: ...

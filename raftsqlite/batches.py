@@ -36,7 +36,7 @@ def _decode_row(first: int, last: int, entries: bytes) -> list[Log]:
         logs = unpack_entries(entries)
         if logs and logs[0].index == first and logs[-1].index == last:
             return logs
-    except (ProtocolError, TypeError):
+    except ProtocolError, TypeError:
         pass
     last = min(last, first + MAX_BATCH_ENTRIES - 1)
     return [Log(index, NO_TERM) for index in range(first, last + 1)]

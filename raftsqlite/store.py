@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from raft.errors import ForkedProcessError, KeyNotFoundError, LogMovedError, LogNotFoundError
 from raft.futures import run_uninterrupted
@@ -23,8 +23,6 @@ from raftsqlite.high_water_mark import HighWaterMark, StorePosition
 from raftsqlite.reserve import DiskReserve, free_bytes
 from raftsqlite.schema import SEQUENCE_KEY, check_content, check_key, key_checksum, read_position
 from raftsqlite.wal import preallocate_wal
-
-T = TypeVar("T")
 
 # Upserts for one key and for two keys. A single statement is atomic without BEGIN and COMMIT.
 _UPSERT_KEY, _UPSERT_TWO_KEYS = (
@@ -416,7 +414,7 @@ class SQLiteStore:
         """Close the database and release its lock file. Idempotent."""
         self._run_uninterrupted(self._database.close)
 
-    def _run_uninterrupted(self, work: Callable[[], T]) -> T:
+    def _run_uninterrupted[T](self, work: Callable[[], T]) -> T:
         """Run `work` where no signal handler can interrupt it, and return its result.
 
         Check for a fork first, because a forked child must never wait for another thread.

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import os
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def amount(default: T, *, full: T) -> T:
+def amount[T](default: T, *, full: T) -> T:
     """Return `full` if RAFT_TEST_FULL is set, as by `.ci/run --full`, and otherwise `default`."""
     return full if os.environ.get("RAFT_TEST_FULL") else default

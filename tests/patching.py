@@ -23,15 +23,12 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from types import CodeType
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 ROOT = Path(__file__).resolve().parents[1]
 PARTS = ("raft", "raftsqlite", "tests", "examples", "docs")
 SETTINGS = ("pyproject.toml",)
 AT_ONCE = 2  # default number of source tree copies that run jobs in parallel
-
-Job = TypeVar("Job")
-Outcome = TypeVar("Outcome")
 
 
 class WrongCheckError(Exception):
@@ -210,7 +207,7 @@ class Workshop:
         )
 
 
-def try_all(
+def try_all[Job, Outcome](
     jobs: Sequence[Job],
     attempt: Callable[[Workshop, Job], Outcome],
     prepare: Callable[[Workshop], None] = lambda _: None,

@@ -10,7 +10,7 @@ import statistics
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raft import FSM, Config, Configuration, Log, Raft, Server, SnapshotReader
 from raft.sessions import ExactlyOnce
@@ -20,8 +20,6 @@ from raft.testing.invariants import Invariants
 from raft.testing.simulation.network import SimNetwork
 from raft.testing.simulation.runtime import Scheduler, SimRuntime
 from raft.testing.simulation.transport import SimTransport
-
-T = TypeVar("T")
 
 VOTERS = ("n1", "n2", "n3")
 LINK_DELAY = 0.0002  # seconds
@@ -100,7 +98,7 @@ class Fleet:
         self._make_fsm, self._settings = make_fsm, settings
         self._disks: dict[str, tuple[InmemStore, InmemSnapshotStore]] = {}
 
-    def run(self, story: Callable[[Fleet], T]) -> T:
+    def run[T](self, story: Callable[[Fleet], T]) -> T:
         """Start the voters, and return the result of `story`."""
         results: list[T] = []
 
@@ -131,11 +129,11 @@ class Fleet:
         """The servers that `grow` has added."""
         return [name for name in self.nodes if name not in VOTERS]
 
-    def on(self, name: str, action: Callable[[Raft], T]) -> T:
+    def on[T](self, name: str, action: Callable[[Raft], T]) -> T:
         """Call `action` in a server's process, and wait for its result."""
         return self._call(name, partial(action, self.nodes[name]))
 
-    def _call(self, name: str, action: Callable[[], T]) -> T:
+    def _call[T](self, name: str, action: Callable[[], T]) -> T:
         results: list[T] = []
         self.processes[name].spawn(f"{name}-caller", lambda: results.append(action())).join()
         return results[0]

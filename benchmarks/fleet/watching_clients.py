@@ -96,7 +96,7 @@ class Clients:
             try:
                 for text in Site.banner.watch(client):
                     self._banners[number] = text
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 _log.exception("watch failed")
                 self._events.append("failed watches")
 
@@ -108,7 +108,7 @@ class Clients:
         began = time.monotonic()
         try:
             Site.connect(client).visit()
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             _log.exception("call failed")
             self._events.append("failed calls")
         self._events.append("calls")

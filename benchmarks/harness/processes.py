@@ -11,9 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
-T = TypeVar("T")
 Process = subprocess.Popen[bytes]
 
 TIMEOUT = 90.0  # seconds
@@ -86,7 +84,7 @@ class Processes:
             process.wait(TIMEOUT)
 
 
-def wait_for(find: Callable[[], T | None], what: str, interval: float = 0.05) -> T:
+def wait_for[T](find: Callable[[], T | None], what: str, interval: float = 0.05) -> T:
     """Poll `find` and return its first true result. Raise `BenchmarkError` after `TIMEOUT`."""
     deadline = time.monotonic() + TIMEOUT
     while not (found := find()):

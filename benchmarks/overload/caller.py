@@ -136,7 +136,7 @@ class Observer:
     def is_ready(self, host: str) -> bool:
         try:
             return self._clients[host].is_ready(1)
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             return False
 
     def highest(self, statistic: str) -> tuple[int, str]:

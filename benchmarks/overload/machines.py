@@ -93,7 +93,7 @@ def apply_or_call(client: RaftClient, data: bytes, timeout: float) -> Any:
         if _HAS_WITHIN:
             return client.apply(data, within=timeout).result()
         return client.apply(data, timeout).result(timeout)
-    except (NotLeaderError, LeadershipTransferInProgressError):
+    except NotLeaderError, LeadershipTransferInProgressError:
         return client.call(data, timeout)
 
 

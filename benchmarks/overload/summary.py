@@ -65,4 +65,4 @@ def format_table(title: str, columns: dict[str, dict[str, str]]) -> str:
     rows += [[name, *(column[name] for column in columns.values())] for name in names]
     widths = [max(map(len, texts)) for texts in zip(*rows, strict=True)]
     rows.insert(1, ["-" * width for width in widths])
-    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
+    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths, strict=False))} |" for row in rows)

@@ -35,7 +35,7 @@ def main() -> int:
     if options.load:
         try:
             report = Report(**json.loads(options.load.read_text()))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             sys.exit(f"--load: {options.load} was not written by --json of this benchmark")
     else:
         exit_on_signals()

@@ -67,7 +67,7 @@ class Load:
             began = time.monotonic()
             try:
                 request()
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 _log.exception("request failed")
                 failed += 1
             seconds = time.monotonic() - began

@@ -17,7 +17,7 @@ def main() -> int:
     if options.load:
         try:
             rounds, is_complete = json.loads(options.load.read_text())["rounds"], True
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             sys.exit(f"--load: {options.load} was not written by --json")
     else:
         # Imported late, so that plotting works in a Python without this library's dependencies.

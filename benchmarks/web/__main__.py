@@ -17,7 +17,7 @@ def main() -> int:
     if options.load:
         try:
             report = Report(**json.loads(options.load.read_text()))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             sys.exit(f"--load: {options.load} was not written by --json of this benchmark")
     else:
         # Imported late, so that plotting works in a Python without this library's dependencies.

@@ -21,11 +21,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from examples.ports import free_address
-
-T = TypeVar("T")
 
 WAIT_TIMEOUT = 30.0
 POLL_INTERVAL = 0.05
@@ -63,7 +61,7 @@ def exchange(request: urllib.request.Request, timeout: float) -> tuple[int, Any]
             return error.code, json.loads(error.read() or b"null")
 
 
-def wait_for(what: str, condition: Callable[[], T | None], seconds: float = WAIT_TIMEOUT) -> T:
+def wait_for[T](what: str, condition: Callable[[], T | None], seconds: float = WAIT_TIMEOUT) -> T:
     """Poll `condition` until it returns a truthy value, and return that value. Exit on timeout."""
     deadline = time.monotonic() + seconds
     pause = threading.Event()

@@ -47,7 +47,7 @@ def align(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield the rows of a table, with their cells in columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        yield "  ".join(map(str.ljust, row, widths)).rstrip()
+        yield "  ".join(map(str.ljust, row, widths, strict=False)).rstrip()
 
 
 def format_servers(view: ClusterView, *, with_links: bool = False) -> list[str]:

@@ -81,7 +81,7 @@ def _make_completer(offer: _CandidateSource) -> Callable[..., list[str]]:
     def completer(*, parsed_args: argparse.Namespace, **_: object) -> list[str]:
         try:
             return [word for word in offer(parsed_args) if word.isprintable()]
-        except (RaftError, OSError):
+        except RaftError, OSError:
             return []
 
     return completer

@@ -71,7 +71,7 @@ def _parse_json(text: str) -> object:
     try:
         if isinstance(found := json.loads(text), list | dict):
             return found
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     raise argparse.ArgumentTypeError(f"expected a JSON list or object, not {text!r:.100}")
 
@@ -166,7 +166,7 @@ def _prepare(client: RaftClient, options: argparse.Namespace) -> tuple[str, str]
     try:
         if not options.stale:
             client.read_barrier(options.timeout).result(options.timeout)
-    except (NotLeaderError, TimeoutError):
+    except NotLeaderError, TimeoutError:
         raise RaftError(
             f"this host's copy was not confirmed as current within {options.timeout:g} s, so"
             " nothing was run. Add --stale to query it anyway, or run `raft doctor`"
@@ -284,4 +284,4 @@ def _aligned_lines(table: _Table) -> Iterator[str]:
     widths = [min(max(map(len, cells)), _MAX_COLUMN_WIDTH) for cells in zip(*first, strict=True)]
     first.insert(1, ["-" * width for width in widths])
     for row in chain(first, rows):
-        yield "  ".join(map(str.ljust, row, [*widths[:-1], 0]))
+        yield "  ".join(map(str.ljust, row, [*widths[:-1], 0], strict=False))

@@ -11,12 +11,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, fields
 from functools import wraps
 from operator import attrgetter, itemgetter
-from typing import Any, TypeVar
-
-C = TypeVar("C", bound=type)
+from typing import Any
 
 
-def accepts_older_pickles(cls: C) -> C:
+def accepts_older_pickles[C: type](cls: C) -> C:
     """Let a dataclass with slots load older pickles that lack its newest fields.
 
     Keyword-only fields are pickled last, so a base class can gain one without moving the others.
@@ -46,7 +44,7 @@ def accepts_older_pickles(cls: C) -> C:
     return cls
 
 
-def accepts_dataclass_pickles(cls: C) -> C:
+def accepts_dataclass_pickles[C: type](cls: C) -> C:
     """Let a named tuple load pickles from a release in which it was a frozen dataclass.
 
     `pickle` creates such an object without arguments, and then passes the fields to `__setstate__`.

@@ -16,7 +16,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raft.client import RaftClient
 from raft.encoding.values import dump_value, load_value
@@ -33,7 +33,6 @@ from raft.types import sanitize_for_log
 
 _log = get_logger(__name__)
 
-T = TypeVar("T")
 
 DEFAULT_CALL_TIMEOUT = 2.0  # default timeout of a call to the node, in seconds
 # Seconds after a timeout during which calls fail without contacting the node.
@@ -264,10 +263,10 @@ class Cache:
 
     # ---- requests and error handling ----
 
-    def _apply(self, fallback: T, command: KeyCommand[T]) -> T:
+    def _apply[T](self, fallback: T, command: KeyCommand[T]) -> T:
         return self._call_with_fallback(fallback, lambda: self._connection.apply(command))
 
-    def _call_with_fallback(self, fallback: T, call: Callable[[], T]) -> T:
+    def _call_with_fallback[T](self, fallback: T, call: Callable[[], T]) -> T:
         """Return the result of `call`, or `fallback` if it fails and errors are ignored.
 
         After a timeout, calls fail immediately for `_TIMEOUT_BACKOFF` seconds.
@@ -298,7 +297,7 @@ class Cache:
 
     # ---- eviction ----
 
-    def _apply_with_eviction(self, size: int, command: KeyCommand[T]) -> T | None:
+    def _apply_with_eviction[T](self, size: int, command: KeyCommand[T]) -> T | None:
         """Apply a command that adds about `size` bytes. Return None after an ignored error."""
 
         def call() -> T:

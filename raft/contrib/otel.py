@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping, Set
 from contextlib import AbstractContextManager
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from opentelemetry import trace
 from opentelemetry.context import Context
@@ -41,9 +41,6 @@ from raft.shared.durable.context import CurrentRun
 from raft.shared.fsm.commands import ReportRun
 from raft.shared.fsm.run_store import READY
 from raft.types import Log, ServerID
-
-M = TypeVar("M")
-R = TypeVar("R")
 
 _log = get_logger(__name__)
 
@@ -161,7 +158,7 @@ def trace_context() -> bytes:
         return b""
 
 
-def traced(apply: Callable[[M, Log], R]) -> Callable[[M, Log], R]:
+def traced[M, R](apply: Callable[[M, Log], R]) -> Callable[[M, Log], R]:
     """Decorate `FSM.apply` to create a child span for each command that carries a trace context.
 
     The span is the current span while `apply` runs. It ends on the FSM thread, so a span processor

@@ -194,6 +194,6 @@ def entries_from_rows(rows: list[Any]) -> list[Log]:
             _ROW.pack(index, term, time, checksum)
             logs.append(Log(index, term, _LOG_TYPES[kind], data, extensions, time, checksum))
         # Do not chain the exception: it may contain an integer that is too large to print.
-        except (struct.error, KeyError):
+        except struct.error, KeyError:
             raise ProtocolError("an entry has a field that is out of range") from None
     return logs

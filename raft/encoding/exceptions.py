@@ -242,7 +242,7 @@ def _pydantic(cls: Any, args: list[Any], text: str) -> Exception | None:
             line.pop("input", None)  # a node of 0.4.0 sends it
         try:
             cls.from_exception_data(title, [line])
-        except (KeyError, TypeError):  # a validator has raised a type of its own
+        except KeyError, TypeError:  # a validator has raised a type of its own
             custom = find_class(_PYDANTIC_ERROR[0], "PydanticCustomError")
             line["type"] = custom(line["type"], line["msg"], line.get("ctx"))
     # Some messages depend on the kind of input: a "list" in Python is an "array" in JSON.

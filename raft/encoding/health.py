@@ -94,7 +94,7 @@ class ServerStatus(NamedTuple):
                 _seconds(fields["clock"]),
                 HostDelays(*map(_seconds, delays[:2])) if delays else None,
             )
-        except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        except ValueError, TypeError, LookupError, AttributeError, RecursionError:
             return None
 
 

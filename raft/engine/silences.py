@@ -74,5 +74,5 @@ class Silences:
 def _decode(encoded: bytes) -> dict[ServerID, float]:
     try:
         return {i: float(each) for i, each in json.loads(encoded).items() if 0 < each < 1e12}
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         return {}

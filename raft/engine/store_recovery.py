@@ -46,7 +46,7 @@ def _try_reload(core: Core, *, has_failed: bool = True) -> Exception | None:
     """Reload the state from the stores. Return the error if that should be retried, else None."""
     try:
         _reload(core, has_failed)
-    except (RaftInternalError, LogGapError, StoppingError):
+    except RaftInternalError, LogGapError, StoppingError:
         raise
     except Exception as error:  # noqa: BLE001 - a custom store may raise anything
         core.logger.warning("stores cannot be read error=%s", error)

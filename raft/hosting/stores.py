@@ -10,7 +10,6 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from raft.bootstrap import HostChecks, describe_other_owner, has_existing_state
 from raft.config import Config
@@ -39,8 +38,6 @@ from raft.transport.listening import split_address
 from raft.types import Configuration, ServerAddress, ServerID
 from raft.util.variables import read_variable, split_list
 from raftsqlite import SQLiteStore
-
-T = TypeVar("T")
 
 _log = get_logger(__name__)
 
@@ -186,7 +183,7 @@ def _check_members_are_whole(stopped: NodeArguments) -> None:
         )
 
 
-def with_stopped_node(make_node: Callable[[], object], use: Callable[[NodeArguments], T]) -> T:
+def with_stopped_node[T](make_node: Callable[[], object], use: Callable[[NodeArguments], T]) -> T:
     """Call a function that builds a node, but pass its arguments to `use` instead of starting it.
 
     `use` runs while the transport and any stores are open.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Collection
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from raft.errors import InvalidConfigError, NotAppliedError
 from raft.ipc.io_loop import Client
@@ -38,10 +38,7 @@ class _Connection(Protocol):
     def close(self) -> None: ...
 
 
-_C = TypeVar("_C", bound=_Connection)
-
-
-class ClientAdmission(Generic[_C]):
+class ClientAdmission[C: _Connection]:
     """The limits on the clients of one endpoint, and the connections that count toward them.
 
     The accept thread, the threads of handshakes and the I/O loop all call it without a lock. So
@@ -51,10 +48,10 @@ class ClientAdmission(Generic[_C]):
     def __init__(self, node: Raft, served: Collection[Client]) -> None:
         internals = internals_of(node)
         self._served = served  # the live table of the I/O loop, which includes the lines
-        self.unauthenticated: dict[_C, None] = {}  # oldest first
-        self.lines: dict[_C, None] = {}  # the second sockets of clients; see `direct_line`
-        self._reserved: dict[_C, str] = {}  # each with the reason why others are refused
-        self._with_sessions: dict[_C, None] = {}
+        self.unauthenticated: dict[C, None] = {}  # oldest first
+        self.lines: dict[C, None] = {}  # the second sockets of clients; see `direct_line`
+        self._reserved: dict[C, str] = {}  # each with the reason why others are refused
+        self._with_sessions: dict[C, None] = {}
         self._session_holders = internals.session_holders  # shared by the node's endpoints
         self._session_prefix = name_in_log(internals.header.id) + b"/"
         machine = internals.fsm_layers[0]
@@ -62,7 +59,7 @@ class ClientAdmission(Generic[_C]):
 
     # ---- connections ----
 
-    def begin_handshake(self, connection: _C, sock: socket.socket, *, is_port: bool) -> None:
+    def begin_handshake(self, connection: C, sock: socket.socket, *, is_port: bool) -> None:
         """Record a new connection, and close the oldest unauthenticated one if there is no room."""
         waiting = list(self.unauthenticated)
         # All clients of a node that stops arrive at once, and must not evict each other.
@@ -72,7 +69,7 @@ class ClientAdmission(Generic[_C]):
             waiting[0].close()
         self.unauthenticated[connection] = None
 
-    def end_handshake(self, connection: _C) -> None:
+    def end_handshake(self, connection: C) -> None:
         """Stop counting a connection as unauthenticated."""
         self.unauthenticated.pop(connection, None)
 
@@ -90,16 +87,16 @@ class ClientAdmission(Generic[_C]):
             return f"{count} clients are served, and few files are left: raise `ulimit -n`"
         return ""
 
-    def reserve(self, connection: _C, refusal: str) -> bool:
+    def reserve(self, connection: C, refusal: str) -> bool:
         """Give a refused client one of the reserved connections. Return False if none is free."""
         self._reserved[connection] = refusal  # before counting, because handshakes run concurrently
         return len(self._reserved) <= _RESERVED_CLIENTS
 
-    def reason_for_reserve(self, connection: _C) -> str:
+    def reason_for_reserve(self, connection: C) -> str:
         """Return why a client got a reserved connection, or "" if it has an ordinary one."""
         return self._reserved.get(connection, "")
 
-    def admit_line(self, connection: _C) -> None:
+    def admit_line(self, connection: C) -> None:
         """Record that a connection is the second socket of a client, or raise `NotAppliedError`.
 
         Lines use some of the node's reserved descriptors, so that they keep no client out.
@@ -108,7 +105,7 @@ class ClientAdmission(Generic[_C]):
             raise NotAppliedError("the node has no room for another direct line")
         self.lines[connection] = None
 
-    def release(self, connection: _C) -> None:
+    def release(self, connection: C) -> None:
         """Free everything that an authenticated connection has held."""
         self._with_sessions.pop(connection, None)
         self._session_holders.pop(connection, None)
@@ -117,14 +114,14 @@ class ClientAdmission(Generic[_C]):
 
     # ---- memory ----
 
-    def may_buffer(self, connection: _C, size: int) -> bool:
+    def may_buffer(self, connection: C, size: int) -> bool:
         """Return True if `size` more bytes may be buffered for this client."""
         used = sum([client.buffered_bytes() for client in list(self._served)])
         return connection.buffered_bytes() + size <= _MAX_BUFFERED_BYTES - used
 
     # ---- sessions ----
 
-    def note_session(self, connection: _C, session: bytes) -> None:
+    def note_session(self, connection: C, session: bytes) -> None:
         """Record the latest session that a connection has named, which may be another server's."""
         self._with_sessions[connection] = None
         if session.startswith(self._session_prefix) and connection not in self.lines:
@@ -136,7 +133,7 @@ class ClientAdmission(Generic[_C]):
         """Return True if a connected client is using this session."""
         return any(session in each.sessions for each in list(self._with_sessions))
 
-    def check_session(self, connection: _C) -> None:
+    def check_session(self, connection: C) -> None:
         """Raise `InvalidConfigError` if a new session would evict that of a connected client.
 
         The rejected client then sends its commands through the node's own session.

@@ -89,6 +89,6 @@ class DepartureReporter:
         try:
             if command:
                 self._node.call(command)
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             return False
         return True

@@ -139,7 +139,7 @@ class Nodes:
         """
         try:
             responder = _Search(self, timeout, is_leaving=True).run()
-        except (OSError, ValueError, RuntimeError, RaftError):
+        except OSError, ValueError, RuntimeError, RaftError:
             return False
         responder.stream.close()
         if responder.is_ready:

@@ -145,7 +145,7 @@ class IOLoop:
             try:
                 self._needs_wakeup.pop()
                 self._wakeup_writer.send(b"\0")
-            except (IndexError, OSError):
+            except IndexError, OSError:
                 pass  # another thread is already waking the I/O thread, or it has exited
 
     # ---- called with the I/O lock held ----
@@ -186,7 +186,7 @@ class IOLoop:
                     self._selector.register(client.stream.sock, EVENT_READ, client)
                     if client.pidfd() >= 0:
                         self._selector.register(client.pidfd(), EVENT_READ, client)
-                except (ValueError, OSError):  # the socket is closed, or the selector is full
+                except ValueError, OSError:  # the socket is closed, or the selector is full
                     self._disconnect(client, None)
                 self._receive(client, piece)  # data may have arrived with the handshake
             seconds = self._after_reads()

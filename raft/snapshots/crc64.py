@@ -67,7 +67,7 @@ def _load_native() -> Callable[[bytes, int, int], int] | None:
     module = find_spec("_lzma")
     try:
         function = ctypes.CDLL(module.origin if module else "absent").lzma_crc64
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     function.argtypes = (ctypes.c_char_p, ctypes.c_size_t, ctypes.c_uint64)
     function.restype = ctypes.c_uint64

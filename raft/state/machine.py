@@ -21,10 +21,7 @@ from typing import (
     BinaryIO,
     ClassVar,
     Concatenate,
-    Generic,
-    ParamSpec,
     Self,
-    TypeVar,
     cast,
     overload,
 )
@@ -51,9 +48,6 @@ if TYPE_CHECKING:
     from raft.client import RaftClient
     from raft.node import Raft
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-_F = TypeVar("_F", bound=Callable[[Any], object])
 
 _log = get_logger("raft.state")
 
@@ -238,7 +232,7 @@ class StateMachine(WithStatus):
         )
 
 
-def command(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
+def command[**P, R](function: Callable[Concatenate[Any, P], R]) -> Method[P, R]:
     """Mark a method that changes the state. An exception does not undo its changes.
 
     While its state is under 16 KB, the development node warns of a command that raises after a
@@ -248,12 +242,12 @@ def command(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
     return Method(function, _COMMAND)
 
 
-def query(function: Callable[Concatenate[Any, _P], _R]) -> Method[_P, _R]:
+def query[**P, R](function: Callable[Concatenate[Any, P], R]) -> Method[P, R]:
     """Mark a method that only reads the state."""
     return Method(function, _QUERY)
 
 
-def migration(function: _F) -> _F:
+def migration[F: Callable[[Any], object]](function: F) -> F:
     """Mark a method without arguments that converts the data of earlier releases.
 
     Migrations run once, in the order of the class, on a snapshot that does not list their names: at
@@ -285,24 +279,24 @@ def migration(function: _F) -> _F:
     return function
 
 
-class Method(Generic[_P, _R]):
+class Method[**P, R]:
     """A command or a query, as in `Shop.buy`. On an object, it is called like any method."""
 
     def __init__(
-        self, function: Callable[..., _R], role: str, owner: type = object, name: str = ""
+        self, function: Callable[..., R], role: str, owner: type = object, name: str = ""
     ) -> None:
         self._function, self._role = function, role
         self._owner, self._name = owner, name
-        self._by_owner: dict[type, Method[_P, _R]] = {}
+        self._by_owner: dict[type, Method[P, R]] = {}
         self.__doc__ = function.__doc__
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
     @overload
-    def __get__(self, machine: None, owner: type) -> Method[_P, _R]: ...
+    def __get__(self, machine: None, owner: type) -> Method[P, R]: ...
     @overload
-    def __get__(self, machine: object, owner: type) -> Callable[_P, _R]: ...
+    def __get__(self, machine: object, owner: type) -> Callable[P, R]: ...
     def __get__(self, machine: Any, owner: type) -> Any:
         if machine is None:  # a subclass may know more classes than the one that has the method
             if owner not in self._by_owner:  # always the same object, which a test can patch
@@ -310,7 +304,7 @@ class Method(Generic[_P, _R]):
             return self._by_owner[owner]
         return partial(self, machine)
 
-    def encode(self, /, *args: _P.args, **kwargs: _P.kwargs) -> bytes:
+    def encode(self, /, *args: P.args, **kwargs: P.kwargs) -> bytes:
         """Return the bytes for a node's `apply`, `call` or `query`, or raise `TypeError`.
 
         Each argument must be storable, and its outermost type must match its annotation. In a class
@@ -327,11 +321,11 @@ class Method(Generic[_P, _R]):
         ENCODERS[f"@{self._name}".encode()] = definition.admission
         return definition.operations[self._name].encode(args, kwargs)
 
-    def decode(self, result: object) -> _R:
+    def decode(self, result: object) -> R:
         """Turn the result of those bytes into the value that the method has returned."""
-        return cast(_R, _define(self._owner).operations[self._name].read_result(result))
+        return cast(R, _define(self._owner).operations[self._name].read_result(result))
 
-    def watch(self, node: Raft | RaftClient, /, *args: _P.args, **kwargs: _P.kwargs) -> Watch[_R]:
+    def watch(self, node: Raft | RaftClient, /, *args: P.args, **kwargs: P.kwargs) -> Watch[R]:
         """Follow a query's result, as in `Shop.orders.watch(node, "tea")`. Never blocks."""
         if self._role != _QUERY:
             raise TypeError(f"{self._name} is a @command. Only a @query can be watched")
@@ -344,7 +338,7 @@ class Method(Generic[_P, _R]):
         watch._use(QueryAdapter(definition.admission, operation, question))
         return watch
 
-    def __call__(self, machine: StateMachine, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def __call__(self, machine: StateMachine, /, *args: P.args, **kwargs: P.kwargs) -> R:
         if caller := _running_role():
             if (caller, self._role) == (_QUERY, _COMMAND):
                 raise TypeError(f"a query must not call the command {self._name}")
@@ -359,7 +353,7 @@ class Method(Generic[_P, _R]):
         operation = _define(type(machine)).operations[self._name]
         with localcontext(Context()):  # the thread of a node has a fresh decimal context, too
             result = _run(machine, self._role, operation.encode(args, kwargs))
-        return cast(_R, operation.read_result(result))
+        return cast(R, operation.read_result(result))
 
 
 class _Proxy:

@@ -62,7 +62,7 @@ def read_unfinished(folder: Path) -> Unfinished | None:
     """Return the entries that the server in `folder` has begun to apply and never finished."""
     try:
         slots = _SLOTS.unpack(read_file(folder / _FILE_NAME, _SLOTS.size))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     current, batch_end = slots[CURRENT], slots[BATCH_END]
     earlier = Unfinished(*slots[_EARLIER_FIRST:])

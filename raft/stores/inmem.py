@@ -7,13 +7,10 @@ that rejoins under its old id.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from raft.errors import KeyNotFoundError, LogNotFoundError
 from raft.runtime import THREADS, Runtime
 from raft.types import NO_INDEX, Log, check_entries, check_type
-
-T = TypeVar("T")
 
 
 class InmemStore:
@@ -166,7 +163,7 @@ class InmemStore:
             return _look_up(self._integers, key)
 
 
-def _look_up(values: dict[bytes, T], key: bytes) -> T:
+def _look_up[T](values: dict[bytes, T], key: bytes) -> T:
     try:
         return values[key]
     except KeyError:

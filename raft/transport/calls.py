@@ -27,7 +27,7 @@ from raft.messages import (
 )
 from raft.types import ServerAddress, ServerID
 
-R = TypeVar("R", bound=Response)
+R = TypeVar("R", bound=Response)  # copies of examples/grpc_app import this name
 
 
 class Calls(ABC):

@@ -1,7 +1,7 @@
 """Finds the first certificate of a chain to expire.
 
-`ssl` shows the chain that OpenSSL has verified only for a connection's peer. So this module rebuilds
-a chain by the same rules. It checks no signature, and its result only informs operators.
+`ssl` shows the chain that OpenSSL has verified only for a connection's peer. So this module
+rebuilds a chain by the same rules. It checks no signature, and its result only informs operators.
 """
 
 from __future__ import annotations

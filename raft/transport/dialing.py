@@ -128,7 +128,7 @@ def _parse_numeric(host: str, port: int) -> list[AddressInfo]:
     """Return the addresses of a host that is given as an IP address, or none for a name."""
     try:
         return _getaddrinfo(host, port, socket.AI_NUMERICHOST)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from msgpack import Packer, Timestamp, unpackb
 from msgpack.exceptions import UnpackException
@@ -32,7 +32,6 @@ from raft.messages import (
 )
 from raft.types import EMPTY_CONFIGURATION, Log, LogType, check_name
 
-R = TypeVar("R", bound=Response)
 Fields = Mapping[bytes, Any]
 
 _NANOS_PER_SECOND = 1_000_000_000
@@ -366,7 +365,7 @@ def decode_request(code: int, value: Any) -> Request:
     return _REQUEST_DECODERS[code](_check_map(value))
 
 
-def decode_response(kind: type[R], value: Any) -> R:
+def decode_response[R: Response](kind: type[R], value: Any) -> R:
     """Build a response of type `kind` from its decoded map. Raise `ProtocolError` if invalid."""
     response = _RESPONSE_DECODERS[kind](_check_map(value))
     assert isinstance(response, kind)

@@ -190,7 +190,7 @@ class TLSStream(WrappedStream):
             self.sock.shutdown(socket.SHUT_WR)
             while not deadline.is_over() and self._receive_raw(len(self._raw), deadline):
                 pass
-        except (OSError, ConnectionLostError):
+        except OSError, ConnectionLostError:
             pass  # sending the alert is best effort; the caller raises the real error
 
     def _connection_lost_error(self, cause: object) -> ConnectionLostError:

@@ -10,14 +10,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from raft.runtime import Deadline, Gate, Runtime
 
-T = TypeVar("T")
 
-
-def drain(queue: deque[T]) -> list[T]:
+def drain[T](queue: deque[T]) -> list[T]:
     """Remove and return the items of a shared queue, in order. Each goes to exactly one caller."""
     items: list[T] = []
     while queue:
@@ -28,7 +25,7 @@ def drain(queue: deque[T]) -> list[T]:
     return items
 
 
-class CombiningQueue(Generic[T]):
+class CombiningQueue[T]:
     """A combining queue: many threads add items, and one thread at a time processes them all.
 
     No thread blocks. If another thread is already processing, it also handles the new items,

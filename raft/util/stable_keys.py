@@ -1,14 +1,11 @@
 """Reads a key of a stable store, whichever way the store reports that it is missing."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from raft.errors import KeyNotFoundError
 
-T = TypeVar("T")
 
-
-def read_key(get: Callable[[bytes], T], key: bytes) -> T | None:
+def read_key[T](get: Callable[[bytes], T], key: bytes) -> T | None:
     """Return `get(key)`, or None if the key is missing or its value is empty.
 
     In hashicorp/raft, a store returns an empty value or an error with the text "not found".

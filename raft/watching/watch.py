@@ -8,7 +8,7 @@ import os
 import weakref
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import closing, suppress
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from raft.encoding.results import Raised, decode_answer
 from raft.errors import RaftError, ResultTimeoutError, copy_error
@@ -23,8 +23,6 @@ from raft.watching.poller import (
     Subject,
     Waiter,
 )
-
-T = TypeVar("T")
 
 _pollers = weakref.WeakValueDictionary[object, Poller]()  # by source, process and test
 
@@ -53,7 +51,7 @@ class Adapter:
         return value
 
 
-class _Found(NamedTuple, Generic[T]):
+class _Found[T](NamedTuple):
     result: Result
     value: T
 
@@ -71,7 +69,7 @@ class _Goal(NamedTuple):
     counts_earlier_waits: bool = False  # if so, all callers together wait once for one cause
 
 
-class Watch(Generic[T]):
+class Watch[T]:
     """Follows the result of a query. Get one from `watch` of a node, a client or a `@query`.
 
     `for` and `async for` yield the current result, and then each different one. Every step is a
@@ -194,9 +192,7 @@ class Watch(Generic[T]):
                 wakeup.clear()
             return step
 
-    def _steps(
-        self, goal: _Goal, wake: Callable[[], None]
-    ) -> Generator[float | _Found[T], None, None]:
+    def _steps(self, goal: _Goal, wake: Callable[[], None]) -> Generator[float | _Found[T]]:
         """Yield the seconds for which to wait for `wake`, and finally the outcome."""
         if inspect.iscoroutinefunction(goal.condition):
             raise TypeError("a condition must be a plain function, not an `async def`")
@@ -263,7 +259,7 @@ def _next_sleep(
     raise gap or _unconfirmed_error(poller)
 
 
-class _Changes(Iterator[T], AsyncIterator[T]):
+class _Changes[T](Iterator[T], AsyncIterator[T]):
     """Iterates over a watch. A generator would end silently after an error or a cancellation."""
 
     def __init__(self, watch: Watch[T]) -> None:

@@ -87,7 +87,7 @@ class StateFolder:
     def _newest_number(self) -> int:
         try:
             names = os.listdir(self.path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return 0
         return max(
             (int(match[1]) for match in map(_GENERATION.fullmatch, names) if match), default=0

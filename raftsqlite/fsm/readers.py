@@ -61,7 +61,7 @@ class _ReadConnection(sqlite3.Connection):
         is_refused = action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH)
         return sqlite3.SQLITE_DENY if is_refused else sqlite3.SQLITE_OK
 
-    def iterdump(self, **options: Any) -> Generator[str, None, None]:
+    def iterdump(self, **options: Any) -> Generator[str]:
         """Yield the SQL that recreates the database, without the library's tables."""
         statements = super().iterdump(**options)
         while True:
@@ -105,7 +105,7 @@ class _ReadConnection(sqlite3.Connection):
 
 
 class _ReadDatabase(StateDatabase):
-    def iterdump(self) -> Generator[str, None, None]:
+    def iterdump(self) -> Generator[str]:
         return self.conn.iterdump()  # sqlite-utils would prefer the package sqlite-dump
 
 

@@ -78,7 +78,7 @@ class Client(threading.Thread):
             number += 1
             try:
                 self.members[leader].ask("write", number)
-            except (RefusedError, OSError, KeyError):
+            except RefusedError, OSError, KeyError:
                 # It may be applied or not. The next write is another one, at the next server.
                 leader = next((name for name in sorted(self.members) if name > leader), "n1")
                 self.is_done.wait(0.01)

@@ -69,7 +69,7 @@ class Ours(Adapter):
                 with RaftClient(address) as client:
                     if client.stats()["state"].lower() == "leader":
                         return address
-            except (raft.RaftError, OSError):
+            except raft.RaftError, OSError:
                 continue  # the node is still starting
         return None
 

@@ -182,6 +182,6 @@ class ProcessGroup:
         try:
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             state, group, threads = fields[0], int(fields[2]), int(fields[17])
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return None
         return (state != b"Z" or threads > 1) if group == self.id else None

@@ -61,7 +61,7 @@ def _check_reachable(client: RaftClient, *, needs_leader: bool) -> None:
     """
     try:
         client.is_ready(QUERY_TIMEOUT)
-    except (RaftError, TimeoutError):
+    except RaftError, TimeoutError:
         raise NotAppliedError("the local node is not responding") from None
     if needs_leader and not wait_for(lambda: bool(client.leader_with_id()[1]), QUERY_TIMEOUT):
         raise NotAppliedError("the local node knows of no leader")
@@ -141,7 +141,7 @@ def _send_message(client: RaftClient, form: Form) -> str:
     run = _run_from_form(client, form)
     try:
         value = json.loads(form.get("value", ""))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise NotAppliedError('the message must be JSON, such as "yes" or 17') from None
     try:
         is_sent = run.send(form.get("name", ""), value)

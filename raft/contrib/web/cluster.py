@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raft.client import RaftClient
 from raft.compat.texts import DEVELOPMENT_ADDRESS, voters_without
@@ -20,8 +20,6 @@ from raft.status.findings import Finding, Kind
 from raft.status.merged_findings import MergedFinding
 from raft.status.release_state import ReleaseState
 from raft.types import LeadershipEvent, Peer
-
-T = TypeVar("T")
 
 QUERY_TIMEOUT = 1.0
 """How many seconds the page waits for a response from the local node or the leader."""
@@ -97,7 +95,7 @@ class PageStatus:
         return [(index, error, names.get(index, "")) for index, error in errors.items()]
 
 
-class _SingleFlightQuery(Generic[T]):
+class _SingleFlightQuery[T]:
     """Runs a potentially slow query on a background thread, at most once at a time.
 
     Concurrent page requests share the query in flight, so threads do not pile up when it hangs.

@@ -169,7 +169,7 @@ class PeerAnswers:
             response = self._leader_client.ask_peer(peer, request)
         except RPCTimeoutError:  # a slow query must not occupy one peer after the other
             due_at.update({each: math.inf for _, each in due.values() if isinstance(each, Future)})
-        except (RaftError, OSError):
+        except RaftError, OSError:
             pass  # it is down, or has an earlier version of the library
         now = self._runtime.monotonic()
         if not (isinstance(response, RelayResponse) and response.first_index):

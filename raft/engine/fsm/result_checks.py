@@ -186,7 +186,11 @@ class ResultChecks:
             count = self._replay(logs, marks)
             logs, marks, is_awaited = logs[count:], marks[count:], is_awaited[count:]
         if any(is_awaited):
-            own = marks if all(is_awaited) else list(map(mul, marks, map(bool, is_awaited)))
+            own = (
+                marks
+                if all(is_awaited)
+                else list(map(mul, marks, map(bool, is_awaited), strict=False))
+            )
             record.add(logs, marks, own)
             record.flush()
             self.replay.has_acknowledged = True
@@ -222,7 +226,7 @@ class ResultChecks:
             not any(index in span for index in notable)
             and (indexes, times, before) == (list(span), [log.appended_at for log in logs], marks)
             and all(marks)
-            and acknowledged == list(map(mul, marks, map(bool, acknowledged)))
+            and acknowledged == list(map(mul, marks, map(bool, acknowledged), strict=False))
             and (replay.has_compared or not (any(acknowledged) or replay.checks_every_result))
         )
 

@@ -103,7 +103,7 @@ def _check_method(fsm: object, name: str, arguments: tuple[str, ...]) -> None:
         )
     try:
         signature = inspect.signature(method)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return  # some builtins have no signature to inspect
     try:
         signature.bind(*arguments)

@@ -51,7 +51,7 @@ def ask_to_stop(core: Core, began: float) -> None:
             if core.leader_client.read_index(core.release_report().encode()).index:
                 return
             answered_at = runtime.monotonic()
-        except (RaftError, OSError):
+        except RaftError, OSError:
             is_at_end = core.state.applied_index >= core.state.published().last_log.index
             if release.label == SEALED and is_at_end and not may_be_sender:
                 return

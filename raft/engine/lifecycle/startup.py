@@ -311,7 +311,7 @@ def _start_from(core: Core, call: Caller, meta: SnapshotMeta, *, read: bool) -> 
     )
     try:
         call(start)
-    except (RaftError, OSError):  # those come from the store
+    except RaftError, OSError:  # those come from the store
         raise
     except Exception as error:
         with suppress(Exception):  # the first error is the one that a running node would get

@@ -60,7 +60,7 @@ def snapshot_store_warnings(store: SnapshotStore) -> Iterator[str]:
         inspect.signature(store.create).bind(*range(5), unsettled=False)
     except ValueError:
         pass  # a function in C may have no signature
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         yield (
             f"every snapshot will fail, because {name} lacks create(version, index, term,"
             " configuration, configuration_index, *, unsettled=False): see raft.SnapshotStore"

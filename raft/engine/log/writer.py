@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from raft.errors import RaftInternalError, StorageFailedError
 from raft.interfaces import MaintainedStore, ReopenableStore, ReservingStore, StableStore
@@ -23,7 +22,6 @@ PROBE_KEY = b"DiskProbe"
 # `DiskWriter.average_write_seconds` is an average over about this many recent writes.
 _LATENCY_AVERAGE_WINDOW = 8
 
-T = TypeVar("T")
 
 # Seconds from a write until store maintenance runs. Maintenance costs as much as a small write, so
 # it does not run after every write.
@@ -368,7 +366,7 @@ class StoreMaintenance:
             self._logger.exception("failed to check free disk space")
 
 
-def unique_stores(stores: Iterable[T]) -> list[T]:
+def unique_stores[T](stores: Iterable[T]) -> list[T]:
     """Return the stores without duplicates. The log and stable store are often the same object."""
     distinct: list[T] = []
     for store in stores:

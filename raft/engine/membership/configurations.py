@@ -7,7 +7,7 @@ appended.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from raft.codec import decode_configuration
@@ -37,8 +37,6 @@ STAGING = ServerSuffrage.STAGING
 
 # The latest removals that are remembered, to tell an operator that a removed server still runs.
 _MAX_REMOVED_ADDRESSES = 64
-
-T = TypeVar("T")
 
 
 def configuration_of(log: Log) -> Configuration | None:
@@ -123,7 +121,7 @@ def _changed_server(server: Server, kind: ChangeKind, address: ServerAddress) ->
     return server
 
 
-class _MemberTable(dict[ServerID, T]):
+class _MemberTable[T](dict[ServerID, T]):
     """A dict that allows weak references."""
 
 

@@ -48,7 +48,7 @@ class SnapshotSender:
         self.transfer = SnapshotTransfer(self._context.runtime.monotonic())
         try:
             return self._send(server, stopped, self.transfer.started_at)
-        except (RaftError, OSError):
+        except RaftError, OSError:
             count(self._context.metrics, "raft.replication.failedSnapshots", peer_id=server.id)
             raise
         finally:

@@ -60,6 +60,6 @@ class RestoringLeader:
             grace = timeout / 2  # if the stall has just ended, a heartbeat is on its way
         except TimeoutError:
             return
-        except (RaftError, OSError):
+        except RaftError, OSError:
             pass
         self._give_up = contact, core.runtime.monotonic() + grace

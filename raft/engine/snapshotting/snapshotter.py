@@ -265,7 +265,7 @@ class Snapshotter:
     def _take_automatic(self) -> None:
         try:
             self._take()
-        except (NothingNewToSnapshotError, NotAppliedError):  # the latter while standing by
+        except NothingNewToSnapshotError, NotAppliedError:  # the latter while standing by
             pass
         except Exception:  # errors of the store or the FSM; retried at the next check
             self._logger.exception("snapshot failed")
@@ -275,7 +275,7 @@ class Snapshotter:
         try:
             with measure(self._world.metrics, "raft.snapshot.takeSnapshot"):
                 meta = self._capture_and_write()
-        except (NothingNewToSnapshotError, NotAppliedError, RaftShutdownError):
+        except NothingNewToSnapshotError, NotAppliedError, RaftShutdownError:
             raise
         except BaseException as error:
             self.failure = describe_error(error)

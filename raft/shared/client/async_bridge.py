@@ -25,13 +25,11 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from math import inf
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from raft.errors import EnqueueTimeoutError
 from raft.runtime import THREADS, start_thread
 from raft.shared.client import cancellation
-
-T = TypeVar("T")
 
 # Seconds that a cancelled task waits for its release. A healthy node answers sooner, so the code
 # that follows the cancellation finds the lock or item free.
@@ -87,7 +85,7 @@ def _start_if_coroutine(result: object) -> None:
         task.add_done_callback(_callback_tasks.discard)
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """One blocking call, shared by the task that awaits it and the thread that runs it."""
 
     def __init__(self, wakeup: asyncio.Future[None] | None = None) -> None:
@@ -163,7 +161,7 @@ class _Call(Generic[T]):
         return False
 
 
-async def in_thread(
+async def in_thread[T](
     work: Callable[[], T],
     on_abandoned: Callable[[], object] | None = None,
     *,
@@ -198,7 +196,7 @@ class CallPool:
         self._queue: OrderedDict[_Call[Any], tuple[Callable[[], Any], float]] = OrderedDict()
         self._threads = 0
 
-    async def call(self, work: Callable[[], T], timeout: float | None) -> T:
+    async def call[T](self, work: Callable[[], T], timeout: float | None) -> T:
         """Call `work` with the task's context variables, and return its result.
 
         A burst may take any time while the node keeps answering. But when a call times out, those
@@ -226,7 +224,7 @@ class CallPool:
             if not call.cancellation.is_cancelled():
                 call.post_outcome(work)
 
-    def _watch(self, call: _Call[T], work: Callable[[], T]) -> T:
+    def _watch[T](self, call: _Call[T], work: Callable[[], T]) -> T:
         try:
             return call.cancellation.run(work)  # the task's context lacks the cancellation
         except TimeoutError:
@@ -260,7 +258,7 @@ async def release_in_thread(release: Callable[[], object], error: object) -> Non
         await in_thread(release)
 
 
-async def acquire_in_thread(
+async def acquire_in_thread[T](
     acquire: Callable[[Callable[[], bool]], T],
     release: Callable[[T], object],
     wait_for_release: Callable[[T, float], bool],

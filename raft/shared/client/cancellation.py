@@ -9,12 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TypeVar
 
 from raft.futures import wait_override
 from raft.runtime import THREADS, Deadline, Gate
-
-T = TypeVar("T")
 
 CHECK_INTERVAL = 0.5
 """Seconds between checks for a cancellation that nothing announces, such as a closed event loop."""
@@ -44,7 +41,7 @@ class Cancellation:
     def is_cancelled(self) -> bool:
         return self._is_cancelled or self._is_abandoned()
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Call `work`. After a cancellation, its queries raise `QueryCancelled`."""
         token = _current.set(self)
         try:
@@ -68,7 +65,7 @@ class Cancellation:
             self.check()
 
 
-def call_cancellably(read: Callable[[], T]) -> T:
+def call_cancellably[T](read: Callable[[], T]) -> T:
     """Call `read`, which must change nothing, and interrupt it if this thread is cancelled."""
     if (cancellation := _current.get()) is None:
         return read()

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from raft.client import RaftClient
 from raft.compat.texts import NOT_RESTORED_YET
@@ -64,7 +64,6 @@ from raft.types import ServerID
 
 _log = get_logger(__name__)
 
-T = TypeVar("T")
 
 _POLL_RETRY_DELAY = 0.1  # seconds to wait before retrying a query that failed early
 # Seconds between attempts to release a lease. Also the timeout of a release after `close`, and the
@@ -201,7 +200,7 @@ class SharedConnection:
         self._version_4_until = 0.0  # likewise
         self._per_process: dict[tuple[int, type], Any] = {}
 
-    def per_process(self, kind: type[T], make: Callable[[], T]) -> T:
+    def per_process[T](self, kind: type[T], make: Callable[[], T]) -> T:
         """Return this connection's one object of a class with threads, which a fork would lose."""
         key = os.getpid(), kind
         return cast(T, self._per_process.get(key) or self._per_process.setdefault(key, make()))
@@ -244,7 +243,7 @@ class SharedConnection:
         try:
             query = V1_PREFIX + dump_value(["get", "", []])
             has_shared_fsm = node.query(query, self.timeout, is_consistent=False) == {}
-        except (FSMError, TypeError):  # a dataclass raises the latter for an unknown query
+        except FSMError, TypeError:  # a dataclass raises the latter for an unknown query
             has_shared_fsm = False
         except ResultTimeoutError as error:
             raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None
@@ -283,7 +282,7 @@ class SharedConnection:
             )
         return self.address
 
-    def apply(self, command: KeyCommand[T], *, within: float = inf) -> T:
+    def apply[T](self, command: KeyCommand[T], *, within: float = inf) -> T:
         """Apply a command exactly once and return its result.
 
         Block for at most `within` seconds or the connection's timeout, whichever is shorter.
@@ -348,7 +347,7 @@ class SharedConnection:
             _nodes_with_run_support.add(link)
         return node
 
-    def apply_run_command(self, command: RunCommand[T], *, within: float | None = None) -> T:
+    def apply_run_command[T](self, command: RunCommand[T], *, within: float | None = None) -> T:
         """Apply a durable-function command exactly once and return its result.
 
         `within` overrides the connection's timeout, in seconds. `inf` disables the timeout.
@@ -480,7 +479,7 @@ class SharedConnection:
                             min(remaining, _ACQUIRE_RETRY_INTERVAL), part, "", waiters.version
                         )
             return None
-        except (NotAppliedError, LoopError, QueryCancelled):
+        except NotAppliedError, LoopError, QueryCancelled:
             raise  # the acquire definitely did not take effect
         # The outcome is unknown: the acquire may have committed, or may commit later. Release the
         # lease in the background.

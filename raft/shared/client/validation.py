@@ -128,7 +128,7 @@ def check_amount(amount: Any) -> int:
         raise ValueError(_AMOUNT_TOO_LARGE)
     try:
         whole = int(amount)
-    except (TypeError, ValueError, OverflowError):  # not a number, NaN or infinity
+    except TypeError, ValueError, OverflowError:  # not a number, NaN or infinity
         whole = None
     if whole is None or whole != amount:
         raise TypeError(f"the amount must be a whole number, not {amount!r:.100}")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raft.shared.client.async_bridge import CallPool
 from raft.shared.client.connection import SharedConnection
@@ -23,17 +23,14 @@ from raft.shared.durable.result_poller import ResultPoller
 from raft.shared.durable.starting import ChainingAdvice, Starter
 from raft.shared.fsm.commands import OMITTED, Omitted
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-async def _call(connection: SharedConnection, work: Callable[[], T]) -> T:
+async def _call[T](connection: SharedConnection, work: Callable[[], T]) -> T:
     if isinstance(current_context.get(), Attempt):
         return work()  # a durable function must record its calls in the order of its code
     return await connection.per_process(CallPool, CallPool).call(work, connection.timeout)
 
 
-async def wait_for_result(run: Run[T], timeout: float | None) -> T:
+async def wait_for_result[T](run: Run[T], timeout: float | None) -> T:
     """Wait for a run's result without a thread of its own. The wait is not recorded."""
     seconds = inf if timeout is None else check_delay("timeout", timeout)
     poller = run._connection.per_process(ResultPoller, partial(ResultPoller, run._connection))
@@ -42,7 +39,7 @@ async def wait_for_result(run: Run[T], timeout: float | None) -> T:
     return run._unpack_outcome(packed)
 
 
-class AsyncRun(Generic[T]):
+class AsyncRun[T]:
     """A `Run` whose methods are awaited. Cancelling a task does not undo a write."""
 
     def __init__(self, run: Run[T]) -> None:
@@ -85,7 +82,7 @@ class AsyncRun(Generic[T]):
         return await _call(self._run._connection, partial(self._run.repeat, after))
 
 
-class AsyncStarter(ChainingAdvice, Generic[P, T]):
+class AsyncStarter[**P, T](ChainingAdvice):
     """Starts runs from a coroutine. If the task is cancelled, the run may still start."""
 
     def __init__(self, starter: Starter[P, T]) -> None:
@@ -110,7 +107,7 @@ class AsyncStarter(ChainingAdvice, Generic[P, T]):
         return [AsyncRun(run) for run in runs]
 
 
-class _BlockingFunction(Protocol[P, T]):
+class _BlockingFunction[**P, T](Protocol):
     """The part of `Function` that `AsyncFunction` uses."""
 
     def using(
@@ -125,7 +122,7 @@ class _BlockingFunction(Protocol[P, T]):
     def run(self, id: str | int) -> Run[T]: ...
 
 
-class AsyncFunction(AsyncStarter[P, T]):
+class AsyncFunction[**P, T](AsyncStarter[P, T]):
     """The awaitable methods of a durable function. Returned by `Function.aio`.
 
     These calls share a few threads, so use `start_many` for a burst. A cancelled `start` may still

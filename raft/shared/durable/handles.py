@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from math import inf
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import digest_value, dump_value
@@ -72,7 +72,6 @@ from raft.types import check_name
 
 _log = get_logger(__name__)
 
-T = TypeVar("T")
 
 _MAX_LOCAL_POLL_SECONDS = 1.0  # the local node may be cut off from the others
 _MAX_POLL_SECONDS = 60.0  # maximum seconds that one long poll for a result may last
@@ -238,7 +237,7 @@ def _log_full_parent(function: str, number: int) -> None:
     )
 
 
-class Run(Generic[T]):
+class Run[T]:
     """A handle to a run of a durable function. See `Function.start` and `Function.run`."""
 
     _is_unrecorded = False  # started without an id by a thread that no durable function controls
@@ -431,7 +430,7 @@ class Run(Generic[T]):
         arguments = self.number, ANSWER_SIGNAL_PREFIX + name, f"wait_for {name}"
         try:
             return bool(self._connection.query_runs("late", *arguments, is_consistent=False))
-        except (ValueError, ResultTimeoutError):  # a node of 0.1.0 lacks the query
+        except ValueError, ResultTimeoutError:  # a node of 0.1.0 lacks the query
             return False
 
     def send(self, name: str, value: Value = True, *, id: str | int = "") -> bool:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import digest_value
@@ -34,8 +34,6 @@ from raft.shared.fsm.run_commands import MAX_STARTS
 
 _log = get_logger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _REPLACE_ADVICE = "replace=True needs a key, which says what to replace: write using(key=...)"
 
@@ -70,7 +68,7 @@ class ChainingAdvice:
 
 
 @dataclass(frozen=True, slots=True)
-class Starter(ChainingAdvice, Generic[P, T]):
+class Starter[**P, T](ChainingAdvice):
     """A durable function together with options for starting it. Returned by `Function.using`."""
 
     _function: StartableFunction
@@ -289,7 +287,7 @@ def _match_calls(pending: dict[int, bytes], started: list[tuple[int, bytes]]) ->
     return numbers | dict(zip(remaining, unmatched, strict=False))
 
 
-def _send_with_step_key(send: Callable[[str], T]) -> T:
+def _send_with_step_key[T](send: Callable[[str], T]) -> T:
     context = cast(ExecutionContext, current_context.get())
     try:
         return send(context.key_prefix)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from functools import partial
-from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Protocol, cast, overload
 
 from raft.logs import get_logger
 from raft.shared.client.conversions import string_value
@@ -27,8 +27,6 @@ from raft.types import check_name
 
 _log = get_logger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 ANSWER_SIGNAL_PREFIX = "answer "  # prefix of the names of signals sent with `Run.answer`
 
@@ -37,11 +35,13 @@ class StepCaller(Protocol):
     """The type of `step.using(...)`. It returns the result of a plain or an async function."""
 
     @overload
-    def __call__(
+    def __call__[**P, T](
         self, function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **named: P.kwargs
     ) -> T: ...
     @overload
-    def __call__(self, function: Callable[P, T], /, *args: P.args, **named: P.kwargs) -> T: ...
+    def __call__[**P, T](
+        self, function: Callable[P, T], /, *args: P.args, **named: P.kwargs
+    ) -> T: ...
 
 
 class Step(StepCaller, Protocol):

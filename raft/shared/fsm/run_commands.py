@@ -64,7 +64,7 @@ def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
 
     Commands call this before they change any state, so that a malformed command has no effect.
     """
-    is_valid = len(types) == len(arguments) and all(map(isinstance, arguments, types))
+    is_valid = len(types) == len(arguments) and all(map(isinstance, arguments, types, strict=False))
     for each in arguments:
         if type(each) is int and abs(each) >> 62:
             is_valid = False

@@ -190,7 +190,7 @@ class MarkedFSM(RecordingFSM):
         self.stall("restore")
         try:
             mark, logs = unpack_state(b"".join(pieces))
-        except (ValueError, RaftError):
+        except ValueError, RaftError:
             # Worst case: the previous state is lost too.
             self._logs, self._is_state_current = (
                 [],

@@ -127,7 +127,7 @@ class Oracle:
             read_versions(reader)
             ExactlyOnce(inside).restore(reader)  # the table of sessions may come first
             mark, logs = unpack_state(inside.data)
-        except (ValueError, RaftError):
+        except ValueError, RaftError:
             return  # the backup is unreadable, so no state can descend from it
         self._restore_indexes.setdefault(mark, meta.index)
         self._check_codes(f"snapshot {meta.id}", logs)

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from examples.ports import free_address
 from raft.client import RaftClient
@@ -22,8 +22,6 @@ from raft.errors import RaftError
 ROOT = Path(__file__).parents[3]
 WAIT_TIMEOUT = 40.0  # seconds to wait for a process to exit, or to reach a state
 _POLL_INTERVAL = 0.02
-
-T = TypeVar("T")
 
 
 class Host:
@@ -85,7 +83,7 @@ class Host:
         """Return what the process has printed since its latest start."""
         return self.log.read_bytes()[self._log_offset :].decode(errors="replace")
 
-    def wait_for(self, predicate: Callable[[], T], what: str) -> T:
+    def wait_for[T](self, predicate: Callable[[], T], what: str) -> T:
         """Return the first true result of `predicate`. Fail at once if the process exits first.
 
         Errors of a node that is starting or has no leader count as false.
@@ -106,7 +104,7 @@ class Host:
                 )
             time.sleep(_POLL_INTERVAL)
 
-    def until(self, request: Callable[[RaftClient], T], what: str) -> T:
+    def until[T](self, request: Callable[[RaftClient], T], what: str) -> T:
         """Like `wait_for`, for a request that takes a client of this node."""
         with RaftClient(self.address) as client:
             return self.wait_for(lambda: request(client), what)
@@ -166,7 +164,7 @@ def leader_of(hosts: list[Host]) -> Host | None:
         with RaftClient(host.address) as client:
             try:
                 _, name = client._request_with_retry(0.5, "leader_with_id")
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 continue
             if name:
                 return next(each for each in hosts if each.name == name)

@@ -69,7 +69,7 @@ async def use_in_task(end: str, number: int) -> None:
 def guarded(end: str, number: int) -> None:
     try:
         use(end, number)
-    except (ZeroDivisionError, KeyboardInterrupt, SystemExit):
+    except ZeroDivisionError, KeyboardInterrupt, SystemExit:
         pass
 
 

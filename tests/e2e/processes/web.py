@@ -81,7 +81,7 @@ def client(load: Load, hosts: list[Host], first: int, is_over: threading.Event) 
             asked = time.monotonic()
             try:
                 status, text = post(hosts[at % len(hosts)].http, key)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 load.tries_elsewhere += 1
                 at += 1
                 time.sleep(0.01)

@@ -126,7 +126,7 @@ class Victim:
                 if state_of(store) != state:
                     return state, SILENT
                 return state, HARMLESS
-        except (RaftError, WrongStateError):
+        except RaftError, WrongStateError:
             return state, outcome
         finally:
             shutil.rmtree(self._scratch)

@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from typing import TypeVar
 
 from tests.faults.fuzz.costs import LONGEST_STALL, MEMORY_BASE, MEMORY_FACTOR, Costs
 from tests.faults.fuzz.grpc_calls import GRPCInputs, GRPCTarget
@@ -43,8 +42,6 @@ NODES: dict[str, tuple[type[Inputs], type[Target]]] = {
     "grpc": (GRPCInputs, GRPCTarget),
 }
 STREAMS: dict[str, Callable[[], StreamTarget]] = {"tls": TLSTarget, "secret": SecretTarget}
-
-T = TypeVar("T")
 
 
 def node_batch(
@@ -151,7 +148,7 @@ def _feed_some(
     return done, figures, False, costs
 
 
-def in_child(work: Callable[[], T]) -> T:
+def in_child[T](work: Callable[[], T]) -> T:
     """Run something in a process of its own, and return what it returns.
 
     Nodes that were given up leave greenlets that wait for ever, and nobody collects those.

@@ -50,7 +50,7 @@ class StreamTarget:
                     raise ViolationError("a peer that proved nothing was let in")
                 if count := stream.receive_into(memoryview(bytearray(100)), WAIT_TIMEOUT):
                     raise ViolationError(f"{count} bytes came through without the secret")
-            except (ProtocolError, ConnectionLostError):
+            except ProtocolError, ConnectionLostError:
                 pass
             except Exception as error:
                 raise ViolationError(f"refused by {error!r}") from error

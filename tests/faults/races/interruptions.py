@@ -130,7 +130,7 @@ def interrupt(
     sys.setprofile(look)
     try:
         call()
-    except (Interrupted, RaftError, TimeoutError, OSError):
+    except Interrupted, RaftError, TimeoutError, OSError:
         pass
     finally:
         sys.setprofile(None)

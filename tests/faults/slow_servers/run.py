@@ -191,7 +191,7 @@ def run_cell(operation, stalls):
     try:
         with ExitStack() as stack:
             seconds = OPERATIONS[operation](Cluster(stack, folder, stalls))
-    except (AssertionError, RaftError, OSError, subprocess.TimeoutExpired):
+    except AssertionError, RaftError, OSError, subprocess.TimeoutExpired:
         print(f"{operation} {stalls}: see {folder}\n{traceback.format_exc()}", file=sys.stderr)
         return "FAILED"
     shutil.rmtree(folder)

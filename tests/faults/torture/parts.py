@@ -63,7 +63,7 @@ class Worker:
         for number in numbers:
             try:
                 step(number)
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 pass  # it is in the notes, if it matters
             self._wait(0.1)
 

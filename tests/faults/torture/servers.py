@@ -299,7 +299,7 @@ class ServerProcess:
         answer = {}
         try:
             answer = line.ask(order)
-        except (NothingSentError, NoAnswerError):
+        except NothingSentError, NoAnswerError:
             pass
         finally:
             line.hang_up()
@@ -435,7 +435,7 @@ class World:
         while not self._ended.wait(WATCH_SECONDS):
             try:
                 status = line.ask({"do": "status"}, FRESH_SECONDS).get("ok")
-            except (NothingSentError, NoAnswerError):
+            except NothingSentError, NoAnswerError:
                 continue
             if status is not None:
                 server.status, server.seen_at = status, time.monotonic()

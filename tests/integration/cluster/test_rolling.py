@@ -40,7 +40,7 @@ class Writer:
             if member.is_leader():
                 try:
                     member.node.apply(command).result(ELECTION)
-                except (RaftError, TimeoutError):
+                except RaftError, TimeoutError:
                     break
                 return True
         time.sleep(0.001)

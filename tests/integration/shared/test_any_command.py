@@ -118,7 +118,7 @@ def test_random_commands_leave_only_readable_keys_and_values(seed: int) -> None:
     for _ in range(1500):
         try:
             use(shared, chance.choice)
-        except (ValueError, TypeError, ArithmeticError, RaftError, TimeoutError):
+        except ValueError, TypeError, ArithmeticError, RaftError, TimeoutError:
             refused += 1  # where it was typed, or by both machines alike
         kept = [
             each for items in machines.steady.keyspace.namespaces.values() for each in items.items()

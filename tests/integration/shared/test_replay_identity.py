@@ -62,7 +62,7 @@ def test_two_classes_with_the_name_of_an_error_cause_a_warning():
     def function():
         try:
             step(raise_error, no_table)
-        except (no_secret(), no_table()):
+        except no_secret(), no_table():
             sleep(1)
 
     driver = Driver()

@@ -27,7 +27,7 @@ class Machine:
         self._qemu: subprocess.Popen[bytes] | None = None
         self.ledger_file = folder / "ledger"
 
-    def __enter__(self) -> "Machine":
+    def __enter__(self) -> Machine:
         copy = ["cp", "--sparse=always", self._system / "disk", self._folder / "disk"]
         subprocess.run(copy, check=True, timeout=_REPLY_TIMEOUT)
         return self

@@ -23,7 +23,6 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from raft.engine.core import Core
 from raft.engine.fsm.releases import relabel
@@ -55,8 +54,6 @@ from raft.futures import Future
 from raft.metrics import timed
 from raft.runtime import Event
 from raft.types import NO_INDEX, SNAPSHOT_VERSION, EntryID, LogType, ServerID, SnapshotMeta
-
-E = TypeVar("E", bound=Exception)
 
 # The cap on a supplied snapshot's index, so that the log has room to grow after it.
 _MAX_SOURCE_INDEX = MAX_INDEX // 2
@@ -225,7 +222,9 @@ class UserRestores:
             error = self._remove_failed_snapshot(restore.meta, exc)
         core.inbox.post(RestoreStored(self._term, restore, meta, error))
 
-    def _remove_failed_snapshot(self, meta: SnapshotMeta, error: E) -> E | StorageFailedError:
+    def _remove_failed_snapshot[E: Exception](
+        self, meta: SnapshotMeta, error: E
+    ) -> E | StorageFailedError:
         """Remove the snapshot of a failed restore, so that a restart does not load it.
 
         Return the error for the caller. That is `error`, or a `StorageFailedError` if the removal

@@ -30,7 +30,7 @@ def _read(path: str, module: dict[str, Any] | None = None) -> None:
             text = file.read()
     except OSError:  # a notebook's cell, or a file in an archive
         text = "".join(linecache.getlines(path, module))
-    except (SyntaxError, ValueError):  # not text
+    except SyntaxError, ValueError:  # not text
         return
     if text not in _texts.setdefault(path, []):
         _texts[path].append(text)
@@ -95,7 +95,7 @@ def _compile(path: str, text: str) -> tuple[list[Any], list[CodeType]]:
     try:
         tree = ast.parse(text, path)
         codes = [compile(tree, path, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return [], []
     for code in codes:  # the list grows meanwhile
         codes += filter(inspect.iscode, code.co_consts)

@@ -15,11 +15,9 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import lru_cache
 from types import CodeType, FrameType, FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 from raft.shared.durable.replay.handlers import handlers_of, returns_a_value
-
-T = TypeVar("T")
 
 _LIBRARY_PATHS = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 _LIBRARY_FOLDERS = "site-packages", "dist-packages"  # also those of the system and of the user
@@ -28,7 +26,7 @@ _MAX_CHAIN = 100  # exceptions followed along `__context__`, which may form a cy
 _executing: list[int] = []  # the process id for each current attempt; a fork inherits the list
 
 
-def call_user_code(call: Callable[[], T]) -> T:
+def call_user_code[T](call: Callable[[], T]) -> T:
     """Call a durable function. The checks of this module ignore the frames outside this call."""
     pid = os.getpid()
     _executing.append(pid)

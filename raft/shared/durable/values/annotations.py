@@ -182,7 +182,7 @@ def _without_partial(function: Callable[..., Any]) -> Callable[..., Any]:
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
     try:
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    except (TypeError, ValueError):  # a built-in function may have none
+    except TypeError, ValueError:  # a built-in function may have none
         return inspect.Signature()
 
 

@@ -111,7 +111,9 @@ class _Table(NamedTuple):
 
     def is_unchanged(self) -> bool:
         has_same_keys = list(chain.from_iterable(self.rows)) == self.keys
-        return has_same_keys and all(map(operator.is_, _all_values(self.rows), self.values))
+        return has_same_keys and all(
+            map(operator.is_, _all_values(self.rows), self.values, strict=False)
+        )
 
 
 def _all_values(rows: list[Any]) -> list[Any]:
@@ -606,9 +608,11 @@ def _is_unchanged(before: Any, after: Any) -> bool:
         return False
     if type(before) is set:
         return set(map(id, before)) == set(map(id, after))
-    if type(before) is dict and not all(map(operator.is_, before.values(), after.values())):
+    if type(before) is dict and not all(
+        map(operator.is_, before.values(), after.values(), strict=False)
+    ):
         return False
-    return all(map(operator.is_, before, after))
+    return all(map(operator.is_, before, after, strict=False))
 
 
 def _lasting_objects(caller: Any, step_function: Any) -> Iterator[object]:
@@ -643,7 +647,7 @@ def _describe_change(describer: Describer, before: _Snapshot, after: Any) -> lis
     if type(old) is list:
         parts = _describe_items(describer, old, after)
         # Appending does not depend on the earlier items, which may include a timestamp.
-        is_appended = len(after) > len(old) and all(map(operator.is_, old, after))
+        is_appended = len(after) > len(old) and all(map(operator.is_, old, after, strict=False))
         return [address, len(old) if is_appended else _digest(before.form), [], parts]
     if type(old) is set:
         # `after` is a copy, which may have another order.

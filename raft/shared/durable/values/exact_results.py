@@ -38,7 +38,9 @@ def _map_leaves(value: Any, convert: Callable[[Any], Any]) -> Any:
         return {convert(key): _map_leaves(each, convert) for key, each in value.items()}
     if isinstance(value, set | frozenset):
         members = list(map(convert, ordered := list(SortedSet(value))))
-        return value if all(map(operator.is_, members, ordered)) else SortedSet(members)
+        return (
+            value if all(map(operator.is_, members, ordered, strict=False)) else SortedSet(members)
+        )
     if isinstance(value, Sequence):
         return [_map_leaves(each, convert) for each in value]
     return convert(value)

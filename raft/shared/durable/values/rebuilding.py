@@ -449,7 +449,7 @@ def _unwritable_slots(error: BaseException, attributes: dict[str, Any]) -> list[
         elif slot.__objclass__.__module__ != "builtins":
             try:
                 slot.__set__(error, None)
-            except (AttributeError, TypeError):
+            except AttributeError, TypeError:
                 names.append(name)
     return names
 

@@ -120,7 +120,7 @@ def _in_recorded_order(owner: object, members: Iterator[Any]) -> Iterator[Any]:
 
 def with_recorded_order(rebuilt: set[Any] | frozenset[Any], members: list[Any]) -> Any:
     """Return `rebuilt` if it iterates like `members`, or else an equal set that does."""
-    if all(map(operator.is_, rebuilt, members)):
+    if all(map(operator.is_, rebuilt, members, strict=False)):
         return rebuilt
     ordered = RecordedSet(members) if type(rebuilt) is set else RecordedFrozenSet(members)
     ordered._positions = {member: at for at, member in enumerate(members)}

@@ -168,7 +168,7 @@ def find_named(cls: Any, text: str) -> Any:
         if issubclass(cls, Flag):
             return reduce(operator.or_, (cls[each] for each in text.split("|") if each), cls(0))
         return cls[text] if issubclass(cls, Enum) else cls(text)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return MISSING
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 from raft.logs import get_logger
 from raft.runtime import start_thread
@@ -23,8 +23,6 @@ from raft.shared.durable.worker.step_threads import StepLoop, StepThread, curren
 
 _log = get_logger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _START_TIMEOUT = 1.0  # seconds that a step waits for a blocked loop before it uses its own
 
@@ -35,7 +33,7 @@ _step_executor: ContextVar[ThreadPoolExecutor] = ContextVar("raft.shared step ex
 _loops: dict[int, _SharedLoop] = {}  # by process id, because a forked child needs its own
 
 
-def run_async_step(coroutine: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
+def run_async_step[T](coroutine: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
     """Run a step's coroutine with the caller's context variables, and block until it has ended.
 
     After `timeout` seconds, cancel the coroutine and raise `TimeoutError`. Like `asyncio.run`, this
@@ -60,7 +58,7 @@ def run_async_step(coroutine: Coroutine[Any, Any, T], timeout: float | None = No
         return thread.submit(copy_context().run, asyncio.run, step).result()
 
 
-async def _run_in_scopes(coroutine: Coroutine[Any, Any, T], timeout: float | None) -> T:
+async def _run_in_scopes[T](coroutine: Coroutine[Any, Any, T], timeout: float | None) -> T:
     async with AsyncExitStack() as stack:
         stack.callback(coroutine.close)  # it is never awaited if a scope fails to open
         for scope in ASYNC_STEP_SCOPES:
@@ -81,7 +79,7 @@ def _has_green_threads() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-class _Submission(Generic[T]):
+class _Submission[T]:
     """One async step on its way from the calling thread to the shared loop."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
@@ -107,7 +105,7 @@ class _ExecutorPerStep(ThreadPoolExecutor):
     In one small pool, steps that wait for each other in `to_thread` would deadlock.
     """
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         # A task that outlives its step finds that step's pool shut down.
         with suppress(LookupError, RuntimeError):
             return _step_executor.get().submit(fn, *args, **kwargs)

@@ -162,7 +162,7 @@ def find_zone(zone: str | tzinfo) -> tzinfo:
     """
     try:
         return ZoneInfo(str(zone) if isinstance(zone, tzinfo) else zone)
-    except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+    except ZoneInfoNotFoundError, ValueError, TypeError, OSError:
         if str(zone) == "UTC":  # the default, which needs no database
             return UTC
         raise InvalidConfigError(

@@ -415,5 +415,5 @@ def _call_between_run_hooks() -> None:
 def _call_hook(call: Callable[[], object]) -> None:
     try:
         call()
-    except (Exception, SystemExit):  # noqa: BLE001 - hooks are user code
+    except Exception, SystemExit:  # noqa: BLE001 - hooks are user code
         _log.exception("hook between runs raised an exception hook=%r", call)

@@ -56,7 +56,7 @@ class ViewLoad(Load):
         future = node.apply(command, within=request.stream.timeout)
         try:
             result = future.result()
-        except (NotLeaderError, LeadershipTransferInProgressError):
+        except NotLeaderError, LeadershipTransferInProgressError:
             return super()._call(node, request, command)
         except NotAppliedError as error:
             request.outcome, request.error = REFUSED, error

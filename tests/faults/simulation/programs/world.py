@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from unittest.mock import patch
 
 from raft import (
@@ -55,7 +55,6 @@ _POLL_INTERVAL = 0.1
 _MAX_WAIT = 60.0  # seconds, for an election or for equal logs
 _QUIET_SECONDS = 1.0  # longer than any message travels
 
-Result = TypeVar("Result")
 Send = Callable[[Raft, bytes, float | None], object]
 """Sends one request with a timeout, and waits for its result."""
 
@@ -446,7 +445,7 @@ def random_arrivals(rate: float, seconds: float, seed: float) -> list[float]:
     return arrivals
 
 
-def run_program(program: Callable[[World], Result], setup: Setup, seed: int = 1) -> Result:
+def run_program[Result](program: Callable[[World], Result], setup: Setup, seed: int = 1) -> Result:
     """Run `program` in a new world, wait for its callers, and return its result.
 
     Raises `SimulationError` if the servers' states contradict a caller's outcome, if a command was
