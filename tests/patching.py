@@ -96,10 +96,17 @@ def inject(changes: Sequence[Change]) -> None:
         code = compile(texts[file], f"<changed {file}>", "exec")
         for part in name.removeprefix(f"{target.__name__}.").split("."):
             target = inspect.unwrap(vars(target)[part])
-            [code] = (c for c in code.co_consts if isinstance(c, CodeType) and c.co_name == part)
+            code = _inner_code(code, part)
             if not inspect.isclass(target):
                 break  # a nested function is part of the code of the outer one
         getattr(target, "fget", target).__code__ = code
+
+
+def _inner_code(code: CodeType, name: str) -> CodeType:
+    """Return the code of a definition. That of a generic one is inside a scope of its own."""
+    names = name, f"<generic parameters of {name}>"
+    [inner] = (c for c in code.co_consts if isinstance(c, CodeType) and c.co_name in names)
+    return inner if inner.co_name == name else _inner_code(inner, name)
 
 
 @cache
