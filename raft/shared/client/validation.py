@@ -8,6 +8,7 @@ diverge.
 from __future__ import annotations
 
 import hashlib
+import reprlib
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any
@@ -35,6 +36,12 @@ _HASHED_KEY_PREFIX_LENGTH = 200
 _MAX_AMOUNT_BITS = 128_000  # keeps sums below the 16 KiB limit that `load_value` has for a number
 _MAX_AMOUNT_DIGITS = 38_532  # of the largest such amount
 _AMOUNT_TOO_LARGE = f"the amount is too large: the limit is {_MAX_AMOUNT_BITS:,} bits"
+_REPR = reprlib.Repr(maxlevel=3, maxstring=100, maxlong=100, maxother=100)
+
+
+def brief_repr(value: object) -> str:
+    """Return the start of a value for an error. `repr` needs quadratic time for a deep one."""
+    return _REPR.repr(value)[:100]
 
 
 def make_namespace(kind: str, name: str) -> str:
@@ -50,7 +57,7 @@ def make_namespace(kind: str, name: str) -> str:
 def check_key(key: object) -> None:
     """Raise `TypeError` or `ValueError` unless `key` is a UTF-8 string within the size limit."""
     if not isinstance(key, str):
-        raise TypeError(f"a key must be a string, not {type(key).__name__}: {key!r:.100}")
+        raise TypeError(f"a key must be a string, not {type(key).__name__}: {brief_repr(key)}")
     try:
         size = len(key.encode())
     except UnicodeEncodeError as error:
@@ -131,7 +138,7 @@ def check_amount(amount: Any) -> int:
     except TypeError, ValueError, OverflowError:  # not a number, NaN or infinity
         whole = None
     if whole is None or whole != amount:
-        raise TypeError(f"the amount must be a whole number, not {amount!r:.100}")
+        raise TypeError(f"the amount must be a whole number, not {brief_repr(amount)}")
     if whole.bit_length() > _MAX_AMOUNT_BITS:
         raise ValueError(_AMOUNT_TOO_LARGE)
     return whole
@@ -141,7 +148,8 @@ def check_seconds(what: str, seconds: Any) -> float:
     """Return a duration as a float. Raise `InvalidConfigError` unless it is in (0, 100 years]."""
     if type(seconds) not in (int, float) or not 0.0 < seconds <= _MAX_DURATION:
         raise InvalidConfigError(
-            f"{what} must be a number of seconds above 0, up to 100 years, not {seconds!r:.100}"
+            f"{what} must be a number of seconds above 0, up to 100 years,"
+            f" not {brief_repr(seconds)}"
         )
     return float(seconds)
 
@@ -157,7 +165,7 @@ def check_delay(what: str, seconds: Any) -> float:
     is_number = isinstance(number, int | float) and not isinstance(number, bool)
     if not is_number or not 0.0 <= number <= _MAX_DURATION:
         raise InvalidConfigError(
-            f"{what} must be a number of seconds from 0 to 100 years, not {seconds!r:.100}"
+            f"{what} must be a number of seconds from 0 to 100 years, not {brief_repr(seconds)}"
         )
     return float(number)
 
@@ -166,7 +174,7 @@ def check_count(what: str, count: Any, minimum: int = -(10**9)) -> int:
     """Return `count`. Raise `InvalidConfigError` unless it is an int, `minimum` to 10**9."""
     if type(count) is not int or not minimum <= count <= 10**9:
         raise InvalidConfigError(
-            f"{what} must be a whole number from {minimum:,} to a billion, not {count!r:.100}"
+            f"{what} must be a whole number from {minimum:,} to a billion, not {brief_repr(count)}"
         )
     return count
 

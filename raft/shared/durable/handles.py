@@ -17,7 +17,7 @@ from raft.logs import get_logger
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
+from raft.shared.client.validation import Value, brief_repr, check_count, check_delay, nanoseconds
 from raft.shared.durable.blocking import is_in_worker, waiting_for_run
 from raft.shared.durable.context import current_context
 from raft.shared.durable.replay.claims import FAILED_RUN_RETENTION
@@ -215,7 +215,9 @@ def list_records(
 ) -> list[RunRecord]:
     """Return the same runs as `list_runs`, but as raw `RunRecord` tuples."""
     if state not in ("", *STATES):
-        raise InvalidConfigError(f"state must be one of {', '.join(STATES)}, not {state!r:.100}")
+        raise InvalidConfigError(
+            f"state must be one of {', '.join(STATES)}, not {brief_repr(state)}"
+        )
     rows = connection.query_runs("runs", function, state, check_count("most", limit, 1))
     return [RunRecord(*row) for row in rows]
 
