@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import importlib
+import json
 import shutil
 import sys
 import tempfile
@@ -88,6 +89,9 @@ def reopen(base: str) -> dict[str, Any]:
 
 
 def check_states(state: Path, promised: dict[str, Any]) -> Iterator[str]:
+    # The sets up to 0.8.0 were recorded on Python 3.11, which prints this value in another way.
+    old, new = "OrderedDict([('b', 1), ('a', 2)])", "OrderedDict({'b': 1, 'a': 2})"
+    promised = json.loads(json.dumps(promised).replace(old, new))
     with tempfile.TemporaryDirectory() as temp:
         stored = unpack(state / "states.tar.xz", Path(temp))
         yield from differences(promised, durable.call(ROOT, reopen, str(stored)))
