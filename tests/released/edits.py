@@ -23,7 +23,7 @@ import raft
 from raft.backup import restore_backup, save_backup
 from raftsqlite import SQLiteStore
 from tests.released import durable
-from tests.released.nodes import ROOT, differences, leading, running, unpack
+from tests.released.nodes import ROOT, differences, leading, running, unpack, unpack_sources
 
 _TIMEOUT = 30
 _NEVER_CLOSED = ExitStack()
@@ -147,6 +147,11 @@ def reopen(base: str) -> dict[str, Any]:
 def check_edits(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
         found = durable.call(ROOT, reopen, str(unpack(state / "edits.tar.xz", Path(temp))))
-    yield from differences(promised["stored"], found["stored"])
-    if found["python"] == promised["python"]:  # another Python counts as an edit
-        yield from differences(promised["replays"], found["replays"])
+        yield from differences(promised["stored"], found["stored"])
+        if found["python"] != promised["python"]:
+            # Another Python counts as an edit, so the release makes its folders again on this one.
+            released = unpack_sources(state / "sources.tar.xz", Path(temp))
+            durable.call(released, record, theirs := str(Path(temp, "theirs")))
+            found = durable.call(ROOT, reopen, shutil.copytree(theirs, str(Path(temp, "ours"))))
+            promised = durable.call(released, reopen, theirs)
+    yield from differences(promised["replays"], found["replays"])

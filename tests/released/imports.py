@@ -126,15 +126,15 @@ def await_finding(base: str) -> bool:
         return wait_until(lambda: _FINDING in " ".join(leading(nodes).explain()), "the finding")
 
 
-def record(base: Path) -> None:
-    """Make the folders with this checkout."""
+def record(base: Path, sources: Path = ROOT) -> None:
+    """Make the folders with some sources, by default those of this checkout."""
     for name, prices in _CODE.items():
         (base / "code" / name).mkdir(parents=True)
         (base / "code" / name / "till.py").write_text(_APPLICATION)
         (base / "code" / name / "prices.py").write_text(prices)
-    durable.call(ROOT, start, str(base / "served"), "first", "till:Till")
-    durable.call(ROOT, diverge, str(base))
-    durable.call(ROOT, await_finding, str(base))
+    durable.call(sources, start, str(base / "served"), "first", "till:Till")
+    durable.call(sources, diverge, str(base))
+    durable.call(sources, await_finding, str(base))
 
 
 def reopen(sources: Path, base: Path) -> dict[str, Any]:
@@ -164,11 +164,13 @@ def check_imports(state: Path, promised: dict[str, Any]) -> Iterator[str]:
         record(Path(temp, "written"))
         released = unpack_sources(state / "sources.tar.xz", Path(temp))
         rolled_back = reopen(released, Path(temp, "written"))
-    keys = ["starts", "keeps the finding"]
-    if stored["python"] == promised["python"]:  # another Python counts as an edit
-        keys.append("hashes")
-    if stored["build of python"] == promised["build of python"]:  # part of the cache's keys
-        keys.append("reuses raft.code")
-    expected = {key: promised[key] for key in keys}
+        expected = {key: promised[key] for key in ("starts", "keeps the finding")}
+        yield from differences(expected, stored)
+        if stored["build of python"] != promised["build of python"]:
+            # The hashes and the cache depend on Python, so the release makes them again here.
+            record(theirs := Path(temp, "theirs"), released)
+            stored = reopen(ROOT, shutil.copytree(theirs, Path(temp, "ours")))
+            promised = reopen(released, theirs)
+    expected |= {key: promised[key] for key in ("hashes", "reuses raft.code")}
     yield from differences(expected, stored)
     yield from differences(expected, rolled_back, "after a rollback")
