@@ -38,11 +38,20 @@ _PAGE = (ROOT / "docs/old-releases.md").read_text()
 _LAST_WITHOUT_RELEASES = re.findall(r"^## Going back to (\S+) or earlier$", _PAGE, re.MULTILINE)[0]
 """The manual turns releases off only for this version and earlier ones."""
 
+_AS_ON_PYTHON_314 = """
+import runpy, sqlite3
+connect = sqlite3.connect
+sqlite3.connect = lambda path, timeout=5.0, **options: connect(path, timeout=timeout, **options)
+runpy.run_module("raft", run_name="__main__")
+"""
+"""The manual runs the import of 0.3.0 on an older Python, which takes the timeout by position."""
+
 
 def _run(host: Host, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the `raft` command that is installed on a host."""
+    is_import = arguments[:2] == ("restore", "app.db")
     return subprocess.run(
-        [sys.executable, "-m", "raft", *arguments],
+        [sys.executable, *(("-c", _AS_ON_PYTHON_314) if is_import else ("-m", "raft")), *arguments],
         cwd=host.folder,
         env=host.environment,
         stdin=subprocess.DEVNULL,
