@@ -130,7 +130,7 @@ outages: $(VENV)/.installed-dev  ## measure client pauses during host and DNS ou
 
 ##@ Compatibility and releases
 
-test-newest: $(VENV)/.created  ## run the quick tests with the newest packages; our deprecation warnings fail
+test-newest: $(VENV)/.created  ## run the quick and medium tests with the newest packages; our deprecation warnings fail
 	PYTHON=$(abspath $(RUN)) .ci/newest --numprocesses $(JOBS) --dist worksteal $(ARGS)
 
 test-free-threaded:  ## run the mixed load and the tests of threads on Python without the GIL
