@@ -868,7 +868,13 @@ def test_a_snapshot_that_a_peer_rejects_is_reported(caplog):
 def with_room(monkeypatch):
     """Pipelines that can tell whether a request leaves at once, as those of the library do."""
     room = [True]
-    monkeypatch.setattr(ScriptedPipeline, "has_room", lambda _, __: room[0], raising=False)
+
+    # A subclass, because `isinstance` remembers for good that a class has fitted a protocol.
+    class WithRoom(ScriptedPipeline):
+        def has_room(self, size):
+            return room[0]
+
+    monkeypatch.setattr("raft.testing.script.ScriptedPipeline", WithRoom)
     return room
 
 
