@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -53,9 +54,18 @@ def expiry_findings(expiries: Iterable[Expiry], now: float) -> Iterator[Finding]
     for (client, part), at in sorted(earliest.items()):
         if at - now < _WARNING_PERIOD:
             owner = f"the TCP client {client}" if client else "this server"
-            end = f"expires in {(at - now) / DAY:.0f} days" if at > now else "has expired"
+            end = _describe_end(at, now)
             step = _CLIENT_STEP if client else _SERVER_STEPS[part]
             yield Finding(Kind.CERTIFICATE, f"The {part} of {owner} {end}.", [step])
+
+
+def _describe_end(at: float, now: float) -> str:
+    if at <= now:
+        return "has expired"
+    if at - now < 2 * DAY:
+        # The leader keeps a server's last report after the expiry has cut that server off.
+        return f"expires at {datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M} UTC"
+    return f"expires in {(at - now) / DAY:.0f} days"
 
 
 def name_expired(expiries: Iterable[Expiry], now: float) -> str:
@@ -67,10 +77,10 @@ def name_expired(expiries: Iterable[Expiry], now: float) -> str:
 
 
 class ExpiryLog:
-    """Logs each near expiry once a day. Threads that race may log one twice."""
+    """Logs each near expiry once a day, and once it has passed. Racing threads may repeat one."""
 
     def __init__(self) -> None:
-        self._logged: set[Expiry] = set()
+        self._logged: set[tuple[Expiry, str]] = set()
         self._cleared_at = 0.0
 
     def warn(self, expiries: Iterable[Expiry], now: float, address: str) -> None:
@@ -78,12 +88,13 @@ class ExpiryLog:
         if now - self._cleared_at >= DAY:
             self._logged, self._cleared_at = set(), now
         for each in expiries:
-            if each.at - now < _WARNING_PERIOD and each not in self._logged:
-                self._logged.add(each)
+            status = "expires soon" if each.at > now else "has expired"
+            if each.at - now < _WARNING_PERIOD and (each, status) not in self._logged:
+                self._logged.add((each, status))
                 _log.warning(
                     "%s %s, replace it address=%s days_left=%.1f%s",
                     each.part,
-                    "expires soon" if each.at > now else "has expired",
+                    status,
                     address,
                     (each.at - now) / DAY,
                     f" client={each.client}" if each.client else "",

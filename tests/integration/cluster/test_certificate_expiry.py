@@ -12,7 +12,7 @@ from raft.endpoint import _HANDLERS, Endpoint
 from raft.engine.diagnostics.peers import link_advice
 from raft.ipc.protocol import REPORT_EXPIRIES
 from raft.snapshots import InmemSnapshotStore
-from raft.status.expiry import DAY, Expiry, ExpiryLog, Part
+from raft.status.expiry import DAY, Expiry, ExpiryLog, Part, expiry_findings
 from raft.stores import InmemStore
 from raft.testing.cluster import fast_config, wait_for
 from raft.testing.fsm import RecordingFSM
@@ -195,3 +195,22 @@ def test_an_end_is_logged_once_a_day_from_two_weeks_ahead(caplog):
         daily.warn([end], now + hours * 3600 * 1.001, "n1:7000")
 
     assert [text.split("=")[-1] for text in caplog.messages] == ["13.7", "13.2", "12.2"]
+
+
+def test_an_expiry_is_logged_on_the_day_of_its_last_warning(caplog):
+    daily, expiry = ExpiryLog(), Expiry(100 * DAY, Part.CERTIFICATE)
+
+    for seconds in -60, -30, 30, 60:
+        daily.warn([expiry], expiry.at + seconds, "n1:7000")
+
+    logged = [text.partition(",")[0] for text in caplog.messages]
+    assert logged == ["certificate expires soon", "certificate has expired"]
+
+
+@pytest.mark.parametrize("seconds", [1, DAY / 2, 1.4 * DAY])
+def test_a_finding_gives_the_time_of_a_near_expiry(seconds):
+    expiry = Expiry(DAY * 3.5, Part.CERTIFICATE)
+
+    [finding] = expiry_findings([expiry], expiry.at - seconds)
+
+    assert finding.summary == "The certificate of this server expires at 1970-01-04 12:00 UTC."
