@@ -119,7 +119,7 @@ def test_a_server_that_lost_its_folder_forms_no_other_cluster(
     again = [start(name) for name in ("n1", "n3")]
 
     # Two of three are blank, and could elect each other.
-    wait_for(lambda: "and this server belongs to" in caplog.text, what="a word about it")
+    wait_for(lambda: "but called a server of cluster" in caplog.text, what="a word about it")
     assert [node.last_index() for node in again] == [0, 0]
 
 
