@@ -12,6 +12,8 @@ PAUSE, ABORT, RESUME = Action.PAUSE, Action.ABORT, Action.RESUME
 
 
 def entry(index, text):
+    if text == "session":
+        return Log(index, 1, LogType.COMMAND, b"limit 64 0", b"once/n1/open/d044160e00000036ee80")
     kinds = {"command": LogType.COMMAND, "shared": LogType.COMMAND, "no-op": LogType.NOOP}
     data = b"\0raft.shared 1\n" if text == "shared" else b""
     return Log(index, 1, kinds.get(text, LogType.BARRIER), data, f"sql {text}".encode())
@@ -78,7 +80,13 @@ def test_a_server_stops_at_the_abort_of_a_command_that_it_has_completed():
 
 @pytest.mark.parametrize(
     ("later", "is_recovering", "is_skipped"),
-    [(["no-op", "shared"], False, False), (["command"], False, True), ([], True, True)],
+    [
+        (["no-op", "shared"], False, False),
+        (["session"], False, False),
+        (["session", "command"], False, True),
+        (["command"], False, True),
+        ([], True, True),
+    ],
 )
 def test_a_rehearsal_is_skipped_if_no_leader_awaits_it(later, is_recovering, is_skipped):
     seen = []
