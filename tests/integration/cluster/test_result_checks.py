@@ -11,6 +11,7 @@ import pytest
 
 from raft import ExactlyOnce
 from raft.engine.fsm.result_checks import CHECK
+from raft.engine.fsm.runner import FsmRunner
 from raft.ipc.node_internals import accept_results
 from raft.metrics import InmemSink
 from raft.snapshots import FileSnapshotStore
@@ -344,6 +345,22 @@ def test_a_machine_that_skips_replayed_commands_by_itself_is_not_reported(runnin
         servers.deploy("n1", Skipping, crash=crash)
 
         assert not servers.finding()
+
+
+@pytest.mark.parametrize("running", [lambda fsm: fsm], indirect=True)
+def test_the_first_command_is_no_replay_if_the_fsm_thread_starts_late(running, monkeypatch):
+    run = FsmRunner.run
+
+    def run_late(runner, *args):
+        wait_for(lambda: runner._log.last_index() >= 3, WAIT_TIMEOUT, "the first command")
+        run(runner, *args)
+
+    monkeypatch.setattr(FsmRunner, "run", run_late)
+    with running(Users) as servers:
+        index = servers.call(b"ada")
+
+        *_, mark, acknowledged = servers.cluster["n1"].node._core.fsm.checks.record.slot(index)
+        assert acknowledged == mark != 0
 
 
 def test_a_machine_that_answers_that_it_has_a_command_is_not_reported_after_a_crash(running):
