@@ -532,6 +532,32 @@ multiprocessing.set_start_method("{start_method}", force=True)
     assert (status, project.real.commands()) == (0, []), output
 
 
+SLOW_EXIT = """
+import multiprocessing, time
+from raft.engine.lifecycle.threads import Lifecycle
+
+def exit_late(self, run=Lifecycle._run_shutdown):
+    run(self)
+    time.sleep(0.3)  # as a busy machine can delay this thread
+
+Lifecycle._run_shutdown = exit_late
+multiprocessing.set_start_method("fork", force=True)
+INSTALLED_APPS += ["django.contrib.contenttypes"]
+RAFT_APP = "shop:Shop"
+"""
+
+
+def test_the_threads_of_a_stopped_node_end_before_a_parallel_run_forks(project):
+    files = {"settings.py": SETTINGS + RUNNER + SLOW_EXIT, "tests.py": CLASS_DATA}
+    files["rows.json"] = '[{"model": "contenttypes.contenttype", "fields": {"model": "row"}}]'
+
+    status, output = project.run(
+        ["django", "test", "--parallel=2"], files, DJANGO_SETTINGS_MODULE="settings"
+    )
+
+    assert status == 0, output  # Python warns of a fork with threads, and warnings are errors
+
+
 RANDOM_SHOP = f"""{SHOP}
 import random
 
