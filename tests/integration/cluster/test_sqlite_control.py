@@ -105,6 +105,14 @@ def test_a_first_migration_that_fails_can_be_removed_and_no_command_runs_before(
         assert servers.sql("select name from sqlite_master where name > 'a'") == [("users",)]
 
 
+def test_the_advice_for_a_failed_first_migration_needs_no_command_and_no_ready_host(tmp_path):
+    with Servers(tmp_path, migrations=["select missing"]) as servers:
+        finding = servers.wait_for_finding("Migration 1")[0]
+
+    assert "deploy it to all hosts at once" in finding
+    assert "in a command" not in finding
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("cure", ["old code", "corrected code", "corrected data"])
 def test_a_failed_migration_leaves_the_cluster_running_until_it_is_cured(servers, cure):

@@ -101,7 +101,8 @@ class SQLCoordinator:
         """Return why the application's commands are refused, or ""."""
         if not self._is_new_cluster or self.is_holding():
             return ""
-        cause = self._control.failure or self._describe_postponement() or ""
+        failure = self._control.failure
+        cause = failure.summary if failure else self._describe_postponement() or ""
         return (
             f"the database has no schema yet. {cause} Deploy a correction to all hosts at once,"
             " because none is ready before"
