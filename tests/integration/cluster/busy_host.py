@@ -68,9 +68,12 @@ class Host:
 
     def start_shedding(self):
         """Let a command time out in the log. Only then does a blocked node trust its estimate."""
-        late = self.node.apply(b"timed out", within=2 * BRIEFLY * SCALE)
-        assert isinstance(late.exception(WAIT_TIMEOUT), ResultTimeoutError)
-        wait_for(self.workload.shedding_seconds, WAIT_TIMEOUT)
+        runner = self.node._core.fsm
+        late = self.node.apply(b"timed out", within=WAIT_TIMEOUT)
+        wait_for(late.index, WAIT_TIMEOUT)
+        runner.expire(late)  # a short deadline could pass before the command reaches the log
+        assert isinstance(late.exception(0), ResultTimeoutError), late.exception(0)
+        wait_for(lambda: runner.is_too_far_behind(BRIEFLY), WAIT_TIMEOUT)
 
     def fill_window(self):
         """Block the node, and send `ROWS`, so that later commands must wait in the line."""

@@ -187,6 +187,7 @@ def test_a_short_deadline_is_kept_beside_an_earlier_long_one(host, either):
     patient = either.apply(b"patient", within=3 * WAIT_TIMEOUT)
 
     assert isinstance(error_in_time(either, b"hurried"), TimeoutError)
+    wait_for(host.workload.shedding_seconds, WAIT_TIMEOUT)
 
     host.machine.gate.set()
     assert patient.result(WAIT_TIMEOUT) == 3
