@@ -19,6 +19,12 @@ class Bug:
     def __str__(self) -> str:
         return self.name
 
+    @property
+    def clock(self) -> str:
+        """Return "real" if the test may depend on how soon its threads run, or else "virtual"."""
+        is_live = self.caught_by.startswith(("tests/integration/", "tests/e2e/"))
+        return "real" if is_live else "virtual"
+
 
 def bug(name: str, history: str, function: str, old: str, new: str, *, caught_by: str) -> Bug:
     """Return a bug of one change."""

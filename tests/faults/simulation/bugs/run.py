@@ -142,10 +142,16 @@ def main() -> int:
         "--from-zero", action="store_true", help="only report which bugs the simulation finds"
     )
     parser.add_argument("--most", type=int, default=300, help="seeds to try for each bug")
+    parser.add_argument(
+        "--clock", choices=["real", "virtual"], help="only the bugs whose tests use this clock"
+    )
     options = parser.parse_args()
     bugs = [bug for bug in BUGS if any(part in bug.name for part in options.only)]
     if not bugs:
         parser.error(f"no bug has any of {options.only} in its name")
+    bugs = [bug for bug in bugs if options.clock in (None, bug.clock)]
+    if not bugs:
+        parser.error(f"none of these bugs has a test in {options.clock} time")
     try:
         for bug in bugs:
             for change in bug.changes:
