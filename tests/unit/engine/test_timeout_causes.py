@@ -1,0 +1,65 @@
+"""Test which cause a node names when a call times out before it was sent."""
+
+import pytest
+
+from raft.errors import EnqueueTimeoutError, ResultTimeoutError
+from raft.futures import ApplyFuture
+from raft.runtime import Deadline
+from tests.unit.engine.forwarding import Way
+
+TIMEOUT = 0.05  # seconds; a deferred call is not looked at again in this time
+
+
+@pytest.fixture
+def way():
+    """Return a follower that sheds calls, and expects each one to be late."""
+    way = Way()
+    way.forwarder._is_too_far_behind = lambda _seconds, _commands_ahead: True
+    way.forwarder._workload.record_timeout()
+    return way
+
+
+def submit(way):
+    return way.forwarder.submit(b"x", ApplyFuture(), deadline=Deadline(way.runtime, TIMEOUT))
+
+
+def time_out(way, call):
+    """Return the error of a call whose caller gives up, and what the node has shed."""
+    way.forwarder.time_out(call)
+    return call.future.exception(0), way.forwarder._workload.recently_shed()
+
+
+@pytest.mark.parametrize("is_deferred", [False, True], ids=["not looked at", "deferred"])
+@pytest.mark.parametrize(
+    ("leader", "silence", "cause", "expected"),
+    [
+        ("n2", 0.0, "the state machine is too busy", ["commands"]),
+        ("n2", 0.8, "in time: n2 was not heard for 0.8 s", []),
+        ("", 0.0, "in time: no leader is known", []),
+    ],
+    ids=["leader", "silent leader", "no leader"],
+)
+def test_only_a_node_that_hears_a_leader_blames_an_overload(
+    way, is_deferred, leader, silence, cause, expected
+):
+    call = submit(way)
+    if is_deferred:
+        way.runtime.run()
+    way.state.leader_id, way.state.last_contact = leader, way.runtime.monotonic() - silence
+
+    error, shed = time_out(way, call)
+
+    assert isinstance(error, EnqueueTimeoutError)
+    assert cause in str(error)
+    assert shed == expected
+
+
+def test_a_deferred_call_that_was_sent_later_does_not_count_as_shed(way):
+    call = way.forwarder.submit(b"x", ApplyFuture(), deadline=Deadline(way.runtime, 0.25))
+    way.runtime.run()
+    way.forwarder._is_too_far_behind = lambda _seconds, _commands_ahead: False
+    way.runtime.advance(0.25)
+
+    error, shed = time_out(way, call)
+
+    assert (type(error), shed, way.wire.requests) == (ResultTimeoutError, [], [[b"x"]])
