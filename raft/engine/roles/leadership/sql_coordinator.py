@@ -105,7 +105,7 @@ class SQLCoordinator:
         cause = failure.summary if failure else self._describe_postponement() or ""
         return (
             f"the database has no schema yet. {cause} Deploy a correction to all hosts at once,"
-            " because none is ready before"
+            " because no host is ready without a schema"
         )
 
     def deadline(self) -> float:
