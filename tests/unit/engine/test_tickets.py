@@ -151,6 +151,16 @@ def test_each_call_of_a_request_has_its_own_receipt(node):
     assert not waiting.future.done()
 
 
+def test_the_leaders_refusal_names_the_overload_even_if_that_leader_is_then_lost(node):
+    call = node.call()
+    node.state.leader_id = ""
+
+    node.forwarder._on_refused(call, is_too_late=True)
+
+    with pytest.raises(EnqueueTimeoutError, match="too busy"):
+        call.future.result(0)
+
+
 def test_a_node_asks_for_receipts_only_while_calls_wait(node):
     node.call()
     node.receive(TICKET, INDEX)

@@ -1,11 +1,14 @@
-"""Test which cause a node names when a call times out before it was sent."""
+"""Test which cause a node names when a call times out before it was appended."""
 
 import pytest
 
+from raft.engine.fsm.forwarded_calls import NOT_TRIED
 from raft.errors import EnqueueTimeoutError, ResultTimeoutError
 from raft.futures import ApplyFuture
+from raft.messages import ForwardResponse
 from raft.runtime import Deadline
-from tests.unit.engine.forwarding import Way
+from raft.testing.script import header
+from tests.unit.engine.forwarding import TERM, Way
 
 TIMEOUT = 0.05  # seconds; a deferred call is not looked at again in this time
 
@@ -63,3 +66,26 @@ def test_a_deferred_call_that_was_sent_later_does_not_count_as_shed(way):
     error, shed = time_out(way, call)
 
     assert (type(error), shed, way.wire.requests) == (ResultTimeoutError, [], [[b"x"]])
+
+
+def test_a_node_that_does_not_shed_blames_no_overload_for_a_call_that_it_has_not_sent():
+    way = Way()
+
+    error, shed = time_out(way, submit(way))
+
+    assert f"no leader took the command in time: {NOT_TRIED}" in str(error)
+    assert shed == []
+
+
+@pytest.mark.parametrize("leader", ["n2", ""], ids=["leader", "no leader"])
+def test_a_shedding_node_passes_on_the_reason_for_which_the_leader_rejected_a_call(way, leader):
+    way.forwarder._is_too_far_behind = lambda _seconds, _commands_ahead: False
+    way.wire.answers = [ForwardResponse(header("n2"), TERM, reason="the disk is full")]
+    call = submit(way)
+    way.runtime.run()
+    way.state.leader_id = leader
+
+    error, shed = time_out(way, call)
+
+    assert "in time: the disk is full" in str(error)
+    assert shed == []
