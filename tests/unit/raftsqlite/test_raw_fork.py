@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 SCRIPT = """
-import ctypes, faulthandler, os, sys
+import ctypes, faulthandler, os, signal, sys
 from raft import *
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.fsm import RecordingFSM
@@ -35,7 +35,10 @@ with store, Raft(
     ]
     child = ctypes.PyDLL(None).fork()
     if child == 0:
-        faulthandler.dump_traceback_later(5, exit=True)
+        # Not a watchdog thread: its exit unmaps the stacks of the parent's threads, to which
+        # CPython's lists of waiting threads still point.
+        faulthandler.register(signal.SIGALRM, chain=True)
+        signal.alarm(5)
         told = 0
         for call in calls:
             try:
