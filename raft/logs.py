@@ -133,6 +133,12 @@ def flush(timeout: float) -> bool:
     return _writer().flush(timeout)
 
 
+def stop_writer() -> None:
+    """Write the queued records and end the writer thread. The next record starts another one."""
+    if (writer := _writers.pop(os.getpid(), None)) is not None:
+        writer.close()
+
+
 def write_directly(is_direct: bool = True) -> None:
     """Write each log record synchronously, on the calling thread.
 

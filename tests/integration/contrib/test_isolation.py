@@ -535,10 +535,12 @@ multiprocessing.set_start_method("{start_method}", force=True)
 SLOW_EXIT = """
 import multiprocessing, time
 from raft.engine.lifecycle.threads import Lifecycle
+from raft.logs import get_logger
 
 def exit_late(self, run=Lifecycle._run_shutdown):
     run(self)
     time.sleep(0.3)  # as a busy machine can delay this thread
+    get_logger("raft.test").warning("the last words")  # which starts the log's writer thread
 
 Lifecycle._run_shutdown = exit_late
 multiprocessing.set_start_method("fork", force=True)
@@ -556,6 +558,7 @@ def test_the_threads_of_a_stopped_node_end_before_a_parallel_run_forks(project):
     )
 
     assert status == 0, output  # Python warns of a fork with threads, and warnings are errors
+    assert "the last words" in output
 
 
 RANDOM_SHOP = f"""{SHOP}
