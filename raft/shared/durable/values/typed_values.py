@@ -44,20 +44,24 @@ _TYPED_KEYWORD = b"typed"
 _UNCHECKED = "unchecked"
 
 
+def _is_typed(cls: type) -> bool:
+    is_known = issubclass(cls, (Enum, PurePath, timedelta, time)) or is_model_class(cls)
+    return is_known and built_in_base(cls) is None
+
+
 def _typed_classes(value: Any) -> set[type]:
     """Return the classes of the outermost typed objects in a value, unless it is plain data."""
     classes, pending = set(), [value]
     for item in islice(pending, MAX_PAYLOAD_BYTES):  # the list grows meanwhile
         if (cls := type(item)) in SCALAR_TYPES:
             continue
-        is_typed = issubclass(cls, Enum | PurePath | timedelta | time) or is_model_class(cls)
-        if is_typed and built_in_base(cls) is None:
+        if cls is not list and cls is not dict and _is_typed(cls):  # the last test is slow
             classes.add(cls)
         elif len(pending) > MAX_PAYLOAD_BYTES:
             continue
         elif issubclass(cls, dict):
             pending += [*dict.keys(item), *dict.values(item)]
-        elif issubclass(cls, list | tuple | set | frozenset | deque):
+        elif issubclass(cls, (list, tuple, set, frozenset, deque)):
             pending += item
     try:
         pack(value if classes else None, warn=False)
