@@ -95,7 +95,8 @@ class Operation:
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return the request for a call. Raise `TypeError` for a wrong argument."""
-        items, writer = [], None
+        pieces: list[str] = []  # joined only once, because each join copies a large argument
+        writer = None
         for name, value in self._bind(args, kwargs).items():
             try:
                 if type(value) is str:  # the usual cases need no encoder, which is slow to set up
@@ -112,8 +113,8 @@ class Operation:
             except TypeError as error:
                 place = name + self._refused_key(value)
                 raise TypeError(f"{self._title}, argument `{place}`: {error}") from None
-            items.append(f'"{name}":{text}')
-        return f"@{self.name} {{{','.join(items)}}}".encode("utf-8", KEEP_SURROGATES)
+            pieces += (",", f'"{name}":', text)
+        return "".join([f"@{self.name} {{", *pieces[1:], "}"]).encode("utf-8", KEEP_SURROGATES)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments by name, in the order of the parameters."""
