@@ -40,7 +40,8 @@ def make_node():
     members = dict(each.split("=") for each in os.environ["MEMBERS"].split(","))
     fsm = SQLiteFSM(folder, apply, migrations=MIGRATIONS, **json.loads(os.environ["OPTIONS"]))
     timeouts = dict(heartbeat_timeout=0.4, election_timeout=0.4, leader_lease_timeout=0.4)
-    config = Config(name, shutdown_timeout=1, **timeouts)
+    # With a raised threshold, the leader also takes no snapshot to shorten a slow replay.
+    config = Config(name, shutdown_timeout=1, snapshot_threshold=1_000_000, **timeouts)
     return open_node(folder, ExactlyOnce(fsm), name, members, config=config)
 """
 # Release 0.2.0 refuses all but the first.
@@ -149,9 +150,9 @@ def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(hosts,
         for each in writers:
             each.join()
 
-    assert not list((hosts[1].folder / "n2/snapshots").iterdir())  # so it replays the whole log
     rebuild(hosts[1])
     rows = [read_rows(host) for host in hosts]
+    assert not list((hosts[1].folder / "n2/snapshots").iterdir())  # so it replayed the whole log
     assert rows[0] == rows[1] == rows[2]
     assert sorted(row[1:] for row in rows[0]) == sorted(
         k for k in outcomes if outcomes[k] == "done"
