@@ -17,8 +17,9 @@ INPUTS ?= 100000
 COUNT ?= 1000
 # How many seeds `make simulate` and `make combine` run.
 SEEDS ?= 300
-# The share of single faults that `make explore` tries, and how many pairs it adds to each story.
+# The share of single faults that `make explore` tries, or of the bugs of `make bugs`.
 PART ?= 1/1
+# How many pairs of faults `make explore` adds to each story.
 PAIRS ?= 30
 # KEEP=1 leaves the cluster of `make demo` up.
 KEEP ?=
@@ -93,7 +94,7 @@ explore: $(VENV)/.installed-dev  ## interrupt short stories at each message and 
 	$(RUN) -m tests.faults.explorer.run --part $(PART) --pairs $(PAIRS) --jobs 2 $(ARGS)
 
 bugs: $(VENV)/.installed-dev  ## inject known bugs, and check that the tests catch each
-	$(RUN) -m tests.faults.simulation.bugs.run $(ARGS)
+	$(RUN) -m tests.faults.simulation.bugs.run --part $(PART) $(ARGS)
 
 mutants: $(VENV)/.installed-dev  ## run mutation tests on the consensus code
 	$(RUN) -m tests.faults.mutants.run $(ARGS)

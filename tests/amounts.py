@@ -2,9 +2,31 @@
 
 from __future__ import annotations
 
+import argparse
 import os
+import re
+import subprocess
+from pathlib import Path
 
 
 def amount[T](default: T, *, full: T) -> T:
     """Return `full` if RAFT_TEST_FULL is set, as by `.ci/run --full`, and otherwise `default`."""
     return full if os.environ.get("RAFT_TEST_FULL") else default
+
+
+def commit_number() -> int:
+    """Return the number that chooses samples: the start of RAFT_TEST_COMMIT, or of HEAD's id."""
+    commit = os.environ.get("RAFT_TEST_COMMIT")
+    if not commit:
+        command = ["git", "rev-parse", "--verify", "--quiet", "HEAD"]
+        head = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
+        commit = head.stdout or "0"
+    return int(commit[:7], 16)
+
+
+def parse_part(text: str) -> slice:
+    """Parse the option `--part K/N`, which selects every Nth item, from the Kth."""
+    found = re.fullmatch(r"([1-9]\d*)/(\d+)", text)
+    if not found or int(found[1]) > int(found[2]):
+        raise argparse.ArgumentTypeError(f"expected a part such as 2/5, not {text!r}")
+    return slice(int(found[1]) - 1, None, int(found[2]))

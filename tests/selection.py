@@ -1,11 +1,13 @@
 """The pytest plugin that splits the suite into the tests of `make test` and `make test-slow`.
 
 Plain pytest runs both sets. `--quick` leaves out the slow tests, and `-m slow` runs only those.
-The files in `medium.txt` count as slow, unless `--medium` is given.
+The files in `medium.txt` count as slow, unless `--medium` is given. `--sample` is for `.ci/run`.
 """
 
 from __future__ import annotations
 
+import math
+import random
 import re
 from collections.abc import Iterator
 from functools import cache
@@ -13,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from tests.amounts import commit_number
 
 _TESTS = Path(__file__).parent
 _SLOW_FOLDERS = (_TESTS / "e2e", _TESTS / "faults")
@@ -23,6 +27,7 @@ _MEDIUM_FILES = {
     for line in (_TESTS / "medium.txt").read_text().splitlines()
     if line and not line.startswith("#")
 }
+_SAMPLED_SHARE = 1 / 4
 _HAS_LEFT_OUT = pytest.StashKey[bool]()
 
 
@@ -34,6 +39,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption(
         "--medium", action="store_true", help="do not count the files in tests/medium.txt as slow"
+    )
+    parser.addoption(
+        "--sample",
+        choices=["cases", "files"],
+        help="let the commit id choose a quarter of the cases of each test that is marked"
+        " `sampled`, or a quarter of the tests of each file",
     )
 
 
@@ -74,7 +85,7 @@ def _is_in_slow_folder(path: Path) -> bool:
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> Iterator[None]:
-    """Mark the slow tests before `-m` selects, and apply `--quick` afterwards."""
+    """Mark the slow tests before `-m` selects, and apply the options afterwards."""
     for item in items:
         if _is_in_slow_folder(item.path) and not item.get_closest_marker("quick"):
             item.add_marker(pytest.mark.slow)
@@ -85,6 +96,25 @@ def pytest_collection_modifyitems(
     yield
     if config.getoption("quick"):
         _leave_out_slow_tests(config, items)
+    if config.getoption("sample"):
+        _keep_sample(config, items)
+
+
+def _keep_sample(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep a share of each group, and at least one test. All workers of xdist choose alike."""
+    groups: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if config.getoption("sample") == "files":
+            groups.setdefault(item.nodeid.partition("::")[0], []).append(item)
+        elif item.get_closest_marker("sampled"):
+            groups.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    commit = commit_number()
+    left_out: set[pytest.Item] = set()
+    for name, group in groups.items():
+        size = math.ceil(len(group) * _SAMPLED_SHARE)
+        left_out |= set(group) - set(random.Random(f"{commit} {name}").sample(group, size))
+    items[:] = [item for item in items if item not in left_out]
+    config.hook.pytest_deselected(items=list(left_out))
 
 
 def _leave_out_slow_tests(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -217,6 +217,7 @@ def test_bench_watch_reports_each_target_for_this_library_and_the_control(tmp_pa
 @pytest.mark.parametrize(
     ("machine", "kind"), [("sleep", "calls"), ("compute", "queries"), ("sqlite", "calls")]
 )
+@pytest.mark.sampled
 def test_the_overload_benchmark_reports_a_peak_that_fits_into_the_timeout(machine, kind):
     sizes = ["--factors=2", "--seconds=0.5", "--capacity-seconds=0.2", "--timeout=10"]
 

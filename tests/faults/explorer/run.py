@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 
+from tests.amounts import parse_part
 from tests.faults.explorer.exploration import (
     COMMAND,
     KINDS,
@@ -36,13 +37,6 @@ def _fault(text: str) -> Fault:
     return Fault(int(found[1]), found[2], found[3])
 
 
-def _part(text: str) -> slice:
-    found = re.fullmatch(r"([1-9]\d*)/(\d+)", text)
-    if not found or int(found[1]) > int(found[2]):
-        raise argparse.ArgumentTypeError(f"expected a part such as 2/5, not {text!r}")
-    return slice(int(found[1]) - 1, None, int(found[2]))
-
-
 def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Parse the arguments, or exit with a message."""
     parser = argparse.ArgumentParser(
@@ -51,7 +45,13 @@ def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     add = parser.add_argument
     add("stories", nargs="*", metavar="STORY", help=f"default: {', '.join(STORIES)}")
     add("--seed", type=int, default=0, help="selects the schedule")
-    add("--part", type=_part, default="1/1", metavar="K/N", help="only every Nth run, from the Kth")
+    add(
+        "--part",
+        type=parse_part,
+        default="1/1",
+        metavar="K/N",
+        help="only every Nth run, from the Kth",
+    )
     add("--pairs", type=int, default=0, help="further runs of each story, with two random faults")
     add("--fault", type=_fault, action="append", default=[], help="play one run with these faults")
     add("--jobs", type=int, default=1, help="number of worker processes")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import math
 import multiprocessing
 import random
 import resource
@@ -177,11 +178,12 @@ def main() -> int:
     parser.add_argument("--protocol", nargs="+", default=[*NODES, *STREAMS])
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--batch", type=int, help="only this one")
+    parser.add_argument("--first", type=int, default=0, help="the batch with which to begin")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE, ADDRESS_SPACE))
     logging.getLogger().addHandler(critical := CriticalRecords())
     logging.getLogger().setLevel(logging.CRITICAL)
-    batches = range(-(-options.inputs // BATCH))
+    batches = range(options.first, options.first + math.ceil(options.inputs / BATCH))
     if options.batch is not None:
         batches = range(options.batch, options.batch + 1)
     found: list[bool] = []

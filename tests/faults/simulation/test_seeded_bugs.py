@@ -1,5 +1,6 @@
 """Test that every seeded bug applies to the sources. `make bugs` checks that each is detected."""
 
+import sys
 from typing import get_args
 
 import pytest
@@ -77,6 +78,19 @@ def test_a_test_must_fail_with_its_bug_and_only_then(monkeypatch):
     assert not run.check_test(BUGS[0], [])
     with pytest.raises(WrongCheckError, match="fails without the bug, too: a lie"):
         run.check_test(BUGS[0], [])
+
+
+def test_the_parts_together_have_each_bug_once(monkeypatch):
+    checked = []
+    monkeypatch.setattr(Change, "check", lambda _: None)
+    monkeypatch.setattr(run, "BugCheck", lambda bugs, _: checked.extend(bugs))
+    monkeypatch.setattr(run.pytest, "main", lambda *_: 0)
+
+    for part in ("1/3", "2/3", "3/3"):
+        monkeypatch.setattr(sys, "argv", ["bugs", "--part", part])
+        run.main()
+
+    assert sorted(bug.name for bug in checked) == sorted(bug.name for bug in BUGS)
 
 
 def test_a_seed_counts_only_for_the_right_checker_and_if_it_passes_without_the_bug(monkeypatch):

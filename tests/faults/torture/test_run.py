@@ -103,6 +103,7 @@ def test_durable_functions_can_run_beside_the_latest_release() -> None:
         ("0.8.0", ["member", "parts", "runs"]),
     ],
 )
+@pytest.mark.sampled
 def test_the_programs_of_the_bench_run_with_released_sources(
     name: str, programs: list[str], tmp_path: Path
 ) -> None:

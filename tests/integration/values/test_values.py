@@ -32,6 +32,7 @@ def visit(*arguments):
 
 
 @pytest.mark.parametrize("store", STORES)
+@pytest.mark.sampled
 def test_a_value_is_refused_or_survives_a_query_a_restart_and_a_backup(store):
     assert visit(store, os.environ.get("RAFT_TEST_SEED", "0")) == 0
 
@@ -39,5 +40,6 @@ def test_a_value_is_refused_or_survives_a_query_a_restart_and_a_backup(store):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the memory limit")
 @pytest.mark.parametrize("store", STORES)
+@pytest.mark.sampled
 def test_an_oversized_value_is_refused_quickly_and_all_nodes_live(store):
     assert visit(store, "oversized") == 0

@@ -147,6 +147,7 @@ def no_imports_or_constructors():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(amount(3, full=50)))
+@pytest.mark.sampled
 def test_damaged_input_runs_nothing_and_is_loaded_whole_or_not_at_all(seed):
     chance, refused, attempts = random.Random(seed), 0, 1000
     for _ in range(attempts):

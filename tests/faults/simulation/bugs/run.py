@@ -24,6 +24,7 @@ from _pytest.runner import runtestprotocol
 
 from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.scenario import DEFAULT_FAULT_SECONDS, SeedFailedError, run_seed
+from tests.amounts import parse_part
 from tests.faults.simulation.bugs.catalogue import BUGS, SIMULATED, TOPICS
 from tests.faults.simulation.bugs.model import Bug
 from tests.patching import Change, WrongCheckError, inject
@@ -145,6 +146,9 @@ def main() -> int:
     parser.add_argument(
         "--clock", choices=["real", "virtual"], help="only the bugs whose tests use this clock"
     )
+    parser.add_argument(
+        "--part", type=parse_part, default="1/1", metavar="K/N", help="every Nth bug, from the Kth"
+    )
     options = parser.parse_args()
     bugs = [bug for bug in BUGS if any(part in bug.name for part in options.only)]
     if not bugs:
@@ -152,6 +156,9 @@ def main() -> int:
     bugs = [bug for bug in bugs if options.clock in (None, bug.clock)]
     if not bugs:
         parser.error(f"none of these bugs has a test in {options.clock} time")
+    if not bugs[options.part]:
+        parser.error(f"this part has none of the {len(bugs)} bugs")
+    bugs = bugs[options.part]
     try:
         for bug in bugs:
             for change in bug.changes:

@@ -14,6 +14,7 @@ HARD_SEEDS = [
 
 
 @pytest.mark.parametrize("seed", [*range(20), *HARD_SEEDS])
+@pytest.mark.sampled
 def test_a_program_that_works_without_pacing_fails_no_call(seed):
     trial = run_trial(seed)
 
