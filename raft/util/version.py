@@ -1,3 +1,3 @@
 """The library's version, in a module that every layer may import."""
 
-__version__ = "0.9.0"
+__version__ = "0.10.0.dev0"
