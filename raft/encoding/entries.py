@@ -169,31 +169,3 @@ def unpack_and_cache_entries(packed: bytes) -> tuple[Log, ...]:
         if len(packed) == _BATCH_HEADER.size + _columns_struct(len(logs)).size + end:
             _last_packed[0] = logs, packed
     return logs
-
-
-# ---- row format of protocol version 1 ----
-
-_ROW = struct.Struct(">QQqI")  # index, term, timestamp, checksum
-_ROW_TYPES = [int, int, int, bytes, bytes, int, int]
-
-
-def entries_to_rows(logs: Sequence[Log]) -> list[list[Any]]:
-    """Convert each entry to a list of its fields, the format of protocol version 1."""
-    # Use the enum's plain value, because cbor2 takes a slow path for subclasses of int.
-    return [[log.index, log.term, log.type.value, *log[3:]] for log in logs]
-
-
-def entries_from_rows(rows: list[Any]) -> list[Log]:
-    """Build entries from untrusted lists of fields. Raise `ProtocolError` if one is invalid."""
-    logs = []
-    for row in rows:
-        if not isinstance(row, list) or list(map(type, row[:7])) != _ROW_TYPES:
-            raise ProtocolError("an entry has missing fields or fields of the wrong type")
-        index, term, kind, data, extensions, time, checksum = row[:7]
-        try:
-            _ROW.pack(index, term, time, checksum)
-            logs.append(Log(index, term, _LOG_TYPES[kind], data, extensions, time, checksum))
-        # Do not chain the exception: it may contain an integer that is too large to print.
-        except struct.error, KeyError:
-            raise ProtocolError("an entry has a field that is out of range") from None
-    return logs

@@ -130,7 +130,7 @@ class Inputs:
         chance = self._chance
         sender = chance.choice(SENDERS)
         if chance.random() < 0.8:
-            return Greeting(1, 1, CLUSTER, sender, self._server_id).encode()
+            return Greeting(2, 2, CLUSTER, sender, self._server_id).encode()
         good = Greeting(
             chance.choice((1, 1, 1, 0, 2)),
             chance.choice((1, 1, 1, 9)),

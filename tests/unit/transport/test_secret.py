@@ -67,15 +67,6 @@ def test_a_peer_with_a_matching_secret_is_accepted(make, dialing, dialed):
     assert call(make("a", dialing), make("b", dialed)) == RESPONSE
 
 
-def test_a_server_that_knows_only_the_exact_bytes_is_reached(make):
-    """So it is with 2236290, beside which a cluster is upgraded."""
-    secret = TEXT + b"\n\n"
-    earlier = make("b", secret)
-    earlier._layer._secrets = (secret,)
-
-    assert call(make("a", secret), earlier) == RESPONSE
-
-
 @pytest.mark.parametrize(
     ("dialing", "dialed", "reason", "complaint"),
     [
