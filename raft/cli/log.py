@@ -16,13 +16,12 @@ from raft.cli.offline import text_or_bytes
 from raft.cli.output import dump_json
 from raft.client import RaftClient
 from raft.compat.shared_format import SHARED_NAME, shared_version_of
-from raft.compat.texts import is_unknown_method
 from raft.encoding.entries import unpack_entries
 from raft.encoding.values import load_value
 from raft.engine.fsm.marks import NOT_APPLIED, RAISED
 from raft.engine.fsm.releases import SEALED, parse_release_entry
 from raft.engine.fsm.versions import parse_version_entry
-from raft.errors import LogNotFoundError, NotAppliedError, ProtocolError, RaftError
+from raft.errors import LogNotFoundError, ProtocolError, RaftError
 from raft.sessions import opens_session
 from raft.shared.fsm.machine import _STOP_NAMESPACE
 from raft.shared.fsm.run_commands import UNREACHABLE_MARKER
@@ -72,15 +71,7 @@ class CommittedLog(NamedTuple):
 
 def open_node_log(client: RaftClient) -> CommittedLog:
     """Return the entries that a running node has now. It may compact them at any time."""
-    try:
-        first, last = client._request_once("log_range")
-    except NotAppliedError as error:
-        if not is_unknown_method(error):
-            raise
-        raise RaftError(
-            "the node runs an earlier release, which cannot send its log. Upgrade it, or stop it"
-            " and give its folder to `raft inspect --log`, or to `raft backup` with --from"
-        ) from None
+    first, last = client._request_once("log_range")
     return CommittedLog(first, last, partial(_read_from_node, client))
 
 

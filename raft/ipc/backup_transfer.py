@@ -64,7 +64,6 @@ class BackupTransfers:
     def methods(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers for backup and restore requests, by request name."""
         return {
-            "open_state": self.open_state,
             "open_current_state": self.open_current_state,
             "record_backup": self.record_backup,
             "open_described_state": self.open_described_state,
@@ -136,17 +135,13 @@ class BackupTransfers:
         number, meta = self._add(lambda: take_and_open_snapshot(self._node))
         return [number, pack_metadata(meta), current_at]
 
-    def open_state(self) -> list[bytes]:
-        """Like `open_current_state`, for clients up to 0.2.0, which report no complete backup."""
-        return self.open_current_state()[:2]
-
     def record_backup(self, current_at: int) -> None:
         """Count a backup that the client has written completely as the cluster's last one."""
         check_type("the time of a backup", current_at, int)
         record_backup(self._node, current_at)
 
     def open_described_state(self, snapshot_id: str) -> list[bytes]:
-        """Like `open_state`, but use the snapshot that `describe_state` took, if it is intact."""
+        """Open the snapshot that `describe_state` took, or a new one if that is not intact."""
 
         def begin() -> tuple[SnapshotMeta, SnapshotReader]:
             with suppress(SnapshotError):
@@ -160,12 +155,12 @@ class BackupTransfers:
         return [number, pack_metadata(meta)]
 
     def open_snapshot(self, snapshot_id: str) -> list[bytes]:
-        """Like `open_state`, but for a stored snapshot. Never take a new one."""
+        """Open a stored snapshot. Never take a new one."""
         number, meta = self._add(lambda: internals_of(self._node).snapshots.open(snapshot_id))
         return [number, pack_metadata(meta)]
 
     def open_replaced_state(self) -> list[bytes]:
-        """Like `open_state`, for the state that the leader's last restore has replaced."""
+        """Open the state that the leader's last restore has replaced."""
         self._require_leader()
         if (replaced := replaced_snapshot(self._node)) is None:
             raise SnapshotError("the leader has not saved the state that was replaced")

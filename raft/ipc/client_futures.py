@@ -11,9 +11,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raft._deadlines import DeadlineTimer, ExpiringFuture
-from raft.compat.texts import is_unknown_method
 from raft.encoding.results import Raised, decode_answer, undecodable_result
-from raft.errors import ForkedProcessError, NotAppliedError, ProtocolError
+from raft.errors import ForkedProcessError, ProtocolError
 from raft.futures import STANDALONE, Future, IndexFuture
 from raft.logs import get_logger
 from raft.observer import Events
@@ -128,10 +127,7 @@ class ClientFutureHost:
 
 def complete_from_reply(future: IndexFuture[Any], reply: futures.Future[Any]) -> None:
     """Complete the user's future from the node's reply: a log index and a packed outcome."""
-    error = reply.exception(0)
-    if isinstance(error, NotAppliedError) and is_unknown_method(error):
-        error = NotAppliedError(f"{error}: upgrade the node, or use `call` and `query`")
-    if error is not None:
+    if (error := reply.exception(0)) is not None:
         future.fail(error)
         return
     index, packed = reply.result(0)

@@ -27,7 +27,7 @@ from raft.util import system
 from raft.util.lockfree import drain
 
 OPEN_LINE = "open_line"
-"""The first request on a direct line. Nodes up to 0.2.0 reject it, and so does a crowded node."""
+"""The first request on a direct line. A crowded node rejects it."""
 
 _CALLS_BEFORE_OPENING = 16  # a client that makes fewer calls is not worth a second socket
 _MAX_REQUEST_BYTES = 4096  # an idle socket takes this much at once, without blocking

@@ -111,7 +111,7 @@ def abort_sql(node: Raft, index: int, is_forced: bool = False) -> bool:
             return False
     raise OutcomeUnknownError(
         f"entry {index} is still running, so try again. It ends once all servers that are up have"
-        " paused it, which needs a release after 0.3.0 on every voter, and a command that runs SQL"
+        " paused it, which needs a command that runs SQL"
     )
 
 

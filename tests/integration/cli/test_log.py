@@ -21,7 +21,7 @@ from raft import ExactlyOnce, PersistentFSM, Raft, RaftClient, RaftError, Versio
 from raft.cli import point_in_time
 from raft.cli.arguments import index_or_time
 from raft.cli.log import CommittedLog, describe_entry
-from raft.ipc import admin, node_internals
+from raft.ipc import node_internals
 from raft.shared import Shared, SharedMachine
 from raft.shared.fsm import commands
 from raft.snapshots import InmemSnapshotStore
@@ -150,14 +150,6 @@ def test_the_log_shows_the_latest_commands_or_a_range(hosts, node):
     assert indexes("--all") == list(range(1, node.last_index() + 1))
     assert f"to entry {node.last_index()} (20" in run(hosts, "log 999", 1)
     assert f"to entry {node.last_index()} (20" in run(hosts, "backup x --before 999", 1)
-
-
-def test_an_earlier_release_is_named(hosts, monkeypatch):
-    monkeypatch.delitem(admin._FILE_METHODS, "log_range")
-    hosts.form(1)
-
-    for command in ("log", "backup x.raft --before 3"):
-        assert "earlier release" in run(hosts, command, 1)
 
 
 @pytest.mark.parametrize("after_snapshot", [1, 5])

@@ -146,27 +146,13 @@ def test_a_command_is_withdrawn_from_a_hanging_main_thread(host, either, monkeyp
     assert host.machine.commands() == [b"first"]
 
 
-@pytest.mark.parametrize("is_first", [True, False], ids=["first command", "later command"])
-def test_a_client_completes_the_future_although_the_whole_node_hangs(host, monkeypatch, is_first):
-    if not is_first:
-        host.client.apply(b"earlier", within=WAIT_TIMEOUT).result()
+def test_a_client_completes_the_future_although_the_whole_node_hangs(host, monkeypatch):
     host.client.barrier().result(WAIT_TIMEOUT)
 
     with hanging(monkeypatch, _Connection, "data_received"):
         error = error_in_time(host.client, b"late")
 
-    # The first command is sent only after the node has said whether it knows deadlines.
-    assert isinstance(error, EnqueueTimeoutError if is_first else ResultTimeoutError)
-    host.client.barrier().result(WAIT_TIMEOUT)
-    assert not (is_first and b"late" in host.machine.commands())
-
-
-def test_a_new_client_of_a_frozen_node_refuses_the_command_in_time(host, monkeypatch):
-    with hanging(monkeypatch, _Connection, "data_received"), RaftClient(host.path) as client:
-        assert isinstance(error_in_time(client, b"late"), EnqueueTimeoutError)
-
-    host.client.barrier().result(WAIT_TIMEOUT)
-    assert b"late" not in host.machine.commands()
+    assert isinstance(error, ResultTimeoutError)
 
 
 def test_a_client_without_a_node_refuses_the_command_in_time(tmp_path):

@@ -48,11 +48,11 @@ def succeeds(client: RaftClient, *request: Any) -> bool:
 
 
 def test_only_some_copies_are_open_at_a_time(client: RaftClient, tmp_path: Path) -> None:
-    number, _ = client._request_once("open_state")
+    number, *_ = client._request_once("open_current_state")
     for _ in range(2):  # those that have ended do not count
         client.save_backup(f"{tmp_path}/backup")
         client.restore_backup(f"{tmp_path}/backup")
-    client._request_once("open_state")
+    client._request_once("open_current_state")
 
     with pytest.raises(NotAppliedError, match=r"too many backups and restores .* is 2"):
         client.save_backup(f"{tmp_path}/backup")
@@ -62,13 +62,15 @@ def test_only_some_copies_are_open_at_a_time(client: RaftClient, tmp_path: Path)
 
 @pytest.mark.parametrize(
     ("role", "method"),
-    [("leader", "open_state"), ("leader", "begin_restore"), ("follower", "begin_restore")],
+    [("leader", "open_current_state"), ("leader", "begin_restore"), ("follower", "begin_restore")],
 )
 def test_copies_end_with_their_connection(
     client: RaftClient, addresses: dict[str, str], role: str, method: str
 ) -> None:
     request = (
-        [method] if method == "open_state" else [method, client._request_once("describe_state")]
+        [method]
+        if method == "open_current_state"
+        else [method, client._request_once("describe_state")]
     )
     with RaftClient(addresses[role]) as leaving:
         assert [succeeds(leaving, *request) for _ in range(3)] == [True, True, False]
@@ -86,7 +88,7 @@ def test_a_copy_that_nobody_uses_gives_way(
 ) -> None:
     monkeypatch.setattr(backup_transfer, "_IDLE_TIMEOUT", -1.0)
 
-    assert all(succeeds(client, "open_state") for _ in range(3))
+    assert all(succeeds(client, "open_current_state") for _ in range(3))
 
 
 def test_a_restore_that_fails_at_the_client_leaves_no_copy(
@@ -102,14 +104,14 @@ def test_a_restore_that_fails_at_the_client_leaves_no_copy(
     with pytest.raises(InterruptedError):
         backup_client.upload_backup(ask, f"{tmp_path}/backup")
 
-    assert [succeeds(client, "open_state") for _ in range(3)] == [True, True, False]
+    assert [succeeds(client, "open_current_state") for _ in range(3)] == [True, True, False]
 
 
 @pytest.mark.parametrize(("offset", "beyond"), [(0, 1), (1, -1), (-1, 0), (1 << 20, 0)])
 def test_a_copy_cannot_exceed_the_size_that_was_named(
     client: RaftClient, offset: int, beyond: int
 ) -> None:
-    _, packed = client._request_once("open_state")
+    _, packed, _ = client._request_once("open_current_state")
     size = backup_client.unpack_metadata(packed).size
     number = client._request_once("begin_restore", packed)
 

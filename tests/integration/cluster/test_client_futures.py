@@ -14,7 +14,6 @@ from raft import (
     CommandTooLargeError,
     EnqueueTimeoutError,
     ForkedProcessError,
-    NotAppliedError,
     NotLeaderError,
     OutcomeUnknownError,
     TransportShutdownError,
@@ -203,13 +202,6 @@ def test_without_a_node_the_future_fails_and_nothing_is_applied(address):
     with RaftClient(address) as client, pytest.raises(EnqueueTimeoutError, match="no node serves"):
         client.apply(b"a", 0).result(0)
     assert isinstance(client.apply(b"a").exception(0), TransportShutdownError)
-
-
-def test_a_node_of_an_earlier_release_gets_advice(client, monkeypatch):
-    monkeypatch.setattr(_Connection, "_dispatch", _Connection._start_admin_request)
-
-    with pytest.raises(NotAppliedError, match="upgrade the node, or use `call`"):
-        client.apply(b"a").result(WAIT_TIMEOUT)
 
 
 def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch):

@@ -43,18 +43,6 @@ def test_a_client_whose_session_is_forgotten_opens_another(host: Member, tmp_pat
     assert host.fsm.fsm.commands() == [b"x"] * 3
 
 
-def test_an_early_client_goes_on_in_the_session_of_the_node(
-    host: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Clients of 8be7f14 say False in place of 0, and open no other session."""
-    monkeypatch.setattr("raft.client.int", bool, raising=False)
-    with RaftClient(f"unix://{tmp_path}/s") as client:
-        client.call(b"x", WAIT_TIMEOUT)
-        host.fsm._sessions.clear()
-
-        assert client.call(b"x", WAIT_TIMEOUT) == 2
-
-
 @pytest.mark.slow
 def test_more_clients_than_there_is_room_for_push_nobody_out(host: Member, tmp_path: Path) -> None:
     with ExitStack() as stack:

@@ -225,7 +225,7 @@ def test_the_descriptors_of_lines_keep_no_client_out(host, monkeypatch):
 
     def first_refused_descriptor():
         sockets = (SimpleNamespace(fileno=lambda n=n: n) for n in itertools.count())
-        return next(each.fileno() for each in sockets if host.endpoint.refusal_of(each))
+        return next(each.fileno() for each in sockets if host.endpoint._admission.refusal_of(each))
 
     before = first_refused_descriptor()
     with_line(host.connect())

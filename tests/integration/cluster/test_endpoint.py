@@ -1058,9 +1058,9 @@ def test_backups_are_not_for_other_machines(
     client.call(b"a", WAIT_TIMEOUT)
     assert client.save_backup(f"{tmp_path}/backup") > 0
     with Endpoint(follower.node, port, secret=SECRET), RaftClient(port, secret=SECRET) as other:
-        with pytest.raises(NotAppliedError, match="does not offer 'save_backup'"):
+        with pytest.raises(NotAppliedError, match="does not offer 'open_current_state'"):
             other.save_backup(f"{tmp_path}/other")
-        with pytest.raises(NotAppliedError, match="does not offer 'restore_backup'"):
+        with pytest.raises(NotAppliedError, match="does not offer 'begin_restore'"):
             other.restore_backup(f"{tmp_path}/backup")
     assert not (tmp_path / "other").exists()
 

@@ -76,20 +76,6 @@ def add_finding(fleet, monkeypatch, finding):
     monkeypatch.setattr(fleet.leader, "_findings", lambda: [*findings(), finding])
 
 
-def lead_like_an_old_release(monkeypatch):
-    """Make the leader refuse a compressed status, and fail on one that is too large."""
-    execute, plain = admin.AdminService._execute_forwarded, admin.encode_result
-
-    def refuse_compressed(service, forwarded, payload):
-        is_new = admin._COMPRESSED.encode() in payload
-        execute(service, forwarded, plain(["unknown"]) if is_new else payload)
-
-    known = {each for each in admin._STATUS_REQUESTS if admin._COMPRESSED.encode() not in each}
-    monkeypatch.setattr(admin, "_STATUS_REQUESTS", known)
-    monkeypatch.setattr(admin.AdminService, "_execute_forwarded", refuse_compressed)
-    monkeypatch.setattr(admin, "shorter_versions", lambda _node, _name, status: [status])
-
-
 # ---- between servers ----
 
 
@@ -123,38 +109,6 @@ def test_a_report_that_cannot_fit_keeps_the_voters_and_says_that_it_is_shortened
     assert servers["n3"]["lag"] is not None
     assert servers["n2"]["problem"] is None, "an omitted server is not known to be healthy"
     assert {servers[name]["problem"] for name in DELETED} == {"unreachable"}
-
-
-@pytest.mark.parametrize("name", ["stats", "peers", "explain", "health"])
-def test_a_server_of_an_old_release_gets_a_shortened_report(fleet, monkeypatch, name):
-    monkeypatch.setattr(admin, "_MAX_RESULT_BYTES", 1500)
-    service, forwarded = (
-        admin.AdminService(fleet.leader, has_files=False),
-        admin._ForwardedRequest(),
-    )
-
-    service._execute_forwarded(forwarded, admin.encode_result(["of_leader", name]))
-
-    assert admin._decode_or_raise(forwarded.result(0))
-
-
-@pytest.mark.parametrize("host", ["n2", "n3"], ids=["non-voter", "voter"])
-def test_a_leader_of_an_old_release_still_reports(fleet, monkeypatch, host):
-    lead_like_an_old_release(monkeypatch)
-
-    assert len(fleet.connect(host).peers(of_leader=True)) == len(DELETED) + 2
-
-
-def test_doctor_fails_if_an_old_leader_cannot_send_its_report(fleet, monkeypatch):
-    lead_like_an_old_release(monkeypatch)
-    monkeypatch.setattr(admin, "_MAX_RESULT_BYTES", 3000)
-
-    status, said = fleet.run("n3", "doctor")
-
-    assert status == EXIT_UNHEALTHY
-    assert "The leader could not be asked" in said
-    assert "The leader sent no report: the result is too large" in said
-    assert "sent no report" not in fleet.run("n3", "doctor", "--socket", fleet.socket("n1"))[1]
 
 
 # ---- displays ----
