@@ -33,7 +33,6 @@ class Health(TypedDict, total=False):
     silent: list[ServerID]
     successors: list[ServerID]  # the voters that could take over as the leader
     diverged: list[ServerID]
-    forecasts: list[tuple[ServerID, str]]  # for the tools of 0.5.0
     findings: list[dict[str, Any]]
     leader_findings: list[dict[str, Any]]  # from its heartbeats, in case it cannot be asked
     servers: dict[ServerID, dict[str, Any]]  # "version", "uptime", "clock_offset" and "is_ready"

@@ -41,7 +41,6 @@ def shorter_versions(node: Raft, name: str, status: Any) -> Iterator[Any]:
             facts = status["servers"].items()
             yield status | {
                 "findings": [i.to_fields() for i in (*cut(found, count, Finding.affected), note)],
-                "forecasts": status["forecasts"][:count],
                 "servers": dict(cut(facts, count, lambda i: i[:1])),
                 "silent": cut(status.get("silent", ()), _IDS_PER_FINDING * count, lambda i: [i]),
             }

@@ -1,7 +1,7 @@
 """The one view of a cluster that `raft status`, `raft watch`, `raft doctor` and the page show.
 
 It joins the report of a host's node with that of the leader. None stands for "unknown": the
-leader may be out of reach, and one of an earlier version reports less.
+leader may be out of reach.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from raft.client import RaftClient
-from raft.compat.findings import parse_report, reports_silence
 from raft.encoding.health import MAX_LAG_ENTRIES, Health
 from raft.errors import RaftError
 from raft.service.operations import parse_releases
@@ -37,21 +36,9 @@ class Report(NamedTuple):
 
 def fetch_report(client: RaftClient, *, of_leader: bool = False) -> Report:
     """Return the report of the client's node, or that of its leader."""
-    stats, health = client._request_status("stats", of_leader), Health()
-    server_id, peers = stats["server_id"], client.peers(of_leader=of_leader)
-    with suppress(RaftError, KeyError):  # either is the answer of a node of 0.4.0
-        health = client._request_status("health", of_leader)
-    if "findings" in health:
-        findings = [Finding.from_fields(each).reported_by(server_id) for each in health["findings"]]
-        return Report(server_id, stats, peers, findings, health)
-
-    texts = [(server_id, text) for text in client.explain(of_leader=of_leader)]
-    texts += health.get("forecasts", ())
-    members = [server_id, *(peer.id for peer in peers)]
-    findings = [each for who, text in texts for each in parse_report(who, text, members)]
-    failing = [peer for peer in peers if peer.failures or peer.match_index is None]
-    refusing = {peer.id for peer in failing if not reports_silence(peer.last_error)}
-    health["silent"] = sorted({*health.get("silent", ()), *(i.id for i in failing)} - refusing)
+    stats, peers = client._request_status("stats", of_leader), client.peers(of_leader=of_leader)
+    server_id, health = stats["server_id"], client._request_status("health", of_leader)
+    findings = [Finding.from_fields(each).reported_by(server_id) for each in health["findings"]]
     return Report(server_id, stats, peers, findings, health)
 
 

@@ -1,7 +1,6 @@
 """Findings: the problems that a server or a tool has detected, as records.
 
-Programs decide by a finding's kind and servers, and never by its wording. `raft/compat/findings.py`
-makes records of the sentences of older nodes.
+Programs decide by a finding's kind and servers, and never by its wording.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ class Kind(StrEnum):
     - `clock`: a clock is more than 5 s off.
     - `certificate`: a certificate needs replacing.
     - `settings`: settings are unsafe, or differ between servers.
-    - `other`: the text comes from an older version, or from your own transport.
+    - `other`: the text comes from your own transport, or your subclass of `Raft`.
     - `deployment`, `standby`, `transfer`, `forecast`: these four are not faults.
     """
 

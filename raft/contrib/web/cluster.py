@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from raft.client import RaftClient
-from raft.compat.texts import DEVELOPMENT_ADDRESS, voters_without
+from raft.compat.texts import DEVELOPMENT_ADDRESS
 from raft.errors import RaftError
 from raft.runtime import THREADS, start_thread
 from raft.service.cluster_view import ClusterView, Report, ServerRow, ask_leader
@@ -68,7 +68,6 @@ class PageStatus:
     other_servers: str
     """Sums up the non-voters that `servers` leaves out; empty if none."""
     can_change_members: bool
-    outdated_voters: str
     """Names the voters that must be upgraded before durable functions can run; empty if none."""
     read_seconds: float | None
     free_disk_bytes: int | None
@@ -82,8 +81,7 @@ class PageStatus:
     @property
     def uses_shared(self) -> bool:
         """False if the node lacks `raft.shared`, or if its application has never used that."""
-        is_wanted = bool(self.outdated_voters) or "shared_unused" not in self.stats
-        return "shared" in self.stats and is_wanted
+        return "shared" in self.stats and "shared_unused" not in self.stats
 
     @property
     def recent_failures(self) -> list[tuple[str, str, str]]:
@@ -166,7 +164,6 @@ class ClusterMonitor:
             ],
             other_servers=other_servers,
             can_change_members=_can_change_members(view),
-            outdated_voters=voters_without("raft.shared", 3, leaders.get("fsm_versions", "")),
             read_seconds=read.seconds,
             free_disk_bytes=self._free_disk_bytes(),
             events=client.history()[: -_MAX_LEADERSHIP_EVENTS - 1 : -1],

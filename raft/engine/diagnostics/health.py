@@ -26,7 +26,6 @@ def assess_health(core: Core, findings: Sequence[Finding] = ()) -> Health:
     found, reports = [each.reported_by(core.local_id) for each in findings], PeerReports(core)
     health = Health(
         findings=[each.to_fields() for each in found],
-        forecasts=[(each.reporter, str(each)) for each in found if each.kind == Kind.FORECAST],
         servers=_describe_servers(core, reports),
     )
     if (leadership := core.leadership) is not None:

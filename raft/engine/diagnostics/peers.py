@@ -5,11 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from raft.compat.findings import parse_troubles
-from raft.compat.texts import (
-    BARE_QUORUM,
-    FINDING_SEPARATOR,
-)
 from raft.encoding.health import MAX_CLOCK_SKEW, MAX_LAG_ENTRIES
 from raft.engine.core import Core
 from raft.engine.diagnostics.divergence import REPAIR_ADVICE, find_diverged
@@ -68,7 +63,7 @@ def peer_problems(core: Core, common: Finding | None) -> Iterator[Finding]:
     yield from duplicate_ids(core, peers)
     has_staging = any(peer.suffrage is ServerSuffrage.STAGING for peer in peers)
     if (silent or has_staging) and _has_bare_quorum(peers, silent):
-        yield Finding(Kind.NO_SPARE, BARE_QUORUM, servers=[])
+        yield Finding(Kind.NO_SPARE, "If one more server fails, no command works.", servers=[])
     yield from _relayed_problems(core, reports, common)
     yield from _broken_links(reports)
     yield from _wrong_clocks(reports)
@@ -118,7 +113,7 @@ def _describe_failing_peer(core: Core, peer: Peer, reports: PeerReports) -> Find
 
 def join_findings(findings: Iterable[Finding]) -> str:
     """Return findings as the text of `RPCHeader.troubles`."""
-    return FINDING_SEPARATOR.join(" ".join(str(each).split()) for each in findings)
+    return "  ".join(" ".join(str(each).split()) for each in findings)
 
 
 def _relayed_problems(
@@ -128,7 +123,9 @@ def _relayed_problems(
     absent = {peer.id for peer in reports.peers if peer.failures}
     for header in core.peer_headers():
         peer, status = header.id, reports.statuses.get(header.id)
-        found = parse_troubles(header.troubles) if status is None else status.findings
+        # A transport of the user's may carry only the header.
+        texts = [Finding(Kind.OTHER, header.troubles)] if header.troubles else []
+        found = texts if status is None else status.findings
         yield from (each.reported_by(peer) for each in found if each.kind == Kind.FORECAST)
         problems = [each for each in found if each.kind != Kind.FORECAST]
         if common and [each.summary for each in problems] == [common.sanitized().summary]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 
-from raft.compat.texts import FORECAST
 from raft.encoding.health import SLOW_HOST, HostDelays
 from raft.engine.core import Core
 from raft.engine.diagnostics.peer_reports import PeerReports
@@ -98,7 +97,7 @@ def slow_hosts(core: Core, reports: PeerReports) -> Iterator[Finding]:
             if not others or delay < max(least, _SLOW_FACTOR * others[len(others) // 2]):
                 continue
             summary = (
-                f"{FORECAST} {server_id} {SLOW_HOST}, probably because of its {cause}: {effect}"
+                f"Forecast: {server_id} {SLOW_HOST}, probably because of its {cause}: {effect}"
                 f" {1000 * delay:.0f} ms or more on average."
             )
             steps = [advice]

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from raft.compat.findings import reports_failed_snapshot
 from raft.config import Config
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.fsm.releases import Report
@@ -38,10 +37,7 @@ class StandbyCheck:
             return None
         with suppress(RaftError, OSError):
             response = self._leader.read_index(report.encode())
-            if response.index and reports_failed_snapshot(response.header.troubles):
-                # No switch can succeed. Up to 0.5.0, a leader reports this without objecting.
-                self.objection = f"the last snapshot of {response.header.id} has failed"
-            elif response.index or response.reason:
+            if response.index or response.reason:
                 self.objection = response.reason
         is_voter = self._state.has_vote(self._config.local_id)
         fraction = _POLL_FRACTION if is_voter else _NONVOTER_POLL_FRACTION

@@ -17,7 +17,6 @@ from hashlib import blake2b
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from raft.compat.texts import FORECAST
 from raft.encoding.results import Raised, dump_answer
 from raft.encoding.values import load_value
 from raft.engine.fsm.state_machine import Applier
@@ -257,7 +256,7 @@ class Watches:
             name = f", `{head[1:]}`," if head[:1] == "@" and head[1:].isidentifier() else ""
             yield Finding(
                 Kind.FORECAST,
-                f"{FORECAST} Watches on this server can be {cycle:.0f} s late, and may time out."
+                f"Forecast: Watches on this server can be {cycle:.0f} s late, and may time out."
                 f" It watches {len(questions):,} queries, and the slowest{name} takes"
                 f" {slowest.cost:.3f} s.",
                 steps=["Watch fewer or cheaper queries, such as a counter that commands maintain."],

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import platform
-import re
 import subprocess
 import sys
 import time
@@ -77,17 +76,6 @@ def test_a_script_gets_the_status_as_json(cluster: Cluster, operator: Operator) 
     assert {peer["suffrage"] for peer in found["peers"]} == {"voter"}
     assert json.loads(operator.run("snapshot", "--json"))["snapshot"]
     assert json.loads(operator.run("transfer", "--json"))["leader"] != leader.id
-
-
-def test_a_script_for_0_4_0_finds_the_lag_in_the_status(
-    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    follower = cluster.followers()[0]
-
-    wait_for(lambda: re.search(f"{follower.id}.* lag=0", operator.run("status")))
-
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert "lag=" not in operator.run("status")
 
 
 def test_every_command_takes_json() -> None:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from raft.compat.texts import BACKUP_OVERDUE
 from raft.testing.script import ScriptedNode
 from tests.unit.engine.cores import explain
 
@@ -28,7 +27,9 @@ def test_the_latest_plausible_time_counts_even_after_a_restart(ages, since):
     node = ScriptedNode(config={"max_backup_age": 100})
     hear_of_backups(node, *ages)
     for each in (node, node.restarted()):
-        assert (f"{BACKUP_OVERDUE} {since or ''}" in " ".join(explain(each.core))) == bool(since)
+        assert (
+            f"The cluster has had no backup {since or ''}" in " ".join(explain(each.core))
+        ) == bool(since)
 
 
 def test_a_time_is_written_once_however_many_heartbeats_carry_it():

@@ -2,7 +2,6 @@
 
 import pytest
 
-from raft.compat.texts import SNAPSHOT_FAILED
 from raft.encoding.results import Raised, dump_answer
 from raft.engine.forwarding import relay
 from raft.engine.forwarding.standby_check import StandbyCheck
@@ -249,8 +248,7 @@ def test_queries_and_answers_are_split_into_bounded_messages(host, monkeypatch, 
     [
         (1, "", "", ""),
         (0, "", "", None),
-        (0, "wait", SNAPSHOT_FAILED, "wait"),
-        (1, "", SNAPSHOT_FAILED, "the last snapshot of n2 has failed"),
+        (0, "wait", "", "wait"),
     ],
 )
 @pytest.mark.parametrize(

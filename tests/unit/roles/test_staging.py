@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from raft.cli import admin
-from raft.compat.texts import BARE_QUORUM
 from raft.encoding.sql_control import Action
 from raft.engine.diagnostics.stats import _describe_versions
 from raft.engine.fsm.versions import Versions
@@ -107,7 +106,7 @@ def test_the_leader_reports_a_staging_server_and_the_bare_quorum():
     findings = explain(lead(program("n2"), program("n3")).core)
 
     assert any(each.startswith("n3 has lost some or all of its data") for each in findings)
-    assert BARE_QUORUM in findings
+    assert "If one more server fails, no command works." in findings
 
 
 @pytest.mark.parametrize(("kinds", "removed"), [("vvs", ""), ("vvvs", "n4"), ("vvsv", "")])

@@ -1,6 +1,5 @@
 """Test what the leader tells a standby server that asks whether a rollout may go on."""
 
-from raft.compat.texts import SNAPSHOT_FAILED
 from raft.messages import RPC, ReadIndexRequest
 from tests.unit.roles.mixed_versions import Led, program, running
 
@@ -13,4 +12,7 @@ def test_the_response_shows_the_outcome_of_the_latest_snapshot():
         led.core.snapshotter.failure = failure
         led.leader.on_rpc(RPC(request, lambda response, _: responses.append(response)))
 
-    assert [SNAPSHOT_FAILED in each.header.troubles for each in responses] == [True, False]
+    assert ["snapshot of this server failed" in each.header.troubles for each in responses] == [
+        True,
+        False,
+    ]
