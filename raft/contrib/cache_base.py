@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from raft.client import RaftClient
 from raft.encoding.values import dump_value, load_value
-from raft.errors import EnqueueTimeoutError, FSMError, ProtocolError, RaftError
+from raft.errors import EnqueueTimeoutError, ProtocolError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS
@@ -304,10 +304,7 @@ class Cache:
             self._evict_if_nearly_full(size)
             try:
                 return self._connection.apply(command)
-            except (shared_machine.SharedFullError, FSMError) as error:
-                # Nodes of earlier releases report only the error's name, inside an `FSMError`.
-                if shared_machine.SharedFullError.__name__ not in repr(error):
-                    raise
+            except shared_machine.SharedFullError:
                 self._evict(2 * size)
                 return self._connection.apply(command)
 

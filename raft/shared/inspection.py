@@ -70,7 +70,7 @@ class KeyInfo(NamedTuple):
 
 def list_keys(connection: SharedConnection) -> list[KeyInfo]:
     """Return up to 20 keys for which runs wait: stuck ones first, then the longest waits."""
-    return [KeyInfo(**row) for row in _query_if_supported(connection, "lines") or ()]
+    return [KeyInfo(**row) for row in connection.query("lines")]
 
 
 def list_holders(connection: SharedConnection, after: Sequence[str], limit: int) -> list[Holder]:
@@ -109,7 +109,7 @@ def list_schedules(connection: SharedConnection, now: float) -> list[ScheduleInf
 
     The list is empty until version 4 of the shared primitives is in use.
     """
-    rows = _query_if_supported(connection, "schedules") or []
+    rows = connection.query("schedules")
     functions = connection.query_runs("functions") if rows else {}
     schedules = []
     for row in rows:
@@ -131,14 +131,6 @@ def _zone_or_utc(name: str) -> tzinfo:
     with suppress(InvalidConfigError):  # this host may lack the worker's time zone database
         return find_zone(name)
     return UTC
-
-
-def _query_if_supported(connection: SharedConnection, name: str) -> Any:
-    """Run a query without arguments, or return None if the node is too old for it."""
-    try:
-        return connection.query(name)
-    except ValueError:
-        return None
 
 
 def format_zoned_time(at: datetime) -> str:
@@ -175,7 +167,7 @@ def diagnose_functions(connection: SharedConnection, now: float) -> Iterator[Fin
                 ],
                 servers=[],
             )
-    for function, count, number in _query_if_supported(connection, "mismatches") or ():
+    for function, count, number in connection.query("mismatches"):
         name = sanitize_for_log(function)
         subject = f"1 run of {name} waits" if count == 1 else f"{count:,} runs of {name} wait"
         yield Finding(

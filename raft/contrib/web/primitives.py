@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from raft.client import RaftClient
 from raft.contrib.web.cluster import QUERY_TIMEOUT
-from raft.errors import NotAppliedError
 from raft.shared.client.connection import SharedConnection
 from raft.shared.fsm.run_store import FAILED, READY
 from raft.shared.inspection import (
@@ -35,16 +34,9 @@ class LocalReader(SharedConnection):
         """Run a query on the local node, ignoring `is_consistent` so that no leader is needed."""
         return super().query(name, *arguments, is_consistent=False)
 
-    def query_if_supported(self, name: str, *arguments: Any) -> Any:
-        """Run a query on the local node, or return None if the node does not support it."""
-        try:
-            return self.query(name, *arguments)
-        except ValueError:
-            return None
-
 
 class QueueView(NamedTuple):
-    """A non-empty queue as the page shows it. Nodes on older releases report only its size."""
+    """A non-empty queue as the page shows it."""
 
     name: str
     size: int
@@ -82,8 +74,8 @@ def lock_list_context(connection: LocalReader, prefix: str) -> dict[str, Any]:
     """Return the template variables for the locks page, filtered by a name prefix."""
     locks = _lock_holders(connection, prefix, _MAX_TABLE_ROWS + 1)
     return {
-        "locks": locks and locks[:_MAX_TABLE_ROWS],
-        "has_more": len(locks or ()) > _MAX_TABLE_ROWS,
+        "locks": locks[:_MAX_TABLE_ROWS],
+        "has_more": len(locks) > _MAX_TABLE_ROWS,
     }
 
 
@@ -94,15 +86,10 @@ def _largest_by_key_count(keys: Mapping[str, int]) -> dict[str, int]:
 def _functions_context(connection: LocalReader) -> dict[str, Any]:
     """Return the template variables for the table of durable functions.
 
-    "functions" is None if the node is too old to support them. If the table is truncated, functions
-    with failed runs, or with ready runs but no workers, are kept first.
+    If the table is truncated, functions with failed runs, or with ready runs but no workers, are
+    kept first.
     """
-    try:
-        functions = connection.query_runs("functions")
-    except NotAppliedError as error:
-        if isinstance(error, TimeoutError):
-            raise
-        return {"functions": None}
+    functions = connection.query_runs("functions")
 
     def is_healthy(name: str) -> bool:
         return not functions[name][FAILED] and not (
@@ -117,25 +104,19 @@ def _functions_context(connection: LocalReader) -> dict[str, Any]:
     }
 
 
-def _lock_holders(connection: LocalReader, prefix: str, limit: int) -> list[Holder] | None:
-    """Return the holders of the locks and semaphores with a name prefix, sorted by name.
-
-    Return None if the node's release is too old to list holders.
-    """
-    try:
-        holders = [
-            holder
-            for start in (kind + prefix for kind in LOCK_PREFIXES)
-            for holder in list_holders(connection, [start], limit)
-            if holder.part.startswith(start)
-        ]
-    except ValueError:
-        return None
+def _lock_holders(connection: LocalReader, prefix: str, limit: int) -> list[Holder]:
+    """Return the holders of the locks and semaphores with a name prefix, sorted by name."""
+    holders = [
+        holder
+        for start in (kind + prefix for kind in LOCK_PREFIXES)
+        for holder in list_holders(connection, [start], limit)
+        if holder.part.startswith(start)
+    ]
     return sorted(holders, key=lambda holder: holder.part.partition("/")[2])[:limit]
 
 
 def _build_queue_views(connection: LocalReader, sizes: Mapping[str, int]) -> list[QueueView]:
-    known = (connection.query_if_supported("queues", list(sizes)) if sizes else None) or {}
+    known = connection.query("queues", list(sizes)) if sizes else {}
     views = []
     for part, count in sizes.items():
         taken, key = known.get(part, (None, ""))

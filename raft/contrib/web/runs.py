@@ -67,7 +67,7 @@ def run_list_context(
     functions = connection.query_runs("functions")
     chosen = [each for name, each in functions.items() if function in ("", name)]
     counts = {state: sum(each[state] for each in chosen) for state in STATES}
-    workers = (function and connection.query_if_supported("workers", function)) or []
+    workers = connection.query("workers", function) if function else []
     return {
         "state": state,
         "counts": counts,
@@ -119,7 +119,7 @@ def _build_run_views(
     functions: Mapping[str, Any],
     runs: Sequence[RunRecord],
 ) -> list[RunView]:
-    dues = connection.query_if_supported("dues", [run.number for run in runs]) or [None] * len(runs)
+    dues = connection.query("dues", [run.number for run in runs])
     ready = {run.function for run in runs if run.state == READY}
     wait_reasons = {
         name: _explain_ready_wait(connection, name, functions.get(name)) for name in ready
@@ -157,7 +157,7 @@ def _explain_ready_wait(
     """Return a sentence that explains why a function's ready runs have not started."""
     if function is None or not function["workers"]:
         return "No worker is running this function. Start one with `raft work MODULE`."
-    limits = [most for _, most, _ in connection.query_if_supported("workers", name) or ()]
+    limits = [most for _, most, _ in connection.query("workers", name)]
     if limits and all(0 < most <= function[RUNNING] for most in limits):
         return f"Queued: at most {format_count(max(limits), 'run')} may execute at a time."
     return (

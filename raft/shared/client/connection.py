@@ -90,8 +90,6 @@ _VERSION_4_TTL = 0.25  # seconds for which `recently_had_version_4` trusts the n
 
 _clients: dict[str, RaftClient] = {}
 _nodes_with_shared_state: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
-# Nodes and client links known to support durable functions.
-_nodes_with_run_support: weakref.WeakSet[object] = weakref.WeakSet()
 _connections: dict[
     int, weakref.ref[SharedConnection]
 ] = {}  # connections that use a client from `_clients`, by id()
@@ -324,41 +322,19 @@ class SharedConnection:
 
     # ---- durable functions ----
 
-    def _require_run_support(self) -> Raft | RaftClient:
-        """Return the node, or raise `NotAppliedError` if it does not support durable functions.
-
-        The check is repeated after a client reconnects, because the node may have been restarted
-        with a different release.
-        """
-        self._check_open()
-        node = self.node
-        link = node._connection if isinstance(node, RaftClient) else node
-        if link not in _nodes_with_run_support:
-            try:
-                node.query(V1_PREFIX + dump_value(["result", 0]), self.timeout, is_consistent=False)
-            except ValueError:
-                raise NotAppliedError(
-                    "the Raft node on this host is too old for durable functions: upgrade it"
-                ) from None
-            except ResultTimeoutError as error:
-                raise EnqueueTimeoutError(
-                    f"timed out before the request was sent: {error}"
-                ) from None
-            _nodes_with_run_support.add(link)
-        return node
-
     def apply_run_command[T](self, command: RunCommand[T], *, within: float | None = None) -> T:
         """Apply a durable-function command exactly once and return its result.
 
         `within` overrides the connection's timeout, in seconds. `inf` disables the timeout.
         """
         timeout = self.timeout if within is None else None if within == inf else within
-        result: T = self._require_run_support().call(encode(command), timeout)
+        self._check_open()
+        result: T = self.node.call(encode(command), timeout)
         return result
 
     def query_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
         """Run a read-only query about durable-function runs and return its result."""
-        call_cancellably(self._require_run_support)
+        self._check_open()
         return self.query(name, *arguments, is_consistent=is_consistent)
 
     # ---- version 4 of the commands ----
@@ -367,12 +343,11 @@ class SharedConnection:
         """Return True if version 4 commands may be sent. Never waits for a voter to be upgraded.
 
         If all voters are known to support version 4, this activates it, unless `activate` is false.
-        The cluster can then no longer be rolled back to 0.1.0, so ask only when about to use it.
         The answer is not cached, because restoring a backup may deactivate the version.
         """
         is_enabled = self._is_v4_enabled()
-        if is_enabled is not False or not activate or THREADS.elapsed() < self._next_activation_at:
-            return bool(is_enabled)
+        if is_enabled or not activate or THREADS.elapsed() < self._next_activation_at:
+            return is_enabled
         if any((version or 0) < 4 for version in self._voter_versions().values()):
             return False
         try:
@@ -392,12 +367,9 @@ class SharedConnection:
 
     def require_version_4(self, feature: str) -> None:
         """Activate version 4, or raise `NotAppliedError` with the server that prevents it."""
-        if is_enabled := self._is_v4_enabled():
+        if self._is_v4_enabled():
             return
-        problem = f"{feature} needs a release after 0.1.0 on this host's node and on all voters"
-        if is_enabled is None:
-            name = self.node.stats().get("server_id", "the node")
-            raise NotAppliedError(f"{problem}: upgrade {name}")
+        problem = f"{feature} needs version 4 of raft.shared on all voters"
         versions = self._voter_versions()
         if outdated := [name for name, each in versions.items() if each is not None and each < 4]:
             raise NotAppliedError(f"{problem}: upgrade {', '.join(outdated)}")
@@ -408,16 +380,11 @@ class SharedConnection:
         except TimeoutError as error:
             raise EnqueueTimeoutError(f"{problem}, but {error}") from None
 
-    def _is_v4_enabled(self) -> bool | None:
-        """Return whether version 4 is in use, or None if the node is too old to know of it."""
+    def _is_v4_enabled(self) -> bool:
         asked_at = THREADS.elapsed()
         try:
             # The second query waits for a leader, from which the node learns the voters' versions.
             is_enabled: bool = self.query_runs("v4", is_consistent=False) or self.query_runs("v4")
-        except InvalidConfigError:
-            raise
-        except ValueError:
-            return None
         except ResultTimeoutError as error:
             raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None
         self._version_4_until = asked_at + _VERSION_4_TTL if is_enabled else 0.0
@@ -537,8 +504,11 @@ class SharedConnection:
         """
 
         def poll() -> Any:
-            node = self.node if query[0] in KEY_QUERIES else self._require_run_support()
-            return node.query(V1_PREFIX + dump_value(query), timeout, is_consistent=is_consistent)
+            if query[0] not in KEY_QUERIES:
+                self._check_open()
+            return self.node.query(
+                V1_PREFIX + dump_value(query), timeout, is_consistent=is_consistent
+            )
 
         began = THREADS.monotonic()
         try:

@@ -78,8 +78,6 @@ class HeldLease:
         """The `THREADS.elapsed` time at which the holder gives the lease up, unless it renews."""
         self._renew_at = lease.requested_at + ttl / 3
         self._is_lost = False  # final, even if a renewal that was in flight succeeds
-        self.companion: HeldLease | None = None
-        """A second lease that is acquired and released together with this one."""
         self.handover_timeout = 0.0
         """Seconds to wait for another thread to release this lease, if its owner acquires again."""
         self._released = threading.Event()
@@ -92,9 +90,7 @@ class HeldLease:
         """Return True if this process certainly still holds the lease."""
         if THREADS.elapsed() >= self.valid_until:
             self._is_lost = True
-        if self._is_lost or self._released.is_set() or self.is_inherited():
-            return False
-        return self.companion is None or self.companion.is_held()
+        return not (self._is_lost or self._released.is_set() or self.is_inherited())
 
     def wait_until_released(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for a release; return True if the lease is not held."""
@@ -177,10 +173,9 @@ class HeldLease:
         return is_first and not self.is_inherited()
 
     def release(self) -> None:
-        """Release this lease and its companion lease, if any, so that others can acquire them."""
-        # Mark both first, so that the companion reports no loss while a request is in flight.
-        for each in [each for each in (self, self.companion) if each and each.mark_released()]:
-            self._connection.release_leases(each._owner, each.part)
+        """Release this lease, so that others can acquire it."""
+        if self.mark_released():
+            self._connection.release_leases(self._owner, self.part)
 
     def release_after(self, delay: float) -> None:
         """Give up a queue item, and let the cluster redeliver it after `delay` seconds.

@@ -16,10 +16,6 @@ from raft.shared.client.connection import WATCH_TIMEOUT, SharedConnection
 from raft.shared.client.validation import unpack
 from raft.shared.fsm.watches import DictChange
 
-# A node of 0.1.0 or earlier cannot say whether it has forgotten a deletion. Assume that it has not,
-# if the caller read its version at most this many seconds ago.
-_LEGACY_READ_GRACE = 1.0
-
 
 class WatchExpiredError(RaftError):
     """The node no longer knows which keys were deleted after the version that a watch resumes from.
@@ -34,7 +30,6 @@ class Batch(NamedTuple):
     version: int
     changes: list[DictChange]
     known: dict[str, int] | None = None  # if given, replaces the watcher's known keys
-    is_complete: bool = True  # False if the caller may know further keys
 
 
 class Watcher:
@@ -55,7 +50,6 @@ class Watcher:
         # The version of each key that the caller may know, or 0 if that version is unknown. None
         # until the first poll has asked the node.
         self._known: dict[str, int] | None = None if since > 0 else {}
-        self._is_complete = True
 
     def read_state(self) -> Batch:
         """Fetch the current state, subject to the connection's timeout."""
@@ -72,7 +66,7 @@ class Watcher:
 
     def advance(self, batch: Batch) -> list[DictChange]:
         """Move past a batch, and return its changes."""
-        self._since, self._is_complete = batch.version, batch.is_complete
+        self._since = batch.version
         if batch.known is not None:
             self._known = batch.known
         assert self._known is not None
@@ -90,17 +84,10 @@ class Watcher:
         caller that passes such a version needs only the deletions since its read.
         """
         read_at = self._connection.version_reads.get((self._namespace, self._since), -inf)
-        try:
-            keys, is_complete, seconds = self._request("known", self._since)
-        except ValueError:  # the node runs 0.1.0 or an earlier release
-            is_complete = THREADS.elapsed() - read_at <= _LEGACY_READ_GRACE
-            # These keys are enough if the node still has all changes, which the next poll shows.
-            keys = [row[0] for row in self._matching(self._request("watch", -1)[2])]
-        else:
-            if not is_complete and THREADS.elapsed() - read_at > seconds:
-                raise self._expired()
-            is_complete = True
-        return Batch(self._since, [], dict.fromkeys(keys, 0), is_complete)
+        keys, is_complete, seconds = self._request("known", self._since)
+        if not is_complete and THREADS.elapsed() - read_at > seconds:
+            raise self._expired()
+        return Batch(self._since, [], dict.fromkeys(keys, 0))
 
     def _request(self, query: str, since: int) -> Any:
         response = None
@@ -130,8 +117,6 @@ class Watcher:
         The caller may stop after any change and resume from its version. So deletions come first,
         with a version just above the previous position, and values follow from oldest to newest.
         """
-        if not self._is_complete:
-            raise self._expired()
         known = self._known or {}
         gone = sorted(known.keys() - {each.key for each in state})
         deletions = [DictChange(key, None, self._since + 1, "deleted") for key in gone]

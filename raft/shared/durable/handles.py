@@ -432,7 +432,7 @@ class Run[T]:
         arguments = self.number, ANSWER_SIGNAL_PREFIX + name, f"wait_for {name}"
         try:
             return bool(self._connection.query_runs("late", *arguments, is_consistent=False))
-        except ValueError, ResultTimeoutError:  # a node of 0.1.0 lacks the query
+        except ResultTimeoutError:
             return False
 
     def send(self, name: str, value: Value = True, *, id: str | int = "") -> bool:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-from raft.errors import InvalidConfigError, copy_error
+from raft.errors import copy_error
 from raft.runtime import start_thread
 from raft.shared.client.cancellation import Cancellation, QueryCancelled
 from raft.shared.client.connection import SharedConnection
@@ -21,7 +21,6 @@ from raft.shared.durable.results import is_success
 
 POLLER_THREAD_NAME = "raft-shared-results"
 _POLL_TIMEOUT = 60.0  # maximum seconds that one long poll may last
-_OLD_NODE_INTERVAL = 0.1  # seconds between reads from a node of 0.1.0, which lacks the long poll
 # Seconds to pause per awaited run after each round. A round's cost on the node grows with the
 # number of runs, so this bounds the share of the node's time that a process takes.
 _PAUSE_PER_RUN = 20e-6
@@ -133,25 +132,13 @@ class ResultPoller:
                     self._finish(waiter, packed)
 
     def _query(self, numbers: list[int], *, is_consistent: bool) -> dict[int, bytes | None]:
-        query = partial(self._connection.query_runs, is_consistent=is_consistent)
-        try:
-            return dict(query("results", numbers))
-        except InvalidConfigError:
-            raise
-        except ValueError:  # the node runs 0.1.0
-            return {number: query("result", number) for number in numbers}
+        return dict(self._connection.query_runs("results", numbers, is_consistent=is_consistent))
 
     def _wait_for_any(self, waiters: list[_Waiter]) -> bool:
         """Block until one of the runs may have ended. Return False if the node did not say so."""
         if not (numbers := list({each.number for each in waiters if each in self._waiters})):
             return True
-        try:
-            news = self._connection.long_poll(_POLL_TIMEOUT, "ends", numbers, is_consistent=False)
-        except InvalidConfigError:
-            raise
-        except ValueError:  # the node runs 0.1.0
-            time.sleep(_OLD_NODE_INTERVAL)
-            return False
+        news = self._connection.long_poll(_POLL_TIMEOUT, "ends", numbers, is_consistent=False)
         return news is not None
 
     def _finish(self, waiter: _Waiter, outcome: bytes | BaseException | None) -> None:

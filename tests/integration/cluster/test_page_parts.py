@@ -19,12 +19,10 @@ from raft.client import RaftClient
 from raft.contrib.web import make_page
 from raft.endpoint import Endpoint
 from raft.shared import Run, Shared, SharedMachine, step
-from raft.shared.fsm.queries import KEY_QUERIES
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.page_forms import buttons, operator, press, read, words
-from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in
-from tests.integration.cluster.programs import cluster_of, with_first_parts, with_parts
+from tests.integration.cluster.page_login import HOST, NASTY, TOKEN
 from tests.integration.cluster.shop import shop
 
 Runs = dict[str, Run[Any]]
@@ -356,44 +354,6 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
     go_on.set()
     assert "The cluster has a leader, but a read takes more than a second." in text
     assert re.search("Servers n1 .* The shared state cannot be read: ", text)
-
-
-@pytest.mark.slow
-def test_a_node_of_an_earlier_release_shows_what_it_can(
-    visitor: FlaskClient, shared: Shared, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run = shared.durable(lambda: 1, name="sell").using(delay=600).start()
-    shared.queue("mails").put(1)
-    for question in ("owners", "queues", "dues", "workers"):
-        monkeypatch.delitem(KEY_QUERIES, question)
-
-    assert re.search("too old to list lock owners.* mails 1 \u2013 \u2013 ", read(visitor, "/"))
-    assert "its start delay. Start now" in read(visitor, run)
-    assert "Workers" in read(visitor, "/runs", function="sell")
-
-
-@pytest.mark.slow
-def test_a_node_without_functions_says_so(
-    visitor: FlaskClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raft.shared.fsm.machine.RUN_QUERIES", {})
-
-    for path in ("/", "/runs", "/runs/17"):
-        assert "too old for durable functions" in read(visitor, path)
-
-
-@pytest.mark.slow
-def test_the_page_names_the_server_that_holds_functions_back(tmp_path: Path) -> None:
-    address = f"unix://{tmp_path}/raft.sock"
-    with cluster_of(with_parts, 1) as cluster:
-        node, old = cluster.leader().node, cluster.add(make_fsm=with_first_parts)
-        node.add_voter(old.id, old.address).result(WAIT_TIMEOUT)
-        with Endpoint(node, address), RaftClient(address) as client:
-            visitor = make_page(client, token=TOKEN).test_client()
-            with pytest.raises(TimeoutError):
-                Shared(node, timeout=0.2).durable(lambda: 1, name="sell").start()
-
-            wait_for(lambda: "No function can start until n2 has been upgraded" in log_in(visitor))
 
 
 @pytest.mark.slow

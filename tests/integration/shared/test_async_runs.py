@@ -24,7 +24,6 @@ from raft.shared.durable.context import current_context
 from raft.shared.durable.result_poller import ResultPoller
 from raft.shared.durable.results import pack_error
 from raft.shared.durable.task_starts import TaskStarts, task_starts
-from raft.shared.fsm.queries import RUN_QUERIES
 from raft.testing import check_replay
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
@@ -61,10 +60,7 @@ async def until_true(predicate):
     await asyncio.to_thread(until, predicate, TIMEOUT)
 
 
-@pytest.mark.parametrize("is_node_old", [False, True])
-def test_a_coroutine_starts_and_follows_runs(shared, double, monkeypatch, is_node_old):
-    for name in ("results", "ends") if is_node_old else ():
-        monkeypatch.delitem(RUN_QUERIES, name)
+def test_a_coroutine_starts_and_follows_runs(shared, double):
     chat = shared.durable(lambda: [wait_for("a"), receive("m")], name="chat")
 
     async def main():

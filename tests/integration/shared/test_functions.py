@@ -17,7 +17,6 @@ from raft.backup import restore_backup, save_backup
 from raft.contrib.http import answer_to
 from raft.errors import (
     InvalidConfigError,
-    NotAppliedError,
     OperationIDError,
     RestoreInProgressError,
     SnapshotError,
@@ -508,13 +507,6 @@ def test_a_run_waits_for_code_that_takes_its_arguments(shared):
 
     with shared.work():
         until_it(run, "waits for other code: the arguments of the run do not fit")
-
-
-def test_a_node_without_functions_gets_no_command_of_them(shared, monkeypatch):
-    monkeypatch.setattr("raft.shared.fsm.machine.RUN_QUERIES", {})
-
-    with pytest.raises(NotAppliedError, match="too old for durable functions"):
-        shared.durable(count_workers).start()
 
 
 # ---- schedules ----

@@ -9,7 +9,7 @@ import pytest
 from raft.errors import EnqueueTimeoutError
 from raft.runtime import THREADS
 from raft.shared import LockLostError, Shared, SharedMachine
-from raft.shared.fsm.commands import DeleteKeys, ReleaseLeases
+from raft.shared.fsm.commands import ReleaseLeases
 from raft.testing.cluster import Cluster, wait_for
 
 WAIT_TIMEOUT = 20.0  # seconds
@@ -89,19 +89,6 @@ def test_a_failed_renewal_is_retried_soon(node):
         end = held.until
         wait_for(lambda: held.until > end or not held.is_held(), WAIT_TIMEOUT)
         held.check()
-
-
-def test_a_semaphore_of_size_one_reports_its_loss_once(node):
-    losses = []
-    semaphore = Shared(node).semaphore("a", 1, ttl=1, on_lost=lambda: losses.append(1))
-
-    with suppress(LockLostError), semaphore:
-        for part in ("semaphore/a", "lock/a"):
-            Shared(node)._parts.apply(DeleteKeys(part, None, None))
-        wait_for(lambda: losses, WAIT_TIMEOUT)
-        wait_for(lambda: "raft-shared-lock" not in [each.name for each in threading.enumerate()])
-
-    assert losses == [1]
 
 
 @pytest.mark.slow

@@ -49,22 +49,6 @@ def test_the_as_object_never_shows_a_later_owner(shared):
             first.check()
 
 
-def test_a_semaphore_of_one_has_a_higher_token_than_the_lock_it_waited_for(shared, monkeypatch):
-    semaphore, tokens = shared.semaphore("report", 1), []
-    take = semaphore._acquire_slot
-
-    def let_a_lock_go_first(part, *rest):
-        if part == "lock/report":
-            with shared.lock("report") as lock:
-                tokens.append(lock.token)
-        return take(part, *rest)
-
-    monkeypatch.setattr(semaphore, "_acquire_slot", let_a_lock_go_first)
-
-    with semaphore:
-        assert semaphore.token > tokens[0]
-
-
 def by_call(lock):
     lock.__enter__()
     return lambda: lock.__exit__(None, None, None)
@@ -201,10 +185,7 @@ def test_overlapping_blocks_of_a_task_each_release_their_own_slot(shared):
 
 @pytest.mark.timeout(5)
 def test_nested_blocks_that_hold_every_slot_are_a_self_deadlock(shared):
-    lock, one, two = shared.lock("a"), shared.semaphore("a", 1), shared.semaphore("b", 2)
-    for outer, inner in ((lock, one), (one, lock)):
-        with outer, pytest.raises(LockTakenError, match="wait for itself"), inner:
-            pass
+    two = shared.semaphore("b", 2)
     with two, two, pytest.raises(LockTakenError, match="wait for itself"), two:
         pass
 

@@ -10,7 +10,6 @@ from freezegun import freeze_time
 from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine, VersionError, WatchExpiredError
 from raft.shared.fsm import watches
-from raft.shared.fsm.queries import KEY_QUERIES
 from raft.shared.fsm.watches import Horizon
 from raft.testing.cluster import Cluster, wait_for
 
@@ -34,11 +33,6 @@ def shared(node):
 @pytest.fixture
 def flags(shared):
     return shared.dict("flags")
-
-
-@pytest.fixture
-def old_node(monkeypatch):
-    monkeypatch.delitem(KEY_QUERIES, "known")
 
 
 def overflow_history(shared):
@@ -131,11 +125,8 @@ def test_a_version_that_a_backup_has_undone_stays_expired(node, shared, flags):
         overflow_history(shared)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("start", ["now", "zero", "version"])
-def test_a_running_watch_and_a_copy_outlast_a_snapshot(node, flags, request, start, is_old):
-    if is_old:
-        request.getfixturevalue("old_node")
+def test_a_running_watch_and_a_copy_outlast_a_snapshot(node, flags, start):
     version = flags.set("sale", True)
     changes = flags.watch(since={"now": None, "zero": 0, "version": version}[start])
     local = Shared(node).dict("flags").copy()  # on one connection, they would share long polls
@@ -150,30 +141,14 @@ def test_a_running_watch_and_a_copy_outlast_a_snapshot(node, flags, request, sta
     wait_for(lambda: local == {"end": 1}, WAIT_TIMEOUT, "the copy")
 
 
-def test_an_old_node_that_lacks_the_changes_expires_the_watch(shared, flags, old_node):
-    since = flags.set("sale", True)
-    flags.delete("sale")
-    assert take(flags.watch(since=since), 1) == [("sale", "deleted")]
-    overflow_history(shared)
-
-    with pytest.raises(WatchExpiredError):
-        next(flags.watch(since=since))
-
-
 def read_by_conflict(flags):
     with pytest.raises(VersionError) as caught:
         flags.set("sale", False, if_version=0)
     return caught.value.entry
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("read", [lambda d: d.entry("sale"), read_by_conflict])
-def test_the_version_of_an_old_key_counts_from_its_read(
-    node, flags, request, monkeypatch, read, is_old
-):
-    if is_old:
-        request.getfixturevalue("old_node")
-        monkeypatch.setattr("raft.shared.client.watcher._LEGACY_READ_GRACE", WAIT_TIMEOUT)
+def test_the_version_of_an_old_key_counts_from_its_read(node, flags, monkeypatch, read):
     flags.set("sale", True)
     overflow_history(Shared(node))
     with monkeypatch.context() as patch:

@@ -125,10 +125,7 @@ class Scheduler:
         A schedule that a deployment has retired is removed once its last worker is gone. A schedule
         that the cluster does not list, after an upgrade or a restore, is reported again.
         """
-        try:
-            stored = self._connection.query_runs("schedules", is_consistent=False)
-        except ValueError:  # a node of 0.1.0 lacks the query
-            return
+        stored = self._connection.query_runs("schedules", is_consistent=False)
         for name, function in self._functions().items():
             workers = [each["workers"] for each in stored if each["function"] == name]
             if function.schedule is not None:
