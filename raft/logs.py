@@ -19,7 +19,6 @@ import sys
 import traceback
 from typing import Any, NamedTuple, TypeAlias
 
-from raft.compat.names import FORMER_MODULE_NAMES
 from raft.runtime import THREADS, Event, LazyThread, SimpleQueue, can_run_signal_handlers
 
 _MAX_QUEUED_RECORDS = 4096  # Log records are dropped while this many are waiting to be written.
@@ -117,11 +116,8 @@ class Logger:
 
 
 def get_logger(name: str) -> Logger:
-    """Return the non-blocking logger for the module `name`.
-
-    A module that has moved keeps its released logger name (see `raft.compat.names`).
-    """
-    return Logger(logging.getLogger(FORMER_MODULE_NAMES.get(name, name)))
+    """Return the non-blocking logger for the module `name`."""
+    return Logger(logging.getLogger(name))
 
 
 def flush(timeout: float) -> bool:

@@ -1,10 +1,8 @@
 """Test loading pickles of earlier releases. In 0.0.1, `Log` was a dataclass."""
 
 import copy
-import importlib
 import json
 import pickle
-from dataclasses import fields, is_dataclass
 from pathlib import Path
 
 import pytest
@@ -41,25 +39,6 @@ def test_it_is_pickled_as_others_are(early):
 def test_an_entry_still_needs_its_place():
     with pytest.raises(TypeError, match="term"):
         Log(3)
-
-
-@pytest.mark.slow
-def test_every_dataclass_that_has_gained_a_field_accepts_older_pickles():
-    grown = set()
-    for path in Path(__file__).parents[1].glob("released/*/api.json"):
-        for module, names in json.loads(path.read_text())["modules"].items():
-            for name, released in names.items():
-                cls = getattr(importlib.import_module(module), name, None)
-                if is_dataclass(cls) and isinstance(released, dict) and "call" in released:
-                    added = {i.name for i in fields(cls) if i.init} - {
-                        i[0] for i in released["call"]
-                    }
-                    grown |= {cls} if added and not issubclass(cls, tuple) else set()
-
-    assert Config in grown
-    loaders = {cls.__name__: getattr(cls, "__setstate__", object).__module__ for cls in grown}
-    others = {name for name, module in loaders.items() if module != "raft.compat.pickles"}
-    assert others == {"RPC", "MutualTLS"}  # callbacks and SSL contexts cannot be pickled
 
 
 class OwnConfig(Config):

@@ -1,7 +1,5 @@
 """Test the basic value types, such as cluster configurations."""
 
-import dataclasses
-import pprint
 from dataclasses import FrozenInstanceError
 
 import pytest
@@ -110,19 +108,6 @@ def test_the_checksum_covers_every_field(change):
 
     assert log.is_intact()
     assert not log._replace(**change).is_intact()
-
-
-def test_an_entry_can_be_used_as_a_dataclass():
-    log = Log(7, 2, data=b"data").sealed()
-
-    assert dataclasses.replace(log, term=3) == log._replace(term=3)
-    assert Log(**dataclasses.asdict(log)) == log
-    assert [(f.name, f.default) for f in dataclasses.fields(Log)][1:4] == [
-        ("term", dataclasses.MISSING),
-        ("type", LogType.COMMAND),
-        ("data", b""),
-    ]
-    assert pprint.pformat(log) == repr(log)
 
 
 def test_an_entry_without_a_checksum_is_not_intact():

@@ -5,7 +5,6 @@ import pickle
 
 import pytest
 
-from raft.engine import progress
 from raft.engine.fsm.streams import BUFFER_BYTES, CountingReader, RestoreReader
 from raft.errors import SnapshotError
 from raft.logs import get_logger
@@ -15,10 +14,6 @@ from raft.testing.script import ScriptedNode, entries, servers
 from raft.types import Configuration, SnapshotMeta
 
 PROGRESS = "snapshot restore progress"
-
-
-def test_the_reader_is_found_under_its_earlier_name():
-    assert progress.CountingReader is CountingReader
 
 
 @pytest.fixture

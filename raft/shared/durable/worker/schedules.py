@@ -72,8 +72,6 @@ class Schedule:
         times = [*(minute + second for second in self._seconds), next_minute + self._seconds[0]]
         return max(at for at in times if at <= now), min(at for at in times if at > now)
 
-    around = previous_and_next  # the name in 0.1.0
-
     def _minutes_around(self, now: float) -> tuple[float, float]:
         if not self._cached_minutes[0] <= now < self._cached_minutes[1]:
             # When daylight saving time ends, an hour repeats, and a search from `now` can skip a
