@@ -65,14 +65,12 @@ def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     try:
         import waitress
 
-        from raft.contrib.web import MAX_REQUEST_BYTES, MIN_TOKEN_LENGTH, make_page
+        from raft.contrib.web import MAX_REQUEST_BYTES, make_page
     except ImportError as error:
         raise RaftError(
             f"{error}. Install the missing dependency with: pip install 'raft-threads[web]'"
         ) from None
     token = read_variable(os.environ, "RAFT_WEB_TOKEN")
-    if 0 < len(token) < MIN_TOKEN_LENGTH:  # 0.1.0 counted the quotes as part of the token
-        token = os.environ["RAFT_WEB_TOKEN"].strip()
     if not token:
         raise RaftError("RAFT_WEB_TOKEN is not set. Generate a token with `openssl rand -hex 16`")
     if token != token.encode(errors="replace").decode():

@@ -15,5 +15,5 @@ def test_a_service_accepts_as_many_peers_as_its_descriptors_allow(
     monkeypatch.setattr("raft.util.system.open_file_limit", lambda: files)
     address = free_address()
 
-    with closing(open_transport({"RAFT_LISTEN": address}, address, str(tmp_path))) as transport:
+    with closing(open_transport({"RAFT_LISTEN": address}, address)) as transport:
         assert transport._listener._max_inbound == limit

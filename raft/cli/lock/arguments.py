@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import re
-import sys
 from collections.abc import Sequence
 from functools import partial
 from math import inf, isnan
@@ -18,14 +17,6 @@ from raft.cli import notes
 from raft.types import check_name, escape_unprintable
 
 _EXIT_USAGE = 2
-# The options that releases up to 0.1.0 also accepted after the command, and their valid values.
-_NUMBER = r"-?[\d.]+(e-?\d+)?|inf"
-_TRAILING_OPTIONS = {
-    "--wait": _NUMBER,
-    "--ttl": _NUMBER,
-    "--places": r"\d+",
-    "--socket": r"(unix|tcp)://.*",
-}
 
 
 def add_lock_arguments(parser: argparse.ArgumentParser) -> None:
@@ -87,7 +78,6 @@ def _split(
             name = word
         else:
             words.insert(0, word)
-            own += _take_trailing_options(parser, words)
             _check_unambiguous(parser, words)
             break
     return own, name, words
@@ -106,27 +96,6 @@ def _find_option(parser: argparse.ArgumentParser, word: str) -> argparse.Action 
             if option == flag or (len(flag) > len("--") and option.startswith(flag)):
                 return action
     return None
-
-
-def _take_trailing_options(parser: argparse.ArgumentParser, command: list[str]) -> list[str]:
-    """Remove and return options such as `--wait 5` at the end of a command that has no `--`."""
-    taken: list[str] = []
-    while "--" not in command:
-        count = 1 if command[-1].startswith("--") else 2
-        flag, _, value = "=".join(command[-count:]).partition("=")
-        action = _find_option(parser, flag) if len(command) > count else None
-        pattern = action and _TRAILING_OPTIONS.get(action.option_strings[-1])
-        if not pattern or not re.fullmatch(pattern, value):
-            break
-        taken[:0] = command[-count:]
-        del command[-count:]
-    if taken:
-        text = (
-            f"raft: warning: `{' '.join(taken)}` is used by `raft lock`, and not passed to"
-            f" {command[0]}. Write: raft lock NAME [OPTIONS] -- COMMAND"
-        )
-        print(escape_unprintable(text), file=sys.stderr)
-    return taken
 
 
 def _check_unambiguous(parser: argparse.ArgumentParser, command: list[str]) -> None:

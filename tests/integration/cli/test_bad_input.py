@@ -188,7 +188,7 @@ def test_all_json_comes_from_one_function():
     assert [each.name for each in sources if "json.dump" in each.read_text()] == ["output.py"]
 
 
-@pytest.mark.parametrize("token", ["long enough for a token", "fourteen chars"])
+@pytest.mark.parametrize("token", ["long enough for a token"])
 def test_a_quoted_web_token_that_worked_still_logs_in(run, monkeypatch, token):
     create_server = Mock()
     monkeypatch.setattr(pytest.importorskip("waitress"), "create_server", create_server)

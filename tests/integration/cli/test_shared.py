@@ -141,15 +141,6 @@ def test_the_command_gets_its_arguments_as_typed(run: Run, line: str, printed: s
     assert run("lock", *line.split()) == (0, f"{printed}\n", "")
 
 
-@pytest.mark.slow
-def test_options_after_the_command_still_work_with_a_warning(run: Run, address: str) -> None:
-    with Shared(address).lock("report"):
-        status, _, errors = run("lock", "report", "echo", "a", "--wait", "0", "--ttl=30")
-
-    assert status == 75
-    assert "`--wait 0 --ttl=30` is used by `raft lock`, and not passed to echo" in errors
-
-
 @pytest.mark.parametrize(
     ("words", "named"),
     [

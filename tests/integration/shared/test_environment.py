@@ -16,13 +16,11 @@ from raft.cli.certificates import Authority
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, TransportError
 from raft.hosting.node_start import start_node
-from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import find_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
-from raft.service.dev_node import open_dev_node
 from raft.service.environment import read_server, warn_of_unused_variables
 from raft.service.http_port import HTTPPort
-from raft.shared import SharedMachine, make_node
+from raft.shared import make_node
 from raft.testing.cluster import wait_for
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 
@@ -224,57 +222,30 @@ def test_data_in_a_directory_with_quotes_stays_in_use(n2, caplog):
 
 
 @pytest.mark.usefixtures("in_tmp_path")
-def test_data_in_both_directories_is_named_without_advice_to_overwrite_it(n2, caplog):
-    deployed(n2["FOLDER"])
-    deployed(quoted := f'"{n2["FOLDER"]}"')
-
-    assert read_server(n2 | {"FOLDER": quoted}).folder == quoted
-    assert f"{n2['FOLDER']} has data too" in caplog.text
-    assert "move it" not in caplog.text
-
-
-@pytest.mark.usefixtures("in_tmp_path")
-def test_a_server_with_quotes_in_its_id_keeps_that_id(caplog):
+def test_a_server_with_quotes_in_its_id_keeps_that_id():
     deployed('data/"n1"')
 
-    found = read_server({"HOST": '"n1"', "MEMBERS": '"n1"=127.0.0.1:1'})
+    found = read_server({"HOST": """'"n1"'""", "MEMBERS": '"n1"=127.0.0.1:1'})
 
     assert found == ('"n1"', {'"n1"': "127.0.0.1:1"}, 'data/"n1"')
-    assert "Starting anyway" in caplog.text
 
 
 @pytest.mark.parametrize("secret", [b" " * 40, b"\r\n" * 20, b"short" + b" " * 40])
-def test_a_blank_secret_starts_no_new_node_but_a_cluster_keeps_running(
-    tmp_path, n2, address, caplog, secret
-):
+def test_a_blank_secret_starts_no_node(tmp_path, n2, secret):
     (tmp_path / "secret").write_bytes(secret)
     blank = n2 | {"SECRET_FILE": f"{tmp_path}/secret"}
     with pytest.raises(InvalidConfigError, match="SECRET_FILE names a file that is blank"):
         make_node(blank)
-    with make_node(n2):
-        pass
-
-    with make_node(blank):
-        assert who_answers(TCPTransport("127.0.0.1:0", secret=secret), address) == "n2"
-
-    assert "SECRET_FILE names a file that is blank" in caplog.text
-    assert read_credentials(blank, address)["secret"] == [secret]
 
 
 @pytest.mark.usefixtures("in_tmp_path")
 @pytest.mark.parametrize("name", ["FOLDER", "RAFT_METRICS"])
-def test_only_an_existing_development_node_ignores_a_variable(monkeypatch, caplog, name):
+def test_a_development_node_refuses_a_variable(monkeypatch, name):
     monkeypatch.setattr("logging.Logger.setLevel", lambda *_: None)
     monkeypatch.setenv(name, "127.0.0.1:1")
     with pytest.raises(InvalidConfigError, match=f"{name} has no effect without MEMBERS"):
         start_node("")
     assert os.listdir() == []
-    with open_dev_node("data/dev", SharedMachine()):
-        pass
-
-    with start_node(""):
-        assert f"{name} has no effect without MEMBERS" in caplog.text
-    assert os.listdir() == ["data"]
 
 
 @pytest.mark.parametrize(
