@@ -74,8 +74,3 @@ class DigestReporter:
                 type(found).__name__,
             )
             self._fsm = None
-
-
-def is_digest(report: bytes) -> bool:
-    """Return False for the report of raised commands that versions up to 0.3.0 may send instead."""
-    return len(report) != _DIGEST_BYTES - 1

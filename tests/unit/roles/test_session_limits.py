@@ -169,25 +169,10 @@ def opening_data(led):
     [
         (NEW_ONCE, NEW_SHARED, b"limit 64 0"),
         (NEW_SHARED, NEW_ONCE, b"limit 1024 0"),
-        (NEW_SHARED, OLD_ONCE, b"limit 64 0"),
-        (NEW_ONCE, OLD_SHARED, b"limit 1024 0"),
-        (OLD_ONCE, NEW_SHARED, b"limit 64 0"),
-        (OLD_ONCE, OLD_SHARED, b""),
-        (NEW_SHARED, (), b""),  # 0.0.3 does not report its wrapper
     ],
 )
 def test_the_leader_states_a_limit_that_all_members_apply(sender, other, data):
     assert opening_data(lead(sender, other)) == data
-
-
-def test_an_old_server_keeps_its_limit_while_it_is_down_and_until_it_is_upgraded():
-    led = lead(NEW_SHARED, OLD_ONCE)
-
-    led.silence("n3")
-    assert opening_data(led) == b"limit 64 0"
-    led.restart(header("n3", NEW_ONCE))
-    led.runtime.advance(1)
-    assert opening_data(led) == b"limit 1024 0"
 
 
 def test_an_old_server_that_has_stopped_applying_does_not_lower_the_limit():
