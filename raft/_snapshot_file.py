@@ -1,7 +1,5 @@
 """The binary file that `FSMSnapshot.persist` writes, on a node, behind a wrapper and in tests."""
 
-from __future__ import annotations
-
 import gc
 import io
 import sys

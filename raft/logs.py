@@ -10,8 +10,6 @@ When the queue is full, new records are dropped. Their number is logged once the
 again. A record is also lost if its handler or filter raises.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -8,8 +8,6 @@ allocated. Code that emits a metric must first check that its `Metrics` is not N
 `measure` or `timed`, which check for it.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable, Mapping, Set

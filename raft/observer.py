@@ -4,8 +4,6 @@ Observer filters and future callbacks are user code. They run on the node's even
 cannot delay consensus.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

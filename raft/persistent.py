@@ -5,8 +5,6 @@ either continues from there, restores a snapshot, or refuses a state that belong
 The node's side is in `raft/engine/fsm/resuming.py`.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

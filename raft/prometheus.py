@@ -10,8 +10,6 @@ become histograms. Legacy names, which contain a peer's id, are not exported, be
 values are available with the `peer_id` label.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from copy import copy
 from typing import TypeAlias

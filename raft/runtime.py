@@ -9,8 +9,6 @@ Code in `raft` may block only on objects that a runtime has created, or on socke
 have their own simulated versions.
 """
 
-from __future__ import annotations
-
 import _thread
 import calendar
 import os

@@ -5,8 +5,6 @@ their index ranges never overlap. The `log` view presents one row per entry, for
 tools.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Generator, Iterator, Sequence
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The node never imports this module, because importing sqlite-utils takes a third of a second.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ mutex, but a thread that waits for it keeps the GIL. A second thread that used t
 a slow commit would therefore block every thread in the process until the commit finished.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Loads the output of the sqlite3 shell's `.dump` into a plain database, for an import."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

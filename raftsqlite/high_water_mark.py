@@ -9,8 +9,6 @@ none, which only weakens the check. The mark is never ahead of the store, becaus
 after the commit is durable.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -6,24 +6,17 @@ same file. In addition, a forked child that closes its inherited connection, eve
 deletes the parent's write-ahead log and the acknowledged rows in it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os
 import sqlite3
 import time
-from typing import TYPE_CHECKING
 
 from raft.errors import DiskFullError, StoreError, StoreLockedError
 from raft.logs import get_logger
 from raft.runtime import THREADS
 from raft.util import system
 from raft.util.files import open_file
-
-if TYPE_CHECKING:
-    pass
-
 
 _log = get_logger(__name__)
 

@@ -6,14 +6,12 @@ null, a 64-bit integer, a float, a text or bytes. Logs keep such commands, so an
 format, or of the outcome of a command, needs a new prefix.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from datetime import date, time
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakSet
 
 from raft.encoding.values import dump_value, load_value
@@ -22,9 +20,7 @@ from raft.runtime import THREADS, Deadline
 from raftsqlite.fsm.connection import change_foreign_keys
 from raftsqlite.fsm.datetimes import adapt_value
 from raftsqlite.fsm.scripts import split_script
-
-if TYPE_CHECKING:
-    from raftsqlite.fsm.database import Database
+lazy from raftsqlite.fsm.database import Database
 
 Value = None | int | float | str | bytes
 Binding = list[Value] | dict[str, Value]

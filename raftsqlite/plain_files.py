@@ -3,8 +3,6 @@
 This runs in the `raft` command, on copies, so a bad file is refused before a node sees it.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable, Iterator

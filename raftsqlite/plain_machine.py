@@ -3,8 +3,6 @@
 It is apart from `plain.py`, because `SQLiteFSM` imports that module to recognize `apply_sql`.
 """
 
-from __future__ import annotations
-
 import os
 
 from raft.errors import InvalidConfigError

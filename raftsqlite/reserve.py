@@ -5,8 +5,6 @@ is deleted and the store reports that it is full, so client entries are rejected
 recreated once free space covers both the low-water mark and the reserve.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

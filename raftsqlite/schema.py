@@ -5,8 +5,6 @@ Any SQLite tool can read the file while the node is stopped:
     sqlite-utils rows raft.db log --limit 5
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

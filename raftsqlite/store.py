@@ -3,8 +3,6 @@
 Reads wait for a running commit, so the store is designed for infrequent, large reads.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -9,8 +9,6 @@ part is corruption, not a torn write. The check must run before SQLite opens the
 The file format is described at https://www.sqlite.org/fileformat2.html#the_write_ahead_log.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -3,8 +3,6 @@
 A type returns what was typed, unchanged, or refuses it. The parser adds the argument's name.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Callable

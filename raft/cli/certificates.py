@@ -12,8 +12,6 @@ adds all of a server's certificates to the revocation list for `from_files(revok
 Do not store the CA directory on the servers: anyone with `authority.key` can impersonate them.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

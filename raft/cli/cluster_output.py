@@ -1,7 +1,5 @@
 """Formats a `ClusterView` for `raft status`, `raft watch` and `raft doctor`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -4,8 +4,6 @@ Completes server ids, settings, help topics and the names of shared primitives. 
 offered only for arguments that take a path.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import fields

@@ -3,8 +3,6 @@
 A snapshot of that machine has a version header, the tables of its wrappers, and then the file.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

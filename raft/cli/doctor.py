@@ -5,8 +5,6 @@ checks that need two samples from one node or a comparison of several nodes, and
 and runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The log is read from raft-boltdb or raft-wal files. Snapshots have the same form
 and are copied. The Go server must be stopped: its file locks are not checked.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

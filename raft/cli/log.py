@@ -1,7 +1,5 @@
 """`raft log`, and the reader of committed entries that it shares with `raft backup --before`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """The paragraphs that end the `--help` of commands, with the details that concern only one."""
 
-from __future__ import annotations
-
 import argparse
 import textwrap
 

@@ -1,7 +1,5 @@
 """Formats what the `raft` command prints: strict JSON, errors and log records."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

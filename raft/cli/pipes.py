@@ -1,7 +1,5 @@
 """Stream backups through `-`, `/dev/stdout`, process substitution and named pipes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

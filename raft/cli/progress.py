@@ -1,7 +1,5 @@
 """A status line on the terminal for commands that take long, such as backup and restore."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """`raft recover`: makes a new cluster from a stopped server, after the loss of a majority."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `raft rehearse` subcommand, which runs an application's new migrations on a copy."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import tempfile

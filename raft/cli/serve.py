@@ -1,7 +1,5 @@
 """The long-running subcommands `raft serve` (a node) and `raft web` (the dashboard)."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

@@ -5,8 +5,6 @@ Every command handles the stop signals itself, because Linux discards them for a
 Ctrl-C. Once they have started, `raft serve` and `raft work` replace that with an orderly shutdown.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

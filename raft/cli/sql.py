@@ -3,8 +3,6 @@
 Every statement is first tried on the read-only copy, so SQLite itself tells queries from writes.
 """
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import json

@@ -1,7 +1,5 @@
 """Status notifications for systemd services with Type=notify; see sd_notify(3)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

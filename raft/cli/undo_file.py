@@ -1,7 +1,5 @@
 """The file `before-….raft`, in which `raft restore` saves the state that it replaces."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

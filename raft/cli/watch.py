@@ -1,7 +1,5 @@
 """`raft watch`: a live view of the cluster as seen by one node, refreshed every second."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Fit the Markdown of the manual to the width of a terminal."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

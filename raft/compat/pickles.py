@@ -5,8 +5,6 @@ values in field order if it is frozen, and otherwise by name. Fields that were a
 filled with their defaults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, fields
 from functools import wraps

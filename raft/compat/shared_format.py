@@ -5,8 +5,6 @@ them, and it must be able to report which feature it is missing. These bytes app
 by released versions, so they must never change.
 """
 
-from __future__ import annotations
-
 import re
 
 SHARED_NAME = "raft.shared"

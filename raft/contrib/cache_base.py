@@ -7,8 +7,6 @@ Values keep their types: plain data is stored as CBOR, and everything else is pi
 anyone who can write to the node's socket can run code in the processes that read the cache.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ handler.addFilter(RunFilter())
 handler.setFormatter(logging.Formatter("%(run_id)s %(run_step)s %(message)s"))
 """
 
-from __future__ import annotations
-
 import logging
 
 from raft.shared import CurrentRun, current_run

@@ -15,8 +15,6 @@ SDK. Exceptions from OpenTelemetry are logged at a limited rate, and never affec
 or the replicated state.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Mapping, Set

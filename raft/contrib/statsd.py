@@ -5,8 +5,6 @@
 This module needs only the standard library.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 

@@ -1,7 +1,5 @@
 """Restrictions on CBOR from peers: no tags, and nothing that is expensive to decode."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import cbor2

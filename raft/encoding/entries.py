@@ -15,8 +15,6 @@ list of fields per entry. All integers are big-endian.
     data, extensions
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import lru_cache

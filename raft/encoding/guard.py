@@ -4,8 +4,6 @@ The encoder overflows the C stack on a deep value, and needs quadratic time for 
 decoder accepts neither, so this check refuses only values that could never be read back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from decimal import Decimal

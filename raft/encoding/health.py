@@ -4,8 +4,6 @@ Both records are for operators. The cluster may use them only to break a tie. Th
 names. A reader ignores unknown ones, and expects missing ones from earlier versions.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict

@@ -3,8 +3,6 @@
 Servers up to 0.8.0 neither send nor read it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import starmap

@@ -4,8 +4,6 @@ It keeps configuration entries compatible with hashicorp/raft without depending 
 package. The decoder treats its input as untrusted.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

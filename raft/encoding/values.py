@@ -3,8 +3,6 @@
 The library's own messages and records use `raft.codec`, which accepts far fewer types.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from datetime import UTC, date, datetime

@@ -1,7 +1,5 @@
 """Backpressure: limits the size and the number of the commands that are pending on a node."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

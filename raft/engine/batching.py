@@ -10,8 +10,6 @@ Callers that do other work between requests do not send the next one promptly. S
 too few requests, the next few batches are sent without waiting.
 """
 
-from __future__ import annotations
-
 from raft.runtime import Runtime, has_one_core, wakeup_delay_factor
 
 # The following waits are in seconds, and assume that threads wake instantly, as in a simulation.

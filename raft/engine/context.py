@@ -1,7 +1,5 @@
 """The node context: the runtime, configuration and reporting hooks that most components need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@
 roles cannot import that class, so they use this protocol.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 
 from raft.futures import Future

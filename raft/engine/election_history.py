@@ -4,8 +4,6 @@ The log and `Raft.stats` use it to explain why there is no leader. The first los
 once, and later ones at most every ten seconds, because a candidate without a quorum keeps losing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

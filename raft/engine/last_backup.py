@@ -5,8 +5,6 @@ them. Each server keeps it in its stable store. Heartbeats and their responses c
 later time wins. Releases up to 0.2.0 ignore it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -11,8 +11,6 @@ have promised. That duration is written to the stable store before the first pro
 lowered only after all longer promises have expired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.engine.context import NodeContext

@@ -1,7 +1,5 @@
 """A node's observations about itself, and the status that its heartbeats carry."""
 
-from __future__ import annotations
-
 from raft.encoding.health import HostDelays, ServerStatus
 from raft.runtime import Runtime
 from raft.types import Server, ServerID

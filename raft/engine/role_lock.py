@@ -6,8 +6,6 @@ would. This avoids two thread switches, which would take longer than the work it
 docs/architecture.md).
 """
 
-from __future__ import annotations
-
 from raft.runtime import Runtime
 
 

@@ -1,7 +1,5 @@
 """Changes the reloadable settings of a running node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -5,8 +5,6 @@ to the voters, and the next leader goes on from them. They are not stored, so a 
 voters begins them again.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable

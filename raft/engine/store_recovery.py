@@ -5,8 +5,6 @@ handling" and "entry checksums" in docs/design-rules.md). Everything here runs o
 except for the actions passed to `write`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 

@@ -5,8 +5,6 @@ maximum would also leave no later term for an election. So a request's term may 
 term only by as much as a long outage could explain. This keeps the maximum out of reach.
 """
 
-from __future__ import annotations
-
 from raft.errors import RemoteError
 from raft.messages import (
     AppendEntriesRequest,

@@ -9,8 +9,6 @@ This needs `HOST` and `MEMBERS` before the import. It cannot cover imports that 
 with `embed(Shop)` or `manage.py`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

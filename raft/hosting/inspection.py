@@ -1,7 +1,5 @@
 """Reads and verifies the stores of a stopped server, without changing them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Asks the other members before a stopped server begins a new cluster, to prevent a split brain."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shlex

@@ -1,7 +1,5 @@
 """HTTP health checks (`/livez`, `/readyz`) of `raft serve`, for Kubernetes and load balancers."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Starts this host's node with its sockets and health checks, for `raft serve` and `raft.embed`."""
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Callable

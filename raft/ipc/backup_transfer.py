@@ -4,8 +4,6 @@ The protocol carries file contents instead of paths, because the node may be on 
 a different file system. A backup is verified in full before it takes effect.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Sequence

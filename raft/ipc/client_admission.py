@@ -4,8 +4,6 @@ Clients use file descriptors, memory and sessions, and the node needs all three 
 `raft.endpoint` owns the connections, and asks here before it gives them any of these.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The futures of `RaftClient.apply`, `barrier` and `read_barrier`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import deque

@@ -4,8 +4,6 @@ A lease belongs to the session in which it was acquired, and the node releases i
 name. See `raft.ipc.departures` for the node's side.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

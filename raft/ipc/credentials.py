@@ -1,7 +1,5 @@
 """Reads the secret or the certificates of a node or a client from environment variables."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

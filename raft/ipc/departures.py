@@ -3,8 +3,6 @@
 A closed connection does not prove that its process has exited, so the report waits for the exit.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -7,8 +7,6 @@ request at a time, so a signal handler that raises costs only the line, and no o
 Lines do not count as clients. They may use a quarter of the descriptors that a node reserves.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import weakref

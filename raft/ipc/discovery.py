@@ -1,7 +1,5 @@
 """Finds the node that a client uses, and the credentials for it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Collection, Sequence

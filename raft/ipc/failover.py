@@ -13,8 +13,6 @@ address once that node is ready, or up to 30 seconds later if the node is slow, 
 `apply`, `barrier` or an admin request meanwhile. No request fails for that.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

@@ -6,8 +6,6 @@ that completes a client's only request sends the response itself, which is faste
 loop. The loop must never block, so slow requests get their own thread.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import threading

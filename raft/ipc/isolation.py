@@ -5,8 +5,6 @@ purpose looks exactly like one that does so by accident. So a client refuses onl
 has RAFT_APP or a `RaftClient()` without an address, which no program for 0.2.0 or earlier has.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

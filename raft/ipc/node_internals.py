@@ -4,8 +4,6 @@ The protocol below makes that dependency explicit. Everything else in the engine
 `Raft`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

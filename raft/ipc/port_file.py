@@ -5,8 +5,6 @@ the socket is a file with that port and a secret, which only the node's user can
 prove that they know the secret. The file is locked for as long as the port is open.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ A closed connection is not proof of an exit, because clients reconnect. Detectio
 pidfd. On other systems, and over TCP, a dead client's locks are released when their leases expire.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -4,8 +4,6 @@ The restore sees the end of its input only when the client has sent everything a
 restore. Until then the snapshot store has an unfinished snapshot, which any failure discards.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

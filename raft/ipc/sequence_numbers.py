@@ -4,8 +4,6 @@ The node opens a session for the client in the log (see `raft.sessions`). The se
 restart of the node, so the client can safely resend a command afterward.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from itertools import count

@@ -3,8 +3,6 @@
 The items about voters are kept longest, and then the problems of non-voters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ It joins the report of a host's node with that of the leader. None stands for "u
 leader may be out of reach.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress

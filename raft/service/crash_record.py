@@ -4,8 +4,6 @@ The file has a line with the time of each start since the last clean stop. It is
 operators, so it is not synced, and an error is ignored.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 from contextlib import suppress

@@ -12,8 +12,6 @@ The time is counted across changes of leader, but begins again if all voters res
 is catching up on a new disk is removed only if three other voters remain.
 """
 
-from __future__ import annotations
-
 from raft.errors import RaftError, describe_error
 from raft.logs import get_logger
 from raft.node import Raft

@@ -1,7 +1,5 @@
 """A single-node cluster that opens no network port, for development and tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raft.compat.texts import DEVELOPMENT_ADDRESS

@@ -4,8 +4,6 @@ These ports are unauthenticated. With `http.server`, every idle connection would
 thread and a file descriptor, whereas this server evicts its oldest connection when it is full.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 from collections.abc import Callable, Iterable

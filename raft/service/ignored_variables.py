@@ -3,8 +3,6 @@
 The application may read them itself, so each one is compared with the node that it has built.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Safety checks and messages for operators, shared by the command line and the web page."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

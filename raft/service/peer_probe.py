@@ -5,8 +5,6 @@ therefore probes every server in its log or in `members`, and trusts the one wit
 configuration. Used before a recovery, and by `open_node` for `explain`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

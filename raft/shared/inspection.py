@@ -1,7 +1,5 @@
 """Queries that list lock holders, jobs, schedules and stuck runs, for the CLI and the web page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo

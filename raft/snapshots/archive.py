@@ -1,7 +1,5 @@
 """Reads and writes backup files. `raft.backup` describes the format, and is the public module."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """The folder `<base>/before-switch`, whose backups `engine/snapshotting/kept_states.py` chooses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -7,8 +7,6 @@ bytes as the one before, so verification reads at most about twice as far as the
 The file only saves time: if it is missing or damaged, the whole snapshot is verified instead.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -18,8 +18,6 @@ so the congruence also holds with all exponents multiplied by 2**k. One set of c
 folds blocks of every size.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from functools import cache

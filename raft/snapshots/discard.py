@@ -4,8 +4,6 @@ Use it for log benchmarks and purely in-memory clusters. The log is still compac
 can be restored, so a member that needs a compacted entry can never catch up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.errors import SnapshotError

@@ -5,8 +5,6 @@ hashicorp/raft's in-memory store, which replaces the previous snapshot as soon a
 created.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -7,8 +7,6 @@ They lie beside the `snapshots` directory, where an operator sees them and earli
 look.
 """
 
-from __future__ import annotations
-
 import filecmp
 import itertools
 import os

@@ -4,8 +4,6 @@ The file may have been written by hand or by another version, so decoding valida
 reports every problem as a `SnapshotError`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from dataclasses import replace

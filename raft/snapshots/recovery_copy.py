@@ -4,8 +4,6 @@ The copy has the layout of a data directory. It is assembled under another name,
 this name is always complete. Each recovery takes the next number, and none is ever deleted.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -5,8 +5,6 @@ how a node decides an entry. Once a caller has seen its own classes active, it a
 a refusal, for a result that contradicts its declarations, and before an SQL transaction commits.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Mapping

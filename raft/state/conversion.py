@@ -9,8 +9,6 @@ over a set, so the leader compares the servers' digests after a migration, unles
 is 0. If a machine overrides `restore`, types are checked after that method.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -3,8 +3,6 @@
 Each server computes defaults by itself, so they must be the same everywhere.
 """
 
-from __future__ import annotations
-
 from dataclasses import MISSING, Field
 from typing import Any
 

@@ -4,8 +4,6 @@ An object that is shared stands once, as near to the top as it occurs. Its other
 `{"$ref": "#/orders/0"}`, with a JSON pointer. So neither cycles nor sharing multiply the size.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Without them, a web server that is one deployment behind would reset them at eac
 kept outside the record, which must look to its program exactly like any other.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from typing import Any

@@ -18,8 +18,6 @@ A *gap* is something that a call needs, and that release lacks. `admission.py` h
 A call that waits adds nothing to the log, and does not use up its operation id.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import MISSING

@@ -5,8 +5,6 @@ constructor of a stored object. Of the user's code, it runs the default factorie
 the setters of fields, and the hashing of keys.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable

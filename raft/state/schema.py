@@ -3,8 +3,6 @@
 Annotations convert nothing, because each stored value has its own tag.
 """
 
-from __future__ import annotations
-
 import inspect
 import typing
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 A snapshot would find them too, but only long after the command that has put them there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import is_dataclass
 from itertools import count, islice

@@ -7,8 +7,6 @@ A shape is a list of alternatives. Each is a type's name, followed by the shapes
 `list[str] | None` is `[["NoneType"], ["list", [["str"]]]]`.
 """
 
-from __future__ import annotations
-
 import ast
 import typing
 from collections import abc, deque

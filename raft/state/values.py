@@ -4,8 +4,6 @@ A subclass counts as another type, because it may hold more than its base can re
 texts here are part of the stored format, and must never change.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime as dates  # freezegun replaces its classes, so look them up at each use
 import math

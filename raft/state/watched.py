@@ -4,8 +4,6 @@ Each poll also asks what the active release declares. So nothing here blocks, an
 judged by the release that has computed it.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -3,8 +3,6 @@
 Servers compare hashes of these lines. So even the places at which lines end must never change.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ A process can end in an innocent entry, for example by a kill. So an entry is bl
 process ends there a second time.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import shlex

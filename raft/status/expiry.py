@@ -1,7 +1,5 @@
 """Announces the end of a certificate or revocation list, in the log and as a finding."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from enum import StrEnum

@@ -3,8 +3,6 @@
 Programs decide by a finding's kind and servers, and never by its wording.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto

@@ -1,7 +1,5 @@
 """Merges the findings of several servers for display, so that one cause gives one finding."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`LogCache`, provided for applications that are ported from hashicorp/raft."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from raft.interfaces import LogStore

@@ -18,8 +18,6 @@ Clients do not know the key, so command data cannot be mistaken for a frame head
 therefore search for the key to find the frames that follow a corrupt one.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator, Sequence

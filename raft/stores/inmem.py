@@ -4,8 +4,6 @@ A node that restarts with a new store has forgotten its vote, so never use this 
 that rejoins under its old id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.errors import KeyNotFoundError, LogNotFoundError

@@ -1,7 +1,5 @@
 """The segment files of a `SegmentLog`, and the record of them that the stable store keeps."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

@@ -7,8 +7,6 @@ it supersedes the entries of older segments. A segment is deleted once it has no
 A new segment gets its final name only after it is durable, so replacing entries is atomic.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from bisect import bisect_right

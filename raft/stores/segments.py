@@ -1,7 +1,5 @@
 """Reading and writing one segment of a `SegmentLog`: an append-only file of frames."""
 
-from __future__ import annotations
-
 import errno
 import os
 from array import array

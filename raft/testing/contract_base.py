@@ -1,7 +1,5 @@
 """Base classes and helpers shared by the store and transport contract tests."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable, Iterator

@@ -18,8 +18,6 @@ For a durable store, also override `restarted`. To get pytest's detailed asserti
 `pytest.register_assert_rewrite("raft.testing")` in your `conftest.py`.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

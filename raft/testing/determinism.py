@@ -5,8 +5,6 @@ every server. Real servers differ in their hash seed, time zone and clock, so th
 the same commands in two subprocesses with such differences, and compares the outcomes.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import multiprocessing

@@ -4,8 +4,6 @@ Their only state is the list of applied commands, so a test can compare two repl
 and can check the contents of a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ the log. The checker never inspects a node's internals, so it works for both thr
 clusters.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

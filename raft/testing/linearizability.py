@@ -6,8 +6,6 @@ Objects", 1993), with Lowe's memoization of visited configurations ("Testing for
 2016). Each key is an independent register, and is checked separately.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

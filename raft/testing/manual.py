@@ -5,8 +5,6 @@ which they became ready. Nothing is random, so a test can script any order of ev
 cluster tests, use `raft.testing.simulation`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from types import TracebackType

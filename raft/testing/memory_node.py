@@ -1,7 +1,5 @@
 """A stand-in for a node, which applies the commands of `raft.shared` in the calling thread."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

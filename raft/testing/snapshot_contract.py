@@ -1,7 +1,5 @@
 """Tests that every snapshot store must pass; see `raft.testing.contracts`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raft.interfaces import SnapshotSink, SnapshotStore

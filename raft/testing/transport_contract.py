@@ -20,8 +20,6 @@ individually. A transport may delay serving until the first call to `consumer`. 
 refer to the corresponding tests in hashicorp/raft.
 """
 
-from __future__ import annotations
-
 import io
 import queue
 import threading

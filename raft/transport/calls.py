@@ -1,7 +1,5 @@
 """Base class for the RPCs of a transport that consist of one request and one response."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import TypeVar
 

@@ -5,8 +5,6 @@ either the URI `raft:server:<id>` with the id percent-encoded or, if the certifi
 URI, a DNS name.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@
 rebuilds a chain by the same rules. It checks no signature, and its result only informs operators.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from raft.status.expiry import Expiry, Part

@@ -1,7 +1,5 @@
 """Name resolution and outbound TCP connections, for both servers and clients."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

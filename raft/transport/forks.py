@@ -5,8 +5,6 @@ peers and clients. So sockets are registered here when they are opened, and the 
 Only a transport's listener is left to `StreamLayer.abandon`, which custom layers implement too.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from types import MethodType

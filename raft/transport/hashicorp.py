@@ -7,8 +7,6 @@ neither authenticates peers nor checks cluster ids. Prefer the native protocol (
 all servers use this library.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgpack import OutOfData, Unpacker

@@ -4,8 +4,6 @@ The output is byte-for-byte identical to that of version 1.8.0. Input is untrust
 fields decode to their zero values.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ transports for two-way traffic, and `disconnect` on both to create a partition. 
 through the runtime, so the transport also works with a simulated runtime.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Parsing of TCP addresses, and binding of the listening socket of every port."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from contextlib import ExitStack

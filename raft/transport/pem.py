@@ -1,7 +1,5 @@
 """Inspection of PEM files: diagnoses common mistakes and reads validity periods."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import os

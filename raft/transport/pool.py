@@ -5,8 +5,6 @@ connection that is readable is discarded: the peer has either closed it or sent 
 This check costs one system call, and saves the caller an error after each restart of a peer.
 """
 
-from __future__ import annotations
-
 from raft.errors import ConnectionLostError
 from raft.runtime import Runtime
 from raft.transport.connection import Connection

@@ -9,8 +9,6 @@ sends keepalives in the meantime, so that the sender can wait for a slow disk an
 dead peer within seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -5,8 +5,6 @@ The underlying socket remains a plain socket, so polling, timeouts and closing w
 records without blocking.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Parses and formats durations for operators."""
 
-from __future__ import annotations
-
 import re
 
 _DURATION_UNITS = (86400, "days"), (3600, "h"), (60, "min")

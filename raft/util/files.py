@@ -6,8 +6,6 @@ symlinks are not followed, and anything but a regular file is rejected before it
 would block).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

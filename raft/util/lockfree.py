@@ -6,8 +6,6 @@ thread that needs the lock. Code that runs on application threads therefore avoi
 It uses queues with atomic `append` and `pop`, and checks its condition again after enqueueing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The library's own errors already include advice as a second sentence, so none is added to them.
 """
 
-from __future__ import annotations
-
 import re
 
 from raft.compat.texts import NOT_A_VOTER

@@ -5,8 +5,6 @@ that. Linux is for production. On the others, a call does what a developer's nod
 slower. Calls are looked up when they are made, because gevent and tests replace them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import faulthandler

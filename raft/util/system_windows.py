@@ -1,7 +1,5 @@
 """The part of `raft.util.system` that calls the Windows API."""
 
-from __future__ import annotations
-
 import _winapi
 import ctypes
 import msvcrt

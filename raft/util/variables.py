@@ -1,7 +1,5 @@
 """The rule by which the library reads each of its environment variables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 QUOTES = ('"', "'")

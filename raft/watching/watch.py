@@ -1,7 +1,5 @@
 """`Watch`, which gives callers the results that a `Poller` keeps current."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

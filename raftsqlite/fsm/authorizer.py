@@ -4,8 +4,6 @@ A server that replays an old log must refuse what was refused then. So never cha
 version of the rules allows: add a version (`raft/encoding/sql_control.py`).
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 

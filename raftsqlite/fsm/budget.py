@@ -17,8 +17,6 @@ and complete every command that this server is known to have completed. Any othe
 endless, so they roll it back if it exceeds the budget.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 from raft.encoding.sql_control import PAUSING_RULES, Action, SQLControl

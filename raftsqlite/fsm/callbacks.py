@@ -3,8 +3,6 @@
 `sqlite3` replaces them with an `OperationalError`, which would hide a fault of this server.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from typing import Any

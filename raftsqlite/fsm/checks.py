@@ -1,7 +1,5 @@
 """Checks of the state at the end of a command, for what the authorizer cannot see."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """The `sqlite_utils.Database` objects that commands and readers receive."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -3,8 +3,6 @@
 The adapters of `sqlite3` would apply to the whole process, and sqlite-utils bypasses them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal

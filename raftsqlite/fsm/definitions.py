@@ -4,8 +4,6 @@ It knows only four column types and the common clauses. So a rebuilt `boolean` c
 a column without a type holds text, and a generated column is gone.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -6,8 +6,6 @@ So are the tables `sqlite_stat*` and an R-tree's float coordinates. A command's 
 rows is compared like its result, but only a digest finds a changed value that shows in no result.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ A restore writes a new file and renames it to `state-N.db`, with the next number
 highest number is the state, so that rename switches atomically. Open readers keep their file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The replacements also apply in column defaults, triggers and views.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from functools import partial
 from typing import Any

@@ -8,8 +8,6 @@ Those locks belong to the process, which causes two problems:
   trust that record, and read without protection. So the child closes the inherited connections.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

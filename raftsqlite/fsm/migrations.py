@@ -13,8 +13,6 @@ warns if such a migration's script was edited, or its function was renamed. A fu
 by its name, so two lambdas are refused.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import os

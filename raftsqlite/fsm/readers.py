@@ -1,7 +1,5 @@
 """Read-only views of the state, for any thread or process on the node's host."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Generator, Iterator

@@ -4,8 +4,6 @@ sqlite-utils stores a dict, list or tuple as JSON, and uses `repr` for any other
 text may contain a memory address or the order of a set, which differ between servers.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Stores the results of commands, so that `ExactlyOnce` can answer a retry after a restart."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict, deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The library's own tables in the state file, and the checks that a file is such a state."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import sqlite3

@@ -1,7 +1,5 @@
 """Splits an SQL script into statements, in time proportional to its length."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

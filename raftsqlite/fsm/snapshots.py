@@ -5,8 +5,6 @@ checkpoints no later change into the database file, and does not overwrite the f
 write-ahead log that the transaction needs. See https://www.sqlite.org/fileformat2.html#walformat.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import struct

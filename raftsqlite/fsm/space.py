@@ -4,8 +4,6 @@ Auto-vacuum only moves pages, so it changes no rowid, and servers with and witho
 SQLite can switch it on only by rewriting the file, and the states of 0.2.0 lack it.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing

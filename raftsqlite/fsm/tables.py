@@ -1,7 +1,5 @@
 """The `sqlite_utils` table that `db[name]` returns."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Keeps the write-ahead log of the state short, and lets the files shrink with the data."""
 
-from __future__ import annotations
-
 import os
 import time
 

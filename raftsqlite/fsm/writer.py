@@ -1,7 +1,5 @@
 """The one connection that writes to the state: its settings, transactions and savepoints."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ argparse drops a second `--`, and takes options from any position. So the comman
 first, and argparse sees only the options of `raft lock` itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The entry point of `raft lock`: acquires the lock, runs the command, and releases the lock."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

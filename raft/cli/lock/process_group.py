@@ -4,8 +4,6 @@ Only one process group at a time can read the terminal, so the terminal is passe
 a shell does it.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ The supervisor relays signals and job control, and stops the command's process g
 lease can pass to another owner. It never waits for the node.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

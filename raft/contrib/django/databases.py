@@ -1,7 +1,5 @@
 """Connects the steps of durable functions with Django's database connections and transactions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager

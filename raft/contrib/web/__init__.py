@@ -8,8 +8,6 @@ docs/operating.md). It requires Flask. The `/livez` and `/readyz` health checks 
 need no login.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

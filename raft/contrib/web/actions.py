@@ -3,8 +3,6 @@
 Each handler takes the submitted form fields, and returns a message to show to the operator.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 

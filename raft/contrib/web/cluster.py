@@ -1,7 +1,5 @@
 """Collects the health of the cluster and of each server for the admin web page."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Jinja filters that format numbers, times and application values for the admin web page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any

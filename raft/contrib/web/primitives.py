@@ -1,7 +1,5 @@
 """Builds the admin web page's views of locks, functions, schedules, queues, jobs and sizes."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Builds the admin web page's views of durable function runs, and explains each run's status."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

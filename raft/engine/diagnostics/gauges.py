@@ -4,8 +4,6 @@ Only a node with a metrics sink starts these two threads. The store has its own,
 may block, and a stalled disk must not freeze the gauges that alerts read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

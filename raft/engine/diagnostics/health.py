@@ -4,8 +4,6 @@ Only the leader knows. The metrics use its answers directly, and `service/cluste
 them for `raft status`, `raft doctor` and the web page.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any

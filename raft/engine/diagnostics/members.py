@@ -1,7 +1,5 @@
 """The findings about addresses, membership and elections. See `explain.py` for the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Open connections outlast a change of a firewall, and followers have no reason to
 Without a check, a broken link would therefore show only when the next election fails.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """The facts that the leader draws from its peers' responses to heartbeats."""
 
-from __future__ import annotations
-
 from raft.encoding.health import MAX_CLOCK_SKEW, ServerStatus
 from raft.engine.core import Core
 from raft.engine.current_leadership import HeartbeatReport

@@ -1,7 +1,5 @@
 """The leader's findings about its peers. See `explain.py` for the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 

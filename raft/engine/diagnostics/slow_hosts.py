@@ -5,8 +5,6 @@ heartbeats. A slow link of the leader looks like a slow network, so it is not na
 a forecast, because a small host may be intended. It moves neither leadership nor clients.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 

@@ -4,8 +4,6 @@ One test entry is appended and its progress is polled. Ordinary commands therefo
 instrumentation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ have made of it, and presents it in elections (see `Incarnations.was_readmitted`
 0.1.0 ignore it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raft.messages import Note, RPCHeader

@@ -12,8 +12,6 @@ began to apply it, or crashed with neither a `FileSnapshotStore` nor `restore_co
 same holds if the leader runs Go, has lost its own record, or is more than 32 terms ahead.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ that, and the state machine may not have applied the entry in this process. So t
 replayed into a private copy of the table, which starts from the newest snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

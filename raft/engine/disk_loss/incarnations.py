@@ -8,8 +8,6 @@
   vote for a candidate whose log ends before that index.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum

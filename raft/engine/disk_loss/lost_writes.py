@@ -9,8 +9,6 @@ and so no place for the file. Neither a restore nor a recovery removes the file.
 Main thread only, unless a function says otherwise.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Whether this server's vote counts, and whether it may get it back unattended. Lock-free."""
 
-from __future__ import annotations
-
 from raft.engine.core import Core
 from raft.engine.disk_loss.lost_writes import describe_lost_writes
 from raft.types import Configuration, RaftState, ServerID, ServerSuffrage

@@ -7,8 +7,6 @@ stores a new incarnation before it responds.
 Main thread only, unless noted otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.engine.core import Core

@@ -5,8 +5,6 @@ has since grown and is still running. So the server first queries all servers th
 `open_node`. It waits only for a limited time, because they may be down or permanently gone.
 """
 
-from __future__ import annotations
-
 from raft.engine.core import Core
 from raft.engine.disk_loss.rollback_check import mark_rolled_back
 from raft.engine.inbox_messages import VoteReceived

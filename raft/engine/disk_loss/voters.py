@@ -1,7 +1,5 @@
 """The leader's side of disk-loss detection: decides which voters count toward a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from raft.engine.core import Core

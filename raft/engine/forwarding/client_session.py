@@ -3,8 +3,6 @@
 See `raft.sessions`. Only the forwarder thread uses the session, unless a method says otherwise.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

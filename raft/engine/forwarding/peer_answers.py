@@ -19,8 +19,6 @@ The messages and answers are those of `relay.py`, with the `sequence` 0, which e
 refuse. A relay's channel would not do, because only the leader serves it, and that may be busy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

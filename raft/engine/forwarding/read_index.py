@@ -4,8 +4,6 @@ The leader returns its commit index once a quorum has confirmed its leadership. 
 machine may be read as soon as it has applied that index.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ A rollout replaces the next host as soon as this one is ready, and that host may
 the state. Only the leader knows how far the switch has come (`Deployments.reason_not_ready`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

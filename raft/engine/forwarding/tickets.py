@@ -7,8 +7,6 @@ refused, every later response carries its *receipt*, until the node acknowledges
 Only a receipt proves that a waiting command had no effect, or the end of its term in the log.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

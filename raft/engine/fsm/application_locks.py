@@ -4,8 +4,6 @@ An application may start or stop its node while it holds the lock that guards it
 thread could call the machine then. A lock that is not found only costs a wait, which is logged.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ The lag includes every cause of delay: a command that hangs, a slow snapshot cap
 restore, or a machine that cannot keep up with the load.
 """
 
-from __future__ import annotations
-
 from raft.runtime import Runtime
 from raft.types import NO_INDEX
 

@@ -1,7 +1,5 @@
 """Finds the caller that waits for an entry's result, whether the command was local or forwarded."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any

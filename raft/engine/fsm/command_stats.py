@@ -1,7 +1,5 @@
 """Statistics about the application's own commands, for `Raft.stats` and the web page."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Sequence

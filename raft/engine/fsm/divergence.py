@@ -1,7 +1,5 @@
 """Reports the `digest` of a state machine in `RPCHeader.digest`, for the leader to compare."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from functools import partial

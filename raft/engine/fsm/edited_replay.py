@@ -5,8 +5,6 @@ An equal hash proves the edit harmless. Another hash of the same fields proves t
 changed, which is a fault. Without either proof, the report does not count against health.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ Continuing would let the replicas diverge, so the node halts (see "Failures" in
 docs/architecture.md).
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Sequence
 

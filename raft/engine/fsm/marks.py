@@ -9,8 +9,6 @@ filter of their names and boolean values. Servers exchange marks, so a released 
 change.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 from zlib import adler32, crc32

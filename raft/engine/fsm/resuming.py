@@ -10,8 +10,6 @@ Three rules keep that state and the log in step:
   node takes no snapshot and computes no digest until they have caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 

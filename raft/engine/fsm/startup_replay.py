@@ -12,8 +12,6 @@ A server that falls seconds behind later reports that backlog in the same way, s
 does not choose it as a successor. It asks for no snapshot.
 """
 
-from __future__ import annotations
-
 import math
 
 from raft.engine.context import NodeContext

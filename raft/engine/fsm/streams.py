@@ -1,7 +1,5 @@
 """Wrappers for snapshot streams that count bytes, limit the read rate, and log progress."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

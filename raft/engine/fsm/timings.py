@@ -1,7 +1,5 @@
 """The latest durations of the state machine's methods that grow with its state."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

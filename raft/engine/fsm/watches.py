@@ -8,8 +8,6 @@ Watched queries get 5 % of the FSM thread's time, and up to 20 % more if they ar
 running query still delays commands. The metric `raft.watches.delay` shows how late the results are.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

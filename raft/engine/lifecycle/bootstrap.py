@@ -1,7 +1,5 @@
 """Bootstrapping: validates the first configuration of a cluster and writes it to the stores."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Stops a node that uses releases, so that other code can follow. Runs on the shutdown thread."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raft.engine.core import Core

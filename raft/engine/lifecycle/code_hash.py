@@ -9,8 +9,6 @@ computes. Parsing a large project takes seconds, and a cache therefore keeps a s
 That cache, `raft.code` in the node's folder, may be deleted.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import json

@@ -5,8 +5,6 @@ block, any call that would start a node or write to its log calls the block's ha
 handler is global to the process, so it also covers nodes that another thread builds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path

@@ -9,8 +9,6 @@ in use. The leader adds its record to each limit, so that a server that began em
 though only afterwards.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raft.engine.disk_loss.commit_history import COMMIT_RECORD_KEY

@@ -5,8 +5,6 @@ settings. Commands that then raise are acknowledged writes which the new snapsho
 unless the machine keeps its data elsewhere. The hash of the last stop's state shows that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.encoding.results import Raised

@@ -5,8 +5,6 @@ store covers the time in between. After a crash, the next start or recovery read
 either completes the recovery or restores the old cluster id.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Checks that new code can save and restore its state, on a first host and for `raft rehearse`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from io import BytesIO
 

@@ -1,7 +1,5 @@
 """Changes the reloadable settings of every member, for `Raft.reload_all`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raft.engine.core import Core

@@ -5,8 +5,6 @@ entries. `SQLiteStore` locks its file against other processes; this registry cov
 process.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from typing import Any

@@ -9,8 +9,6 @@ before any entry is replaced. Until the log reaches its former end again, this n
 leader. When it votes, it compares the candidate's log with the former end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.engine.log.raft_log import RaftLog

@@ -8,8 +8,6 @@ The *boundary* is the last entry that the newest snapshot covers. The log has no
 index 1, or no later than the entry after the boundary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A count of entries cannot tell that: a healthy follower under load lacks thousan
 while ten large ones may need a minute. So the measure is the age of what the log has.
 """
 
-from __future__ import annotations
-
 import math
 
 from raft.engine.context import NodeContext

@@ -4,8 +4,6 @@ Log retention is limited both in entries and in bytes. `RaftLog` knows only the 
 entries, so snapshotting and compaction use this index for the byte limit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raft.types import NO_INDEX

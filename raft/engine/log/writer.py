@@ -7,8 +7,6 @@ A write that fails or stalls marks the disk as unhealthy. The node then neither 
 until that write has ended and a *probe* is durable. A probe is a small write that tests the disk.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ Only one change may be in progress at a time. A configuration takes effect as so
 appended.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from weakref import WeakValueDictionary

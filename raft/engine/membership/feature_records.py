@@ -12,8 +12,6 @@ The records are not in the log, because a snapshot could not hold them in a form
 release reads. Releases up to 0.1.0 ignore them. A server without `raft.shared` keeps none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple

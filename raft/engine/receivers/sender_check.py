@@ -9,8 +9,6 @@ receive votes. After ten heartbeat timeouts without a leader, the server trusts 
 transport admits, as standard Raft always does (§5.1).
 """
 
-from __future__ import annotations
-
 from raft.engine.core import Core
 from raft.engine.disk_loss.lost_writes import describe_lost_writes
 from raft.engine.disk_loss.rollback_check import describe_rival_leader, note_rival_leader

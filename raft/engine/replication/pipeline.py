@@ -1,7 +1,5 @@
 """Per-peer replication state: log progress (§5.3) and in-flight requests (thesis 10.2.1)."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """Sends the leader's newest snapshot to one peer (§7), and tracks the transfer's progress."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raft.engine.fsm.streams import CountingReader

@@ -4,8 +4,6 @@ Commands may wait for a voter's copy, so a voter's transfer starts at once. Non-
 and only while no voter receives a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.runtime import Runtime

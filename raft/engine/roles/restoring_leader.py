@@ -4,8 +4,6 @@
 every attempt. So the leader announces it beforehand (`leadership/user_restore.py`).
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from raft.engine.core import Core

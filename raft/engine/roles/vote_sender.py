@@ -1,7 +1,5 @@
 """Sends a candidate's RequestVote or RequestPreVote RPC to one peer, on a separate thread."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from raft.compat.texts import UNEXPECTED_COMMAND

@@ -1,7 +1,5 @@
 """Log compaction: which entries to delete once a snapshot covers them (thesis 5.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ a snapshot as `unsettled`. The mark survives a restart, and is cleared once the 
 known to have reached the snapshot's index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.engine.log.writer import DiskWriter

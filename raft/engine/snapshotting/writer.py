@@ -1,7 +1,5 @@
 """Writes a snapshot atomically, either from the state machine or from a byte stream."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

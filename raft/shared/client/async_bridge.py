@@ -14,8 +14,6 @@ A thread that has nothing to release ends without that wait. Otherwise a burst o
 thousands of threads alive, which take the GIL from the event loop that they are waiting for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

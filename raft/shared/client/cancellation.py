@@ -5,8 +5,6 @@ from its waiters. A command is never interrupted, because its thread must learn 
 to release what the command acquired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

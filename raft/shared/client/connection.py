@@ -4,8 +4,6 @@ Locks, queues, dicts and durable functions all reach the state machine this way,
 `Raft` node in the same process or through a `RaftClient`.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

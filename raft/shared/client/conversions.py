@@ -4,8 +4,6 @@ The encoder reads the storage of a dict subclass, which for a web form holds lis
 rely on those lists, and stored data contains them, so this module only warns.
 """
 
-from __future__ import annotations
-
 from collections import UserString
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

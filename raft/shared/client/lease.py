@@ -5,8 +5,6 @@ clock and with a margin. So it gives the lease up before the cluster can grant i
 The thread that reports the loss never waits for the node.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

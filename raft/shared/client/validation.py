@@ -5,8 +5,6 @@ state machine: servers on earlier releases apply the same log without them, so t
 diverge.
 """
 
-from __future__ import annotations
-
 import hashlib
 import reprlib
 from datetime import timedelta

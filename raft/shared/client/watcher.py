@@ -5,8 +5,6 @@ The state does not name deleted keys, so the watcher tracks which keys its calle
 reports those that the state lacks. If it cannot establish that set, it raises `WatchExpiredError`.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ its `ResultPoller`. So the number of threads does not depend on the number of ta
 encoded on the event loop, because other tasks may change them once the calling task is suspended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf

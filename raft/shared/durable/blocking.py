@@ -4,8 +4,6 @@ The awaited run may need a thread of the same worker. Without a spare thread, as
 the worker has threads would wait forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Checks and encodes the calls of `start_many`, and splits them into writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set, Sized
 from contextlib import contextmanager
 from typing import Any, NamedTuple

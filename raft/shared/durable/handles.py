@@ -1,7 +1,5 @@
 """Handles through which any process can inspect, await, signal, cancel, retry or delete a run."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass

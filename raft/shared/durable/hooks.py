@@ -1,7 +1,5 @@
 """Installs the interpreter hooks of durable functions, once the process defines such a function."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import sys

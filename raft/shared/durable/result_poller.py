@@ -4,8 +4,6 @@ The thread alternates between reading the results and one long poll that ends wh
 does. A long poll for each run would exceed a client's limit on requests in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Starts the runs of a durable function."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

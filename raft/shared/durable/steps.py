@@ -1,7 +1,5 @@
 """The API used inside a durable function: steps, waits, messages and `changed`."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Coroutine

@@ -6,8 +6,6 @@ arguments. The starts are recorded only if the task turns out to have steps or w
 messages of `Run.send` are treated like starts.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

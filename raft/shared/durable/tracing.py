@@ -4,8 +4,6 @@
 arguments, after a marker, and is no part of their digest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ Queries do not go through the log, so all state in this module is local to one s
 the end map each query's wire name to the method that handles it.
 """
 
-from __future__ import annotations
-
 import heapq
 import threading
 import time

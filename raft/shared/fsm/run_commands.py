@@ -8,8 +8,6 @@ create: a failed run that has a worker, `RunRecord.cancel_pending`, `RunStore.is
 `ScheduleRecord`, and a run with a key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any

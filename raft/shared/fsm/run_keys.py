@@ -6,8 +6,6 @@ in the key's `KeyLine`. Workers see only ready runs, so they need not know of ke
 The constants in this module affect the outcome of commands, and must never change.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The replicated state of durable functions: run and worker records, and their indexes."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping

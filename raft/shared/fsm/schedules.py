@@ -12,8 +12,6 @@ the ranges of due times that it has served. So a clock that goes back repeats no
 was years ahead does not stop the schedule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol
 

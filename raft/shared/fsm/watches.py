@@ -3,8 +3,6 @@
 This state is local to each server, and is not part of snapshots.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict, deque
 from itertools import takewhile

@@ -3,8 +3,6 @@
 Like those of `run_commands.py`, the constants here decide outcomes, and must never change.
 """
 
-from __future__ import annotations
-
 from types import NoneType
 from typing import Any, NamedTuple
 

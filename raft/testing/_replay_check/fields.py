@@ -3,8 +3,6 @@
 A lost attribute is no mistake in itself, because it may be a cache, a lock or a statistic.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import itertools

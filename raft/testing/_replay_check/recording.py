@@ -1,7 +1,5 @@
 """Records the commands and queries of a test's node, and has them replayed when the test ends."""
 
-from __future__ import annotations
-
 import contextvars
 import copy
 import itertools

@@ -7,8 +7,6 @@ differently proves nothing, because it may be a duration. The test's own machine
 because the test may have changed it directly.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterator, Sequence

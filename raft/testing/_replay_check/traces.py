@@ -3,8 +3,6 @@
 That shows whether it has used a mock, whose clocks to shift in a replay, and what to blame.
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 import sys

@@ -6,8 +6,6 @@ releases further versions of `raft.shared`, and checks that the voters' last rep
 whether a version can be used. No trial inspects the engine's own records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -16,8 +16,6 @@ python -m raft.testing.simulation --count 500 --releases
 Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

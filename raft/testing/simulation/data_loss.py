@@ -5,8 +5,6 @@ checks, or waits for the cluster to commit again. No trial reads the engine's in
 preconditions are expressed in fault-free seconds and actual log positions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Checks servers' messages and log deletions against the actual contents of their disks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

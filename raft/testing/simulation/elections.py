@@ -5,8 +5,6 @@ Raft can take that away: disk-loss detection, feature versions and automatic han
 sets up a situation in which one of those rules decides, and waits for the cluster to serve again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -5,8 +5,6 @@ server whose disk was wiped must not vote until it is rebuilt. A disk is therefo
 intact servers form a majority of every configuration that may be in effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from raft.codec import decode_configuration, loads

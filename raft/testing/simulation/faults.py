@@ -1,7 +1,5 @@
 """The basic network, disk and process faults, and the code that repairs them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias

@@ -4,8 +4,6 @@ A new cluster must form although a minority is absent, or its first leader dies 
 majority that was wiped and bootstrapped again must not outvote a server that still has the data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -5,8 +5,6 @@ relies on the usual invariant checks. `ServiceTrials` injects such faults into a
 cluster, and checks that clients are still served in time.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Faults that remove the leader at a critical moment, so that another server takes over."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Liveness trials: repair all faults, inject one, and require progress within a deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.node import Raft

@@ -5,8 +5,6 @@ with the invariants switched off. It checks what is still promised: every acknow
 on some disk, and the leader reports the loss until an operator has moved the saved entries away.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.node import Raft

@@ -5,8 +5,6 @@ client can expect to see. Each restore has a unique tag, called its mark, that i
 and in every snapshot of it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

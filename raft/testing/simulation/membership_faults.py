@@ -1,7 +1,5 @@
 """Faults in which a voter misses membership changes, and a server unknown to it becomes leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.node import Raft

@@ -3,8 +3,6 @@
 At the end of a run it repairs every fault, and rebuilds lost servers as an operator would.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from raft.testing.simulation.activation import ActivationTrials

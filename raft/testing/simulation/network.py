@@ -5,8 +5,6 @@ pipeline is a single ordered connection that delivers nothing more after a messa
 that are in flight when a connection closes are still delivered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol, cast

@@ -4,8 +4,6 @@ Each request runs on a task of the target server's process. The nemesis does not
 result, but the outcome of a restore is reported to the oracle.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from dataclasses import replace

@@ -6,8 +6,6 @@ index of its newest command or user restore. All servers have the same entry at 
 user restore lies between them.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ restore leaves the old position in place. They report every entry that is delive
 entry is found by the oracle, which compares the number of commands in the states at each index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

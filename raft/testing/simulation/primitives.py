@@ -4,8 +4,6 @@ Waiters are woken in a random order derived from the seed, because the real prim
 guarantee an order either.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Protocol
 

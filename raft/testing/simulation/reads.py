@@ -9,8 +9,6 @@ the old leader, and the readers of such a request began before the vote. To show
 the term suffices by itself, other trials give the asker an outdated leader, as a cache would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

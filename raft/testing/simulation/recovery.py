@@ -5,8 +5,6 @@ such as resends that cause more resends. Such a state shows in the latency, the 
 entries and messages that each request takes.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

@@ -8,8 +8,6 @@ Service must resume by itself, unless a disk was lost or a host got other code w
 undisturbed clean stop. Then it must resume once the release that a message names has run.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -5,8 +5,6 @@ the whole log. These faults send arbitrary Raft requests from such servers, and 
 recipient rejects them without changing its term.
 """
 
-from __future__ import annotations
-
 import io
 from functools import partial
 

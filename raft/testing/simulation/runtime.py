@@ -7,8 +7,6 @@ queue, condition, store and network operation. Virtual time advances to the next
 task is runnable.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import logging
@@ -73,7 +71,7 @@ class SimTask:
         "woken",
     )
 
-    def __init__(self, name: str, process: SimRuntime, run: greenlet) -> None:
+    def __init__(self, name: str, process: SimRuntime, run: Any) -> None:
         self.name = name
         self.process = process
         self.greenlet = run

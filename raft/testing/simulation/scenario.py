@@ -5,8 +5,6 @@ must have a leader, identical logs and a state that matches every result a clien
 also serve as quickly and cheaply as a cluster that has had no faults.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Scaled-down sizes for `--service` runs. A MiB is 256 bytes, so that runs reach byte limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The log and the snapshots stay, so any number of servers may suffer these faults at the same time.
 """
 
-from __future__ import annotations
-
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import Program

@@ -5,8 +5,6 @@ that an outdated server does not block the others, and that a new version is not
 outdated server is a voter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -13,8 +13,6 @@ the same commands, all replicas must return the same results and have the same s
 applied the commands or restored a snapshot.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Iterable

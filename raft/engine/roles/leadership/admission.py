@@ -11,8 +11,6 @@ The library's own commands neither wait nor count. Nor do those of servers up to
 wait, and would otherwise take all turns.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

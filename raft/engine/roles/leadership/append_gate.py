@@ -19,8 +19,6 @@ the leadership ends, they return to the front of the inbox, and pass the gate ag
 also empties the line of the commands that wait for room in the log (`admission.py`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raft.engine.inbox import Inbox

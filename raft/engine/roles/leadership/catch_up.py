@@ -4,8 +4,6 @@ The follower asks for it (`engine/fsm/startup_replay.py`). The leader agrees onl
 not notice, judging by how long its own snapshots have taken. So a large state is still replayed.
 """
 
-from __future__ import annotations
-
 from raft.config import Config
 from raft.engine.core import Core
 from raft.engine.fsm.startup_replay import MAX_SNAPSHOT_SECONDS

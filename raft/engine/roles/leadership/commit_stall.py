@@ -9,8 +9,6 @@ steps down, the node still votes and follows, but does not campaign for four ele
 pause doubles, up to `Config.commit_stall_timeout`, until something commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -13,8 +13,6 @@ A voter that has lost its data is no part of the majority, and consents only whi
 That also holds while it is being readmitted, as a staging server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.engine.core import Core

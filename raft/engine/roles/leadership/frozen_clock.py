@@ -6,8 +6,6 @@ advancing in real time, or retries and leases would stall in every test that fre
 leader appends a separate command with the elapsed time, which every server applies identically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.engine.core import Core

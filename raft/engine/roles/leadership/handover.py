@@ -9,8 +9,6 @@
 `transfer.py` carries the handover out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

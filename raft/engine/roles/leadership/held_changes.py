@@ -22,8 +22,6 @@ A voter that is down cannot be asked, and waiting for it would block programs th
 at every start. Such a change succeeds, and this leader repeats it if the voter returns wiped.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tracks a leader's uncommitted entries, and records their latency metrics."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

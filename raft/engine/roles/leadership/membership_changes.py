@@ -5,8 +5,6 @@ gets a vote (thesis 4.2.1). A change that depends on the server's response waits
 `held_changes.py`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace

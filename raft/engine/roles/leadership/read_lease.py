@@ -5,8 +5,6 @@ In each heartbeat response, a voter promises not to elect another leader for a l
 committed anything.
 """
 
-from __future__ import annotations
-
 from raft.engine.core import Core
 from raft.engine.roles.leadership.peers import Peers
 from raft.types import ServerID

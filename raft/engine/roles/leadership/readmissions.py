@@ -5,8 +5,6 @@ between, its suffrage is `STAGING`, so that another leader can finish the work, 
 snapshot. The demotion's entry also names it, which is all that 0.4.0 writes and reads.
 """
 
-from __future__ import annotations
-
 from raft.engine.core import Core
 from raft.engine.disk_loss.own_vote import is_staging
 from raft.engine.inbox_messages import ChangeConfiguration

@@ -4,8 +4,6 @@ The state machine also returns to this snapshot if it cannot load the user's. Co
 meanwhile. A restore may be the cure for a state machine that hangs, so every wait has an end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -9,8 +9,6 @@ A server that was absent, or replays the log, may complete the command before it
 It stops at that entry, and the leader sends it a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from raft.encoding.sql_control import PAUSING_RULES, Action, Report, SQLControl

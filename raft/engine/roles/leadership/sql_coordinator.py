@@ -12,8 +12,6 @@ A new leader knows nothing of a rehearsal, and begins its own. While the databas
 voters that respond take part, and commands are refused until the migrations have passed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Timestamps the leader's entries, and appends the timer commands that state machines request."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import product

@@ -5,8 +5,6 @@ does not take over within twice `election_timeout`, plus the time for a few disk
 resumes normal operation. It does not wait that long for a target that accepts no connection.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

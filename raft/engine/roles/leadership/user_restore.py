@@ -17,8 +17,6 @@ followers. Both only postpone an election. A restore is never retried or resumed
 where it could overwrite writes that were acknowledged after it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Asks who is running at an address, before a server gets a vote there or moves there."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import cast

@@ -1,7 +1,5 @@
 """Detects loops that read the same answer again, as if `wait_for` waited for a new one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Mapping
 from types import CodeType, FrameType

@@ -5,8 +5,6 @@ the mark holds a second digest, of the strings in them. A difference proves noth
 has exactly the strings of a record that went to another call, the calls have changed places.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 from collections import Counter

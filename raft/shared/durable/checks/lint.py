@@ -4,8 +4,6 @@ Remarks are guesses. `check_replay` fails on them, and a worker only logs them w
 `fixed_loops` is a proof, which is made when the function is defined.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import CodeType, FunctionType

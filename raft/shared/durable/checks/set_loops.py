@@ -4,8 +4,6 @@ A worker stops such a loop if another process began it, and `check_replay` repor
 comes from the text that `source` has kept, and the values come from the stack.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import ChainMap, deque
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Files are read when a function is defined, when a worker starts, and when Python
 Text is used only for the code that it compiles to, so replacing the files changes nothing.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import linecache

@@ -4,8 +4,6 @@ A new thread has no execution context, and a forked process has only a copy. Suc
 even if it raises `StepError`, because a pool keeps that error in a future that nobody may read.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import lru_cache, partial

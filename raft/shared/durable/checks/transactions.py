@@ -5,8 +5,6 @@ block rolls the writes back, but the steps stay recorded, so a replay would skip
 integration, such as the one for Django, registers its databases in `TRANSACTION_FINDERS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial

@@ -7,8 +7,6 @@ for two seconds of the log clock, which never runs fast. So a worker relies on a
 for that long after sending it, and then asks again before it begins a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -5,8 +5,6 @@ in one of two ways. With a *mismatch*, the run waits for a worker with other cod
 it fails with a `StepError`, even if the function catches that error.
 """
 
-from __future__ import annotations
-
 import decimal
 import hashlib
 import threading

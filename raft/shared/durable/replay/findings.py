@@ -1,7 +1,5 @@
 """Warnings and errors about a durable function's code, and the step at which a run failed."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple, Protocol
 
 from raft.compat.texts import FAILING_STEP, FAILING_STEP_PATTERN

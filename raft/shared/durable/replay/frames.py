@@ -4,8 +4,6 @@ A run is suspended by raising an exception, and resumed by executing the functio
 matters whether a step is called from cleanup code. The running code objects show that exactly.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import os

@@ -4,8 +4,6 @@ Each handler begins with `PUSH_EXC_INFO`, and the exception table sends the
 errors of its own instructions to one further block. That block thus identifies the handler.
 """
 
-from __future__ import annotations
-
 import dis
 from collections import defaultdict
 from collections.abc import Iterator

@@ -19,8 +19,6 @@ arguments alone: if a weekly reminder counts down from 28 days, and new code cou
 next call may equal a recorded one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Mapping, Sequence
 from functools import cache

@@ -13,8 +13,6 @@ A mark may hold:
 - the databases with uncommitted writes (`transactions`).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

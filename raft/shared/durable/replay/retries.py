@@ -1,7 +1,5 @@
 """Decides how often and when a step is tried."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

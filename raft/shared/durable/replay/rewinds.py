@@ -4,8 +4,6 @@ Step keys count calls. If a query returns other rows after a rewind, one item ge
 another, and a service that has seen the key drops the new item.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from raft.encoding.values import dump_value, load_value

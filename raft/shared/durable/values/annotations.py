@@ -4,8 +4,6 @@ Each annotation is evaluated alone, and only when a typed value needs it. So a f
 other annotations whose names exist only for a type checker.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import typing

@@ -6,8 +6,6 @@ digest covers plain data, dataclasses, Pydantic models, and the primary keys of 
 SQLAlchemy objects.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import operator

@@ -1,7 +1,5 @@
 """Reads and writes the state of containers, dataclasses and errors without running their code."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from contextlib import suppress
 from datetime import datetime, time, timezone

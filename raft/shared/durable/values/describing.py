@@ -5,8 +5,6 @@ with a tag, such as `["enum", classes, value, fallback]`. Descriptions are store
 meaning of a tag must never change.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

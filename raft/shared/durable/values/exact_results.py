@@ -5,8 +5,6 @@ form, which earlier releases read. Its mark adds a note for each leaf: None, the
 and its member, or the name of a zone and the `fold`. Everything else comes back as plain data does.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 import zlib

@@ -6,8 +6,6 @@ the kinds `object`, `enum` and `url` get their class from an annotation, in `unf
 are stored in the log, so the meaning of a kind must never change.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress

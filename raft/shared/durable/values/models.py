@@ -4,8 +4,6 @@ Building runs no validator and no `__post_init__`. They have run when the object
 and a second time could change it. Pydantic is recognized by its attributes, and never imported.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import zlib
 from collections.abc import Callable

@@ -6,8 +6,6 @@ The search follows only the global names that code mentions, so it visits little
 miss an object behind a computed name.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections import deque

@@ -4,8 +4,6 @@ The log may come from an untrusted backup. So nothing is imported or unpickled: 
 up among those that exist already, and their constructors do not run, except for Pydantic's URLs.
 """
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

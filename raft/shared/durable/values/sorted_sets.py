@@ -6,8 +6,6 @@ are therefore sorted. A set that a step has put into an argument keeps its recor
 because the step may have paired other data with it, and other threads may be reading it.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterator
 from copy import deepcopy

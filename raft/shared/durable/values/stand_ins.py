@@ -8,8 +8,6 @@ become stand-ins. So `error.response.status_code` works, but `error.response.jso
 never gives a string in its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 

@@ -12,8 +12,6 @@ arguments may no longer be recognized, so starting a run with an old id may rais
 `OperationIDError`.
 """
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections import deque

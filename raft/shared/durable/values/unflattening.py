@@ -1,7 +1,5 @@
 """Rebuilds a typed value from the data of `flattening`, and from an annotation."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime

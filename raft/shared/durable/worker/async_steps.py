@@ -4,8 +4,6 @@ An async client keeps its connections on the loop that opened them. With a new l
 shared client would send its request and then fail with "Event loop is closed".
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

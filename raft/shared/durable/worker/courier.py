@@ -6,8 +6,6 @@ which has nothing to share a write with, and saves thread switches. For the same
 thread claims the first run of an idle worker.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

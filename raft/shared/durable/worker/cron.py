@@ -1,7 +1,5 @@
 """Translates cron expressions from their common dialects to the one that cronsim evaluates."""
 
-from __future__ import annotations
-
 import re
 
 FIELD_NAMES = "second", "minute", "hour", "day", "month", "weekday"

@@ -4,8 +4,6 @@ A worker claims a run only for a free thread, so no run waits behind another, an
 try only to runs that were about to begin.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence

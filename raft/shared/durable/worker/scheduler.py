@@ -3,8 +3,6 @@
 Every worker reports every due time. `raft.shared.fsm.schedules` decides which report starts a run.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime

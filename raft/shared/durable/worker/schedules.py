@@ -1,7 +1,5 @@
 """Computes when a scheduled durable function should run, from an interval or a cron expression."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta, tzinfo

@@ -5,8 +5,6 @@ connection. That thread is idle during the step, so the loop passes the step's c
 waits for each of them. The callbacks of a loop therefore still run one at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

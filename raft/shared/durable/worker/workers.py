@@ -12,8 +12,6 @@ restarted. Locks are never shortened this way, because their owners rely on the 
 that stops cleanly announces it, so that its silence shortens no lease (`SharedFSM.stop_notice`).
 """
 
-from __future__ import annotations
-
 import decimal
 import os
 import random

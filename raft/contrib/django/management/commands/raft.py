@@ -1,7 +1,5 @@
 """The `manage.py raft` command, which runs the `raft` CLI against `settings.RAFT_SOCKET`."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re
