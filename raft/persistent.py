@@ -26,7 +26,7 @@ OPERATION_PREFIX = b"once/"
 _POSITION_PATTERN = re.compile(r"1 (\d{1,20}) (\d{1,20}) (\d{1,20}) (.*)", re.DOTALL)
 # Stands for a result that a machine has not stored. It is not plain data, so `ExactlyOnce` does not
 # cache it, and tells a caller who retries that the command was applied but its result is lost.
-_LOST_RESULT = object()
+_LOST_RESULT = sentinel("_LOST_RESULT")
 
 
 class Position(NamedTuple):

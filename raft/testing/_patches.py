@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from types import ModuleType, SimpleNamespace
 
 _LIBRARY = {"raft", "raftsqlite"}
-_MISSING = object()
+_MISSING = sentinel("_MISSING")
 
 Namespaces = dict[object, dict[str, object]]  # the attributes of modules and classes
 

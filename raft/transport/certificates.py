@@ -328,9 +328,8 @@ def _limit_key_exchange(context: ssl.SSLContext) -> None:
     With other groups, any client could consume 120 ms of CPU per handshake (CVE-2002-20001).
     """
     context.set_ecdh_curve("prime256v1")
-    if hasattr(context, "set_groups"):  # Python 3.15 can also enable a post-quantum group
-        with suppress(ssl.SSLError):  # this group requires OpenSSL 3.5
-            context.set_groups("X25519MLKEM768:prime256v1")
+    with suppress(ssl.SSLError):  # the post-quantum group requires OpenSSL 3.5
+        context.set_groups("X25519MLKEM768:prime256v1")
 
 
 def describe_ssl_error(error: OSError) -> str:

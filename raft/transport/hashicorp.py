@@ -38,7 +38,6 @@ from raft.transport.connection import (
     MAX_IDLE_BUFFER_BYTES,
     MIN_PROGRESS_BYTES,
     Connection,
-    R,
 )
 from raft.transport.delivery import Identity, check_authenticated_id, describe
 from raft.transport.hashicorp_codec import (
@@ -152,7 +151,7 @@ class HashicorpConnection(Connection):
         self._last_message_size = self._unpacker.tell() - before
         return decode_request(code, value)
 
-    def receive_response(self, kind: type[R], timeout: float | None) -> R:
+    def receive_response[R: Response](self, kind: type[R], timeout: float | None) -> R:
         """Receive and decode a response of type `kind`. Raise the peer's error, if any."""
         error, value = self._receive_value(timeout), self._receive_value(timeout)
         if not isinstance(error, bytes | None):

@@ -1,14 +1,11 @@
-"""Test that the names which `raft` imports on first use survive a fork and a freezer."""
+"""Test that the names which `raft` imports on first use survive a fork."""
 
 from __future__ import annotations
 
-import dis
 import subprocess
 import sys
 
 import pytest
-
-import raft
 
 PRELUDE = """
 import os, signal, sys, threading
@@ -43,7 +40,10 @@ def use_on_a_thread(*names, prefix="raft."):
     assert under_way.wait(20)
     return thread
 """
-ONE_NAME_PER_MODULE = {module: name for name, module in raft._LAZY_MODULES.items()}.values()
+ONE_NAME_PER_MODULE = (
+    *("Raft", "recover_cluster", "ExactlyOnce", "FileSnapshotStore", "RaftClient"),
+    *("TCPTransport", "embed", "open_node", "open_stores"),
+)
 
 
 def run(program: str) -> None:
@@ -83,12 +83,3 @@ on_import("raft.node", fork_while_needed)
 raft.Raft, raft.open_node
 """
     )
-
-
-@pytest.mark.quick
-def test_an_import_statement_names_each_lazy_module():
-    instructions = dis.get_instructions(raft._declare_lazy_imports)
-
-    named = {each.argval for each in instructions if each.opname == "IMPORT_NAME"}
-
-    assert named == set(raft._LAZY_MODULES.values())

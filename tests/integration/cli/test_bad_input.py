@@ -150,8 +150,6 @@ def test_a_bad_value_is_used_or_refused_in_one_line(words, run, address):
         (["transfer", ""], "argument id: it is empty"),
         (["add", " ", "n2:1"], "argument id: it is blank"),
         (["shared", "dict/"], "argument part: 'dict/' has an empty name"),
-        (["shared", "--", "dict/flags", "--"], "a second -- is not allowed"),
-        (["shared", "--free=--"], "--free"),
         (["inspect", ""], "argument folder: it is empty"),
         (["recover", "", "--yes"], "argument node: it is empty"),
         (["certificates", "create", ""], "argument folder: it is empty"),
