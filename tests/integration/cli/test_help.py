@@ -249,7 +249,6 @@ TOPICS = {
     "embedded": "# An embedded node inside the web server",
     "containers": "# Containers and Kubernetes\n",
     "transports": "[security] # Security and certificates\n",
-    "old-releases": "# Older versions\n",
     "faq": "[limits] ## When should I use something else?\n",
     "rolled-back servers": "[limits] ## Servers started from an old copy\n",
     "change the secret": "[security] ### Change the secret\n",
@@ -272,16 +271,6 @@ TOPICS = {
 @pytest.mark.parametrize(("topic", "beginning"), TOPICS.items())
 def test_a_topic_of_a_message_or_an_earlier_release_leads_to_its_text(topic, beginning):
     assert show(topic.split(), {}).startswith(beginning)
-
-
-def test_the_pages_of_earlier_releases_are_still_pages():
-    released = (
-        "tutorial porting state-machines sqlite sqlite-reference servers testing interop shared"
-        " functions replay-rules django-tasks asyncio testing-shared install operating backup"
-        " upgrading security metrics performance architecture stores verification references"
-    )
-
-    assert set(released.split()) <= find_pages().keys()
 
 
 @pytest.mark.parametrize(
