@@ -17,14 +17,13 @@ from raft.engine.forwarding.read_index import FollowerReads
 from raft.engine.fsm.result_checks import ACCEPT
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.versions import VersionTracker
-from raft.engine.membership.feature_records import FeatureRecords
 from raft.errors import LogNotFoundError, NotAppliedError, NotLeaderError, OutcomeUnknownError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
 from raft.messages import RPC, RPCHeader, SnapshotReader
 from raft.node import Raft
 from raft.runtime import Deadline
 from raft.status.expiry import Expiry
-from raft.types import LogType, ServerID, SnapshotMeta
+from raft.types import LogType, SnapshotMeta
 
 _ENTRY_TIMEOUT, _POLL_INTERVAL = 30.0, 0.05  # seconds
 # The limits of one `read_log` request. Decoding a batch holds the GIL, so it must be small.
@@ -42,7 +41,6 @@ class NodeInternals(Protocol):
     peer_answers: PeerAnswers  # serves clients during a snapshot
     follower_reads: FollowerReads  # runs read barriers on a follower
     fsm: FsmRunner  # runs queries against the state machine
-    feature_records: FeatureRecords  # the versions of `raft.shared` that the members support
     features: VersionTracker  # has the state machine of `raft.shared`, if there is one
     log_store: LogStore  # the endpoint must not write to it
     snapshots: SnapshotStore
@@ -133,18 +131,3 @@ def read_log(node: Raft, first: int, last: int) -> tuple[bytes, list[int]]:
 def list_snapshots(node: Raft) -> list[tuple[int, str]]:
     """Return the last index and the id of each committed snapshot, oldest first."""
     return sorted((i.index, i.id) for i in node._core.snapshots.list() if not i.unsettled)
-
-
-def supported_shared_versions(node: Raft) -> dict[ServerID, int | None]:
-    """Return the newest version of `raft.shared` that each voter has reported, or None if unknown.
-
-    The node answers from its own records, so this never waits for another server.
-    """
-    internals, versions = internals_of(node), dict[ServerID, int | None]()
-    for voter in node.get_configuration().result().voters():
-        record = internals.feature_records.get(voter.id)
-        if voter.id == internals.header.id:
-            versions[voter.id] = next(iter(internals.header.versions), 0)
-        else:
-            versions[voter.id] = record.shared if record.incarnation else None
-    return versions

@@ -138,7 +138,7 @@ def format_zoned_time(at: datetime) -> str:
 
 def remove_schedule(connection: SharedConnection, function: str) -> None:
     """Remove a retired schedule. Raise `NotAppliedError` if there is none, or a worker has it."""
-    connection.require_version_4("removing a schedule")
+    connection.require_version_4()
     is_removed = connection.apply_run_command(RemoveSchedule(function))
     if is_removed is None:
         raise NotAppliedError(f"{function} has no schedule")

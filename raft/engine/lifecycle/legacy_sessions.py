@@ -12,7 +12,6 @@ though only afterwards.
 from contextlib import suppress
 
 from raft.engine.disk_loss.commit_history import COMMIT_RECORD_KEY
-from raft.engine.membership.feature_records import FEATURE_RECORDS_KEY
 from raft.engine.state import read_value
 from raft.errors import RaftError
 from raft.interfaces import SnapshotStore, StableStore, WithLostEntries
@@ -20,6 +19,7 @@ from raft.sessions import EXACTLY_ONCE_LIMIT, ExactlyOnce
 from raft.types import EntryID
 
 LEGACY_LIMIT_KEY = b"LegacySessionLimit"
+FEATURE_RECORDS_KEY = b"Features"  # written by 0.2.0 to 0.9.0
 
 
 def load_legacy_limit(

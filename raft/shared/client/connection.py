@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
@@ -36,7 +36,6 @@ from raft.errors import (
 from raft.futures import Future
 from raft.ipc import isolation
 from raft.ipc.discovery import check_address, default_address, find_address, wait_for_address
-from raft.ipc.node_internals import supported_shared_versions
 from raft.ipc.protocol import normalize_address
 from raft.logs import get_logger
 from raft.node import Raft
@@ -58,7 +57,6 @@ from raft.shared.fsm.commands import (
     encode,
 )
 from raft.shared.fsm.queries import KEY_QUERIES
-from raft.types import ServerID
 
 _log = get_logger(__name__)
 
@@ -80,11 +78,7 @@ _LEGACY_CHECK_TTL = 60.0
 # key prefix, so that more threads can share them.
 _MAX_PREFIX_WATCHES = 8
 _MAX_VERSION_READS = 10_000  # what an eviction leaves in `SharedConnection.version_reads`
-# Seconds to wait for the leader to activate version 4. The leader holds a command back for as long
-# as a voter objects, so this limits the delay if the node's records of the voters are out of date.
-_ACTIVATION_TIMEOUT = 2.0
-_ACTIVATION_RETRY_INTERVAL = 10.0  # seconds for which a failed activation is not tried again
-_VERSION_4_TTL = 0.25  # seconds for which `recently_had_version_4` trusts the node's answer
+_VERSION_4_TTL = 0.25  # seconds for which `require_version_4` trusts the node's answer
 
 _clients: dict[str, RaftClient] = {}
 _nodes_with_shared_state: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
@@ -192,8 +186,7 @@ class SharedConnection:
         self._wait_queues = weakref.WeakValueDictionary[tuple[int, str], WaitQueue]()
         # Maps a legacy namespace to whether it is empty, and to when that cached result expires.
         self._legacy_empty_cache: dict[str, tuple[bool, float]] = {}
-        self._next_activation_at = 0.0  # a `THREADS.elapsed` time
-        self._version_4_until = 0.0  # likewise
+        self._version_4_until = 0.0  # a `THREADS.elapsed` time
         self._per_process: dict[tuple[int, type], Any] = {}
 
     def per_process[T](self, kind: type[T], make: Callable[[], T]) -> T:
@@ -335,64 +328,17 @@ class SharedConnection:
         self._check_open()
         return self.query(name, *arguments, is_consistent=is_consistent)
 
-    # ---- version 4 of the commands ----
-
-    def has_version_4(self, *, activate: bool = True) -> bool:
-        """Return True if version 4 commands may be sent. Never waits for a voter to be upgraded.
-
-        If all voters are known to support version 4, this activates it, unless `activate` is false.
-        The answer is not cached, because restoring a backup may deactivate the version.
-        """
-        is_enabled = self._is_v4_enabled()
-        if is_enabled or not activate or THREADS.elapsed() < self._next_activation_at:
-            return is_enabled
-        if any((version or 0) < 4 for version in self._voter_versions().values()):
-            return False
-        try:
-            self.apply_run_command(EnableV4(), within=_ACTIVATION_TIMEOUT)
-        except TimeoutError:
-            self._next_activation_at = THREADS.elapsed() + _ACTIVATION_RETRY_INTERVAL
-            return False
-        return True
-
-    def recently_had_version_4(self) -> bool:
-        """Return True if version 4 was in use a moment ago, so that a frequent call need not ask.
-
-        Only a restore deactivates the version, and the leader then activates it again for the next
-        command that needs it. A rollback also takes a restart, which outlasts the cached answer.
-        """
-        return THREADS.elapsed() < self._version_4_until
-
-    def require_version_4(self, feature: str) -> None:
-        """Activate version 4, or raise `NotAppliedError` with the server that prevents it."""
-        if self._is_v4_enabled():
-            return
-        problem = f"{feature} needs version 4 of raft.shared on all voters"
-        versions = self._voter_versions()
-        if outdated := [name for name, each in versions.items() if each is not None and each < 4]:
-            raise NotAppliedError(f"{problem}: upgrade {', '.join(outdated)}")
-        try:
-            # If a voter's version is unknown here, the leader will probably refuse, and say why.
-            within = _ACTIVATION_TIMEOUT if None in versions.values() else None
-            self.apply_run_command(EnableV4(), within=within)
-        except TimeoutError as error:
-            raise EnqueueTimeoutError(f"{problem}, but {error}") from None
-
-    def _is_v4_enabled(self) -> bool:
-        asked_at = THREADS.elapsed()
-        try:
-            # The second query waits for a leader, from which the node learns the voters' versions.
-            is_enabled: bool = self.query_runs("v4", is_consistent=False) or self.query_runs("v4")
-        except ResultTimeoutError as error:
-            raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None
-        self._version_4_until = asked_at + _VERSION_4_TTL if is_enabled else 0.0
-        return is_enabled
-
-    def _voter_versions(self) -> Mapping[ServerID, int | None]:
-        node = cast(object, self.node)  # a test may pass any object with `call` and `query`
-        if isinstance(node, RaftClient):
-            return dict(node._request_with_retry(self.timeout, "shared_versions"))
-        return supported_shared_versions(node) if isinstance(node, Raft) else {}
+    def require_version_4(self) -> None:
+        """Enable version 4 of the commands. A restore may undo that, so the answer soon expires."""
+        if (asked_at := THREADS.elapsed()) >= self._version_4_until:
+            try:
+                if not self.query_runs("v4", is_consistent=False):
+                    self.apply_run_command(EnableV4())
+            except ResultTimeoutError as error:
+                raise EnqueueTimeoutError(
+                    f"timed out before the request was sent: {error}"
+                ) from None
+            self._version_4_until = asked_at + _VERSION_4_TTL
 
     # ---- acquiring and releasing leases ----
 

@@ -17,7 +17,7 @@ from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, start_thread
 from raft.shared.client.connection import Lease, SharedConnection
-from raft.shared.fsm.commands import DelayItem, ReleaseLeases, SetTTL
+from raft.shared.fsm.commands import DelayItem, SetTTL
 
 _log = get_logger(__name__)
 
@@ -183,20 +183,5 @@ class HeldLease:
         if not self.is_held():
             self.release()
         elif self.mark_released():
-            if self._connection.has_version_4():
-                self._connection.apply(DelayItem(self.part, self.key, self.token, float(delay)))
-            else:
-                self._delay_with_version_1(delay)
-
-    def _delay_with_version_1(self, delay: float) -> None:
-        """Set the item's TTL, and undo that if the lease may have expired first.
-
-        The cluster deletes an item whose TTL was set while nobody had leased it.
-        """
-        try:
-            self._connection.apply(SetTTL(self.part, self.key, self.token, delay))
-        finally:
-            if THREADS.elapsed() >= self.valid_until:
-                # Release first: an item that is leased and has no TTL would never come back.
-                self._connection.apply(ReleaseLeases(self._owner, self.part))
-                self._connection.apply(SetTTL(self.part, self.key, self.token, None))
+            self._connection.require_version_4()
+            self._connection.apply(DelayItem(self.part, self.key, self.token, float(delay)))

@@ -43,7 +43,6 @@ from raft.shared.durable.values.typed_values import (
     unpack_typed_result,
 )
 from raft.shared.fsm.commands import (
-    CancelRun,
     DeleteKeys,
     DeleteRun,
     InterruptRun,
@@ -420,8 +419,7 @@ class Run[T]:
         try:
             is_stored = self._connection.apply_run_command(SignalRun(*fields))
         except SharedFullError:
-            if not self._connection.has_version_4():
-                raise
+            self._connection.require_version_4()
             is_stored = self._connection.apply_run_command(SignalWaitingRun(*fields))
         return is_stored and not is_late
 
@@ -444,7 +442,6 @@ class Run[T]:
         Raises:
             SharedFullError: the run or the cluster is full, and the run is not waiting for this
                 message.
-            NotAppliedError: a server is too old for messages.
         """
         return self._prepare_send(name, value, id)()
 
@@ -470,7 +467,7 @@ class Run[T]:
         return partial(self._send, name, packed, key)
 
     def _send(self, name: str, packed: bytes, id: str | int) -> bool:
-        self._connection.require_version_4("send()")
+        self._connection.require_version_4()
         key = hashlib.sha256(dump_value([name, id])).digest()[:16] if id else b""
         is_stored = self._connection.apply_run_command(SendMessage(self.number, name, packed, key))
         if is_stored is None:
@@ -488,7 +485,7 @@ class Run[T]:
 
         With `cleanup`, the function instead gets `asyncio.CancelledError` once, at its current wait
         or its next step. Its `finally` blocks may then run steps and wait, and the run fails when
-        the error leaves the function. This raises `NotAppliedError` if a server is too old for it.
+        the error leaves the function.
         The function never gets the error inside `finally` or `__exit__`. A plain `cancel()` ends a
         cleanup that hangs.
 
@@ -496,11 +493,8 @@ class Run[T]:
         """
         result = pack_error(RaftError(CANCELLED_MESSAGE))
         fields = self.number, result, CANCELLED_MESSAGE, nanoseconds(FAILED_RUN_RETENTION)
-        if cleanup:
-            self._connection.require_version_4("cancel(cleanup=True)")
-            return self._connection.apply_run_command(InterruptRun(*fields))
-        command = StopRun(*fields) if self._connection.has_version_4() else CancelRun(*fields)
-        return self._connection.apply_run_command(command)
+        self._connection.require_version_4()
+        return self._connection.apply_run_command((InterruptRun if cleanup else StopRun)(*fields))
 
     def delete(self, *, free_id: bool = False) -> bool:
         """Delete a run that has ended, with its arguments, steps and result.
@@ -509,9 +503,9 @@ class Run[T]:
         id gets the same step keys.
 
         Returns False if there is nothing to delete, or if the run has not ended. A cancelled run
-        ends when its last step does. Raises `NotAppliedError` if a server is too old for this.
+        ends when its last step does.
         """
-        self._connection.require_version_4("delete()")
+        self._connection.require_version_4()
         if self._connection.apply_run_command(DeleteRun(self.number, bool(free_id))):
             return True
         if not (free_id and self._id) or self._connection.query_runs("result", self.number) != b"":
@@ -536,7 +530,8 @@ class Run[T]:
         if after is not None:
             run = self._read_record()
             command = RetryRun(self.number, position := _resolve_step_position(run, after))
-            if position < len(run.steps) and self._connection.has_version_4():
+            if position < len(run.steps):
+                self._connection.require_version_4()
                 command = RewindRun(self.number, position, pack_calls(run))
         is_repeated = self._connection.apply_run_command(command)
         if is_repeated and current_context.get() is not None:

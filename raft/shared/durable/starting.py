@@ -86,7 +86,6 @@ class Starter[**P, T](ChainingAdvice):
         Raises:
             OperationIDError: the existing run has different arguments.
             InvalidConfigError: another function with the same name has replaced this one.
-            NotAppliedError: the run has a key, and a server is too old for keys.
         """
         return self._start_packed(self._pack_call(args, named))
 
@@ -194,23 +193,11 @@ class Starter[**P, T](ChainingAdvice):
         connection = self._function._connection
         numbers: list[int] = []
         with reporting_progress(calls, numbers):
-            if calls and self._may_send_list(needs_keys=bool(calls[0].key)):
-                for batch in split_calls(calls):
-                    result = connection.apply_run_command(self._bulk_command(batch, parent))
-                    numbers += self._read_bulk_result(batch, result)
-            else:
-                for call in calls:
-                    numbers.append(self._send(call, parent, call.id))
+            for batch in split_calls(calls) if calls else ():
+                connection.require_version_4()
+                result = connection.apply_run_command(self._bulk_command(batch, parent))
+                numbers += self._read_bulk_result(batch, result)
         return numbers
-
-    def _may_send_list(self, *, needs_keys: bool) -> bool:
-        """Return True if `StartRuns` may be sent. Keys have no fallback, so raise for those."""
-        connection = self._function._connection
-        if connection.recently_had_version_4():
-            return True
-        if needs_keys:
-            connection.require_version_4("a run with a key")
-        return needs_keys or connection.has_version_4()
 
     def _options(self, parent: int) -> tuple[int, int, int, int]:
         remember = nanoseconds(self._function._remember)

@@ -1,14 +1,7 @@
 """Test that an old cluster keeps no more than a young one."""
 
-from benchmarks.fleet.simulated import VOTERS, Fleet, Total
-from raft.engine.membership.feature_records import (
-    FEATURE_RECORDS_KEY,
-    FeatureRecord,
-    decode_feature_records,
-    encode_feature_records,
-)
+from benchmarks.fleet.simulated import Fleet, Total
 from raft.sessions import ExactlyOnce
-from raft.shared import SharedMachine
 from tests.faults.simulation.aging import AgingCluster
 
 EVENTS = 3  # of each kind in the young cluster
@@ -49,38 +42,7 @@ def test_nothing_grows_with_ten_times_as_many_events(tmp_path, monkeypatch):
     leaks = grown(young_items, old_items, 4 * EVENTS) | grown(young_bytes, old_bytes, 30 * EVENTS)
     assert not leaks, f"these have grown: {leaks}"
     assert {"metrics", "files", "Membership._voting_since"} <= old_items.keys()
-    assert {"stable store: Features", "folder: snapshots"} <= old_bytes.keys()
-
-
-def stored_records(cluster, name):
-    return decode_feature_records(cluster._disks[name][0].get(FEATURE_RECORDS_KEY))[1]
-
-
-def test_no_voter_stores_the_record_of_a_removed_server():
-    def story(fleet):
-        fleet.grow(4)
-        assert all(len(stored_records(fleet, name)) == 4 for name in VOTERS)
-        fleet.on(fleet.leader, lambda node: node.remove_server(fleet.nonvoters[0]).result())
-        fleet.scheduler.sleep(1.0)
-        return [sorted(stored_records(fleet, name)) for name in VOTERS]
-
-    assert Fleet(lambda: SharedMachine(Total())).run(story) == [list(VOTERS)] * 3
-
-
-def test_servers_start_with_more_feature_records_than_a_message_can_hold():
-    def story(fleet):
-        former = {f"host-{number}": FeatureRecord(1, 1, "disk", 1) for number in range(1400)}
-        for name in VOTERS:
-            fleet.stop(name)
-            records = encode_feature_records(1, stored_records(fleet, name) | former)
-            fleet._disks[name][0].set(FEATURE_RECORDS_KEY, records)
-        for name in VOTERS:
-            fleet.start(name)
-        total = fleet.on("n1", lambda node: node.call(b"command"))
-        fleet.scheduler.sleep(1.0)
-        return total, [sorted(stored_records(fleet, name)) for name in VOTERS]
-
-    assert Fleet(lambda: SharedMachine(Total())).run(story) == (2, [list(VOTERS)] * 3)
+    assert {"folder: snapshots"} <= old_bytes.keys()
 
 
 def test_an_operation_id_lasts_for_its_lifetime_in_a_quiet_cluster():

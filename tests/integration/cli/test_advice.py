@@ -26,7 +26,7 @@ from pathlib import Path
 import pytest
 
 from examples.ports import free_address
-from raft import Configuration, ExactlyOnce, Raft, RaftClient, RaftError, Server
+from raft import ExactlyOnce, Raft, RaftClient, RaftError
 from raft.backup import open_backup
 from raft.encoding.health import HostDelays
 from raft.engine.diagnostics.slow_hosts import DelayMeter
@@ -372,33 +372,6 @@ def test_a_server_that_has_missed_a_change_is_sent_to_one_that_knows_it(hosts):
     assert "n3" in advice.ask("doctor", "start its service").text
     hosts.start("n3")
 
-    hosts.assert_healthy()
-
-
-@follows(_absent_objection="remove remove")
-def test_a_silent_voter_that_blocks_a_feature_is_removed(hosts):
-    hosts.make_fsm = lambda: SharedMachine(Ledger())
-    hosts.members = {name: free_address() for name in ("n1", "n2", "n3")}
-    hosts.start("n1", "n2")
-    members = Configuration([Server(*each) for each in hosts.members.items()])
-    hosts.nodes["n1"].bootstrap_cluster(members).result(WAIT_TIMEOUT)
-    hosts.write()
-
-    with closing(Shared(hosts.nodes["n1"], timeout=TIMEOUT)) as shared:
-        sell = shared.durable(lambda: None, name="sell")
-
-        def is_refused(*_):
-            with suppress(RaftError, TimeoutError):
-                sell.start()
-            return "need a new feature" in hosts.run("n1", "raft doctor")[1]
-
-        wait_for(is_refused, WAIT_TIMEOUT)
-    message(hosts, "n1", "need a new feature").run("remove")
-
-    with closing(Shared(hosts.nodes["n1"], timeout=WAIT_TIMEOUT)) as shared:
-        run = shared.durable(lambda: 7, name="sell").start()
-        with shared.work(1):
-            assert run.result(WAIT_TIMEOUT) == 7
     hosts.assert_healthy()
 
 

@@ -20,8 +20,6 @@ from raft import (
     recover_cluster,
 )
 from raft.encoding.values import dump_value
-from raft.engine.fsm.versions import VersionTracker
-from raft.engine.membership.feature_records import FEATURE_RECORDS_KEY, decode_feature_records
 from raft.messages import ForwardRequest
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
@@ -325,22 +323,6 @@ def test_parts_that_are_in_use_go_on_beside_a_voter_without_them():
 
 
 @pytest.mark.slow
-def test_a_leader_of_an_early_release_gets_no_first_command_of_the_parts(monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(VersionTracker, "header_versions", lambda _: ())
-        cluster = cluster_of(old)
-    with cluster:
-        leader, member = cluster.leader(), cluster.followers()[0]
-        deploy(cluster, member, with_parts)
-        call(member)
-        last = leader.node.last_index()
-
-        refused(Shared(member.node, timeout=SHORT).counter("c").add, "the same program there")
-
-        assert leader.node.last_index() == last
-
-
-@pytest.mark.slow
 def test_the_next_version_of_the_parts_begins_at_its_first_use_once_all_voters_know_it():
     with cluster_of(with_parts) as cluster:
         leader = cluster.leader()
@@ -350,7 +332,6 @@ def test_the_next_version_of_the_parts_begins_at_its_first_use_once_all_voters_k
         refused(lambda: other.node.call(ABOVE, SHORT), f"{late.id} has not said that it knows")
         status(leader, f"raft.shared: version 1, and 2 waits for {late.id}")
         cluster.stop(late)
-        refused(lambda: other.node.call(ABOVE, SHORT), f"{late.id} is silent")
 
         deploy(cluster, late, with_parts)
         call(other, ABOVE)
@@ -364,17 +345,9 @@ def test_the_next_version_of_the_parts_begins_at_its_first_use_once_all_voters_k
 def test_the_first_function_starts_with_a_server_down_although_the_others_have_restarted(
     was_leader,
 ):
-    def has_stored_all(member):
-        core = member.node._core
-        others = {each.id for each in cluster.running() if each is not member}
-        noted = {note.server_id for note in core.incarnations.records}
-        stored = decode_feature_records(member.stable.get(FEATURE_RECORDS_KEY))[1]
-        return others <= noted & {i for i, record in stored.items() if record.shared}
-
     with Cluster(make_fsm=with_parts) as cluster:
         for member in cluster.running():
             call(member)
-        wait_for(lambda: all(map(has_stored_all, cluster.running())))
         cluster.stop(cluster.leader() if was_leader else cluster.followers()[0])
         for member in cluster.running():
             cluster.restart(member)

@@ -150,32 +150,6 @@ def test_a_lock_that_is_granted_late_does_not_block_its_own_caller(node):
         held.check()
 
 
-@pytest.mark.parametrize("expires", ["before the request", "during the request"])
-def test_an_expired_item_that_is_put_back_with_a_delay_is_not_deleted(node, expires, monkeypatch):
-    """This tests the fallback for clusters in which a voter lacks version 4."""
-    parts = Shared(node)._parts
-    monkeypatch.setattr(type(parts), "has_version_4", lambda _: False)
-
-    def ttl():
-        (row,) = parts.query("get", "queue/mails", [work._lease.key]).values()
-        return row[2]
-
-    def after_expiry(send):
-        wait_for(lambda: ttl() is None, WAIT_TIMEOUT)
-        return send()
-
-    mails = Shared(FaultyNode(node, RENEW, once(after_expiry))).queue("mails", lease=0.3)
-    mails.put("a")
-    work = mails.take(WAIT_TIMEOUT)
-    if expires == "before the request":
-        wait_for(lambda: not work.is_held(), WAIT_TIMEOUT)
-
-    work.put_back(600)
-
-    assert ttl() is None
-    assert mails.take(WAIT_TIMEOUT).value == "a"
-
-
 def test_a_delay_that_times_out_and_is_applied_after_the_lease_has_ended_has_no_effect(node):
     stalled = []
 
@@ -184,7 +158,7 @@ def test_a_delay_that_times_out_and_is_applied_after_the_lease_has_ended_has_no_
         raise TimeoutError
 
     parts = Shared(node)._parts
-    assert parts.has_version_4()
+    parts.require_version_4()
     mails = Shared(FaultyNode(node, DELAY, stall)).queue("mails", lease=600)
     mails.put("a")
     work = mails.take(WAIT_TIMEOUT)

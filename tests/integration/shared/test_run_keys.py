@@ -10,14 +10,13 @@ from uuid import UUID
 
 import pytest
 
-from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError
+from raft.errors import InvalidConfigError, OperationIDError
 from raft.shared import RunFailedError, Shared, SharedFullError, StepError, sleep, step
 from raft.shared.durable.context import current_context
 from raft.shared.durable.task_starts import TaskStarts, task_starts
 from raft.shared.fsm import commands as c
 from raft.shared.fsm.run_store import PUBLIC_FIELD_COUNT, RunStore
 from raft.testing import check_replay
-from raft.testing.cluster import Cluster
 from tests.integration.shared.replay_driver import Driver
 from tests.integration.shared.tables import (
     DAY,
@@ -28,7 +27,6 @@ from tests.integration.shared.tables import (
     packed,
     restored,
 )
-from tests.integration.shared.versions import TIMEOUT, version_3_machine
 
 
 class KeyMachine(MachineV4):
@@ -358,15 +356,6 @@ def test_check_replay_executes_children_with_a_key_in_order(tmp_path):
     check_replay(parent)
     shared.close()
     assert acts == list("aabb")
-
-
-def test_a_key_is_refused_while_a_voter_lacks_version_4():
-    with Cluster(1, make_fsm=version_3_machine) as cluster:
-        shared = Shared(cluster.leader().node, timeout=TIMEOUT)
-        with pytest.raises(NotAppliedError, match=r"a run with a key needs .*: upgrade"):
-            shared.durable(lambda: None, name="f").using(key=1).start()
-        assert shared.runs("f") == []
-        shared.close()
 
 
 # ---- random histories ----

@@ -12,7 +12,6 @@ from freezegun import freeze_time
 from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError
 from raft.shared import Shared, SharedMachine, wait_for
-from raft.shared.client.connection import SharedConnection
 from raft.shared.durable.handles import list_runs
 from raft.shared.durable.worker import scheduler
 from raft.shared.durable.worker.schedules import Schedule, takes_due_time
@@ -199,10 +198,7 @@ def test_runs_overlap_if_the_function_allows_it(shared, options):
         until(lambda: sum(bool(run.began) for run in runs(shared)) > 1, WAIT_TIMEOUT)
 
 
-@pytest.mark.parametrize("has_version_4", [True, False])
-def test_a_run_begins_only_after_the_previous_one_has_ended(shared, monkeypatch, has_version_4):
-    if not has_version_4:
-        monkeypatch.setattr(SharedConnection, "has_version_4", lambda *_, **__: False)
+def test_a_run_begins_only_after_the_previous_one_has_ended(shared, monkeypatch):
     checks, check = queue.Queue(), scheduler.Scheduler.check
     monkeypatch.setattr(
         scheduler.Scheduler, "check", lambda self, now: (check(self, now), checks.put(now))[0]
@@ -218,19 +214,7 @@ def test_a_run_begins_only_after_the_previous_one_has_ended(shared, monkeypatch,
 
     (second,) = (run for run in runs(shared) if run.began and run.number != first.number)
     assert second.began >= shared.run(first.number).look().since
-    assert bool(stored(shared)) is has_version_4
-
-
-def test_a_worker_stores_its_schedule_once_version_4_is_available(shared, monkeypatch):
-    monkeypatch.setattr(scheduler, "_RECONCILE_INTERVAL", 0.0)
-    monkeypatch.setattr(scheduler, "_CHECK_INTERVAL", 0.02)
-    shared.durable(lambda: None, name="f", every=3e9)
-    with monkeypatch.context() as old:
-        old.setattr(SharedConnection, "has_version_4", lambda *_, **__: False)
-        with shared.work(1):
-            until(lambda: is_reported(shared), WAIT_TIMEOUT)
-            old.undo()
-            until(lambda: stored(shared), WAIT_TIMEOUT)
+    assert stored(shared)
 
 
 @pytest.mark.slow

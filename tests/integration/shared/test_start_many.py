@@ -20,7 +20,7 @@ from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.shared.replay_driver import Driver
 from tests.integration.shared.tables import MachineV4
-from tests.integration.shared.versions import TIMEOUT, active_version, version_3_machine
+from tests.integration.shared.versions import TIMEOUT, active_version
 
 ROW = "", b"", b"", ""
 
@@ -211,7 +211,7 @@ def test_a_replay_with_another_number_of_calls_stops(driver):
     assert len(driver.runs) == 3
 
 
-@pytest.mark.parametrize(("make_fsm", "version"), [(SharedMachine, "4"), (version_3_machine, "3")])
+@pytest.mark.parametrize(("make_fsm", "version"), [(SharedMachine, "4")])
 def test_workers_execute_the_runs_with_or_without_version_4(make_fsm, version):
     with Cluster(1, make_fsm=make_fsm) as cluster:
         shared = Shared(cluster.leader().node, timeout=TIMEOUT)
@@ -252,7 +252,7 @@ def test_a_restore_allows_for_the_numbers_of_unapplied_runs(monkeypatch, is_in_m
     with Cluster(1, make_fsm=SharedMachine) as cluster:
         node = cluster.leader().node
         shared, raft_log = Shared(node, timeout=TIMEOUT), node._core.raft_log
-        shared._parts.require_version_4("this test")
+        shared._parts.require_version_4()
         meta, reader = node.snapshot().open()
         with reader:
             data = reader.read()

@@ -3,14 +3,11 @@
 import decimal
 import tempfile
 import threading
-from collections import Counter
 
 import pytest
 
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
-from raft.errors import NotAppliedError
-from raft.ipc.node_internals import supported_shared_versions
 from raft.shared import (
     RunFailedError,
     RunNotFoundError,
@@ -21,17 +18,10 @@ from raft.shared import (
     step,
     wait_for,
 )
-from raft.shared.fsm.queries import RUN_QUERIES
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
-from tests.integration.cluster.programs import cluster_of, deploy
-from tests.integration.shared.versions import TIMEOUT, active_version, version_3_machine
-
-NEW_CALLS = [
-    lambda run: run.send("user", "hello"),
-    lambda run: run.cancel(cleanup=True),
-    lambda run: run.delete(),
-]
+from tests.integration.cluster.programs import cluster_of
+from tests.integration.shared.versions import TIMEOUT, active_version
 
 
 @pytest.fixture
@@ -44,10 +34,6 @@ def shared():
 
 def idle():
     pass
-
-
-def await_versions(node, *expected):
-    until(lambda: Counter(supported_shared_versions(node).values()) == Counter(expected))
 
 
 def await_status(run, why):
@@ -64,13 +50,10 @@ def messages(shared, run):
 def test_a_new_cluster_activates_version_4_when_a_client_of_a_follower_first_asks():
     with cluster_of(SharedMachine) as cluster, tempfile.TemporaryDirectory(dir="/tmp") as folder:
         node, address = cluster.followers()[0].node, f"unix://{folder}/raft.sock"
-        await_versions(node, 4, 4, 4)
         with Endpoint(node, address), RaftClient(address) as client:
             parts = Shared(client, timeout=TIMEOUT)._parts
 
-            assert not parts.has_version_4(activate=False)
-            assert parts.has_version_4()
-            assert parts.has_version_4(activate=False)
+            parts.require_version_4()
             assert active_version(node) == "4"
 
 
@@ -87,53 +70,7 @@ def test_a_worker_activates_version_4_before_a_run_fails(shared):
     with shared.work(1), pytest.raises(RunFailedError):
         divide.start().result(TIMEOUT)
 
-    assert shared._parts.has_version_4(activate=False)
-
-
-@pytest.mark.slow
-def test_clients_fall_back_or_name_the_old_voter_until_it_is_upgraded():
-    with cluster_of(SharedMachine) as cluster:
-        member, old = cluster.followers()
-        deploy(cluster, old, version_3_machine)
-        await_versions(member.node, 3, 4, 4)
-        shared = Shared(member.node, timeout=TIMEOUT)
-        run = shared.durable(idle).start()
-
-        for call in NEW_CALLS:
-            with pytest.raises(NotAppliedError, match=f"after 0.1.0 .*: upgrade {old.id}$"):
-                call(run)
-        assert run.cancel()
-        # No command has reached the leader, which would report the voter that holds it back.
-        assert active_version(cluster.leader().node) == "3"
-
-        deploy(cluster, old, SharedMachine)
-        await_versions(member.node, 4, 4, 4)
-        assert run.delete()
-
-
-def test_clients_fall_back_or_name_their_own_node_if_it_is_old(shared, monkeypatch):
-    monkeypatch.delitem(RUN_QUERIES, "v4")
-    monkeypatch.delitem(RUN_QUERIES, "late")
-    run, name = shared.durable(idle).start(), shared._parts.node.stats()["server_id"]
-
-    for call in NEW_CALLS:
-        with pytest.raises(NotAppliedError, match=f"upgrade {name}$"):
-            call(run)
-    assert run.answer("approved")
-    assert run.cancel()
-    assert active_version(shared._parts.node) == "3"
-
-
-def test_a_refused_activation_is_not_retried_at_once(monkeypatch):
-    monkeypatch.setattr("raft.shared.client.connection._ACTIVATION_TIMEOUT", 0.05)
-    monkeypatch.setattr("raft.shared.client.connection._ACTIVATION_RETRY_INTERVAL", 3600.0)
-    with Cluster(1, make_fsm=version_3_machine) as cluster:
-        parts, checks = Shared(cluster.leader().node, timeout=TIMEOUT)._parts, []
-        monkeypatch.setattr(parts, "_voter_versions", lambda: checks.append(1) or {"stale": 4})
-
-        assert not parts.has_version_4()
-        assert not parts.has_version_4()
-        assert len(checks) == 1
+    assert shared._parts.query_runs("v4")
 
 
 # ---- the calls ----

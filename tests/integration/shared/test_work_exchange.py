@@ -13,7 +13,6 @@ from raft.shared.fsm.work_exchange import ExchangeWork
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.shared.tables import MOSTS, SECOND, TTL, MachineV4
-from tests.integration.shared.versions import version_3_machine
 
 TIMEOUT = 20.0  # seconds
 THREADS = 4
@@ -140,14 +139,6 @@ def test_the_steps_of_several_runs_share_commands(monkeypatch, shared):
     execute_together(shared)
     sizes = [len(each.steps) for each in sent if isinstance(each, ExchangeWork)]
     assert max(sizes) > 1
-
-
-def test_a_worker_uses_version_3_while_a_voter_lacks_version_4(monkeypatch):
-    with Cluster(1, make_fsm=version_3_machine) as cluster:
-        shared = Shared(cluster.leader().node, timeout=TIMEOUT)
-        sent = spy_on_commands(monkeypatch, shared)
-        execute_together(shared)
-        assert not any(isinstance(each, ExchangeWork) for each in sent)
 
 
 def test_steps_are_recorded_once_if_the_response_to_their_command_is_lost(monkeypatch, shared):

@@ -52,7 +52,6 @@ class HeartbeatHarness:
             term_ranges=tuple,
             lease_check_overdue=lambda: self.overdue,
             metrics=None,
-            feature_records=bytes,
             backed_up_at=int,
             merge_backup_time=lambda _: None,
             snapshot_slots=SnapshotSlots(core.runtime),

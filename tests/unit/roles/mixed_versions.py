@@ -6,10 +6,6 @@ from raft import VersionedFSM
 from raft.engine.fsm.releases import Report
 from raft.engine.fsm.versions import Versions, parse_version_entry
 from raft.engine.inbox_messages import ChangeConfiguration
-from raft.engine.membership.feature_records import (
-    FeatureRecord,
-    encode_feature_records,
-)
 from raft.engine.roles.leader import Leader
 from raft.engine.state import HardState
 from raft.errors import PeerUnreachableError
@@ -43,22 +39,16 @@ def program(name, shared=FUNCTIONS, own=0, disk=""):
     )
 
 
-def records(term, **shared):
-    """Return the records of the leader of `term`, who heard these versions."""
-    rows = {i: FeatureRecord(term, 1, f"disk-{i}", version) for i, version in shared.items()}
-    return encode_feature_records(term, rows)
-
-
-def probe(term, features):
+def probe(term):
     """Return the first request of leader n2, which knows the data directories of all servers."""
     notes = tuple(Note(f"n{i}", f"disk-n{i}", 1) for i in range(2, 6))
-    return AppendEntriesRequest(program("n2"), term, 1, 1, notes=notes, features=features)
+    return AppendEntriesRequest(program("n2"), term, 1, 1, notes=notes)
 
 
-def follower(configuration=THREE, heard=None, last_term=3):
-    """Return n1, restarted after the leader of term 3 has sent it the versions in `heard`."""
+def follower(configuration=THREE, last_term=3):
+    """Return n1, restarted after the leader of term 3 has sent it its records."""
     node = ScriptedNode(configuration=configuration, fsm=SharedMachine(RecordingFSM()))
-    node.ask(probe(3, records(3, **heard or {})))
+    node.ask(probe(3))
     logs = tuple(entries(2, terms=(last_term,)))
     node.ask(AppendEntriesRequest(program("n2"), last_term, 1, 1, logs))
     return node.restarted(fsm=SharedMachine(RecordingFSM()))
@@ -72,13 +62,12 @@ class Versioned(RecordingFSM, VersionedFSM):
 
 
 class Led:
-    """n1 as leader. The peers in `headers` respond, with their feature records from `reports`."""
+    """n1 as leader. The peers in `headers` respond."""
 
-    def __init__(self, *headers, node=None, reports=None):
+    def __init__(self, *headers, node=None):
         self.node = node or follower()
         self.core, self.runtime = self.node.core, self.node.runtime
-        self.headers, self.reports = {each.id: each for each in headers}, reports or {}
-        self.news = {}  # the feature records in a peer's next heartbeat response
+        self.headers = {each.id: each for each in headers}
         self.node.transport.has_pipelines = False
         self.node.transport.respond = self._respond
         self.core.save_hard_state(HardState(max(TERM, self.core.state.term), "n1", "n1:1"))
@@ -89,13 +78,8 @@ class Led:
         request, name = call.request, call.server_id
         if name not in self.headers:
             return PeerUnreachableError("down")
-        features = request.features and self.reports.get(name, request.features)
-        if request.is_heartbeat():
-            features = self.news.pop(name, b"")
         last = request.prev_log_index + len(request.entries)
-        return AppendEntriesResponse(
-            self.headers[name], request.term, last, True, features=features
-        )
+        return AppendEntriesResponse(self.headers[name], request.term, last, True)
 
     def restart(self, header):
         self.headers[header.id] = header

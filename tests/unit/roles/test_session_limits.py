@@ -6,9 +6,8 @@ import pytest
 
 from raft import Config
 from raft.engine.fsm.state_machine import Applier
-from raft.engine.lifecycle.legacy_sessions import load_legacy_limit
+from raft.engine.lifecycle.legacy_sessions import FEATURE_RECORDS_KEY, load_legacy_limit
 from raft.engine.lifecycle.recovery import recover
-from raft.engine.membership.feature_records import FEATURE_RECORDS_KEY
 from raft.errors import FSMFailedError
 from raft.messages import ForwardRequest
 from raft.sessions import ExactlyOnce, Operation, encode_open_session

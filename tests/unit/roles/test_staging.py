@@ -17,7 +17,6 @@ from raft.types import Configuration, Peer, Server, ServerSuffrage
 from tests.unit.engine.cores import explain
 from tests.unit.roles.fake_sql import Machine, appended, upgraded
 from tests.unit.roles.mixed_versions import (
-    FUNCTIONS,
     SESSIONS,
     Led,
     Versioned,
@@ -52,16 +51,6 @@ def test_a_version_waits_for_a_staging_server(third):
 
     restart(led, program("n3", 0, 2))
     assert led.own_version() == 2
-
-
-def test_a_staging_server_consents_only_while_it_responds():
-    led = Led(program("n2"), program("n3"), node=follower(members("vvs")))
-
-    led.silence("n3")
-    assert "n3 has lost its data and is silent" in led.admit(FUNCTIONS)
-
-    led.restart(program("n3"))
-    assert led.admit(FUNCTIONS) == ""
 
 
 def test_staging_servers_neither_make_nor_prevent_a_majority():

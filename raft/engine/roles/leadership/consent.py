@@ -6,8 +6,7 @@ consent, and the leader activates a feature only under these conditions:
 1. A majority of the voters responds now, and supports the feature. Whatever program the others
    return with, a majority keeps applying.
 2. No voter that responds lacks it.
-3. For a new version of `raft.shared`, every unreachable voter supported it when it was last heard
-   (`engine/membership/feature_records.py`).
+3. For a version of `raft.shared` that 0.9.0 lacks, every voter responds.
 
 A voter that has lost its data is no part of the majority, and consents only while it responds.
 That also holds while it is being readmitted, as a staging server.
@@ -19,11 +18,11 @@ from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import IncarnationVerdict
 from raft.engine.disk_loss.own_vote import intended_voters, is_staging
 from raft.engine.fsm.versions import Versions, advertised_versions
-from raft.engine.inbox_messages import PeerFeaturesSeen
 from raft.engine.roles.leadership.peers import Peers
 from raft.messages import RPCHeader
 from raft.types import ServerID
 
+_OLDEST_SHARED_VERSION = 4  # every supported library has it
 _UPGRADE_ADVICE = "upgrade it to the version that the other servers run, or remove it"
 
 
@@ -50,40 +49,6 @@ class Consent:
         self._core = core
         self._peers = peers
         self._term = core.hard_state.term
-        # The peers whose feature records this leader has merged, and their incarnations.
-        self._reporters: dict[ServerID, str] = core.membership.member_table()
-
-    # ---- keeping the feature records ----
-
-    def begin(self) -> None:
-        """Take over the feature records. Call this before the term's first entry or request."""
-        core, records = self._core, self._core.feature_records
-        if records.encoded:
-            records.begin_term(self._term, core.raft_log.last().term)
-            records.record(core.header, self._term)
-
-    def on_peer_features(self, message: PeerFeaturesSeen) -> None:
-        """Record a peer's versions, and merge its feature records."""
-        if message.term != self._term:
-            return
-        records, header = self._core.feature_records, message.header
-        is_news = records.record(header, self._term)
-        if message.records and self._core.membership.latest.has_vote(header.id):
-            is_news |= records.merge_report(message.records)
-            self._reporters[header.id] = header.incarnation
-        self.record_reachable(is_news=is_news)
-
-    def record_reachable(self, *, is_news: bool = False) -> None:
-        """Record the versions of the reachable servers, and send any news to all peers."""
-        core = self._core
-        for header in (core.header, *self._peers.reachable_headers().values()):
-            # After a membership change, a header lacks its incarnation until the next response.
-            if header.incarnation or not header.versions:
-                is_news |= core.feature_records.record(header, self._term)
-        if is_news:
-            self._peers.send_records()
-
-    # ---- deciding ----
 
     def find_objection(self, needed: Versions) -> str:
         """Return why `needed` must not be activated now and what to do, or "" if it may be."""
@@ -99,48 +64,19 @@ class Consent:
         absent = self._absent(headers)
         if len(headers) - len(absent) < self._core.membership.latest.quorum():
             return _describe_no_majority(absent, needed)
-        if needed.shared > 1:
-            for server_id, header in headers.items():
-                if header is None and (objection := self._absent_objection(server_id, needed)):
-                    return objection
+        if needed.shared > _OLDEST_SHARED_VERSION and absent:
+            names = ", ".join(absent)
+            return f"{_describe(needed)} needs all voters, so {names} must respond or be removed"
         return ""
-
-    def _absent_objection(self, server_id: ServerID, needed: Versions) -> str:
-        """Return why an unreachable voter does not consent, or "" if it does."""
-        record, what = self._core.feature_records.get(server_id), _describe(needed)
-        verdict = self._core.incarnations.verdict(server_id, record.incarnation)
-        if self._has_lost_data(server_id, record.incarnation):
-            return (
-                f"{server_id} has lost its data and is silent, so it cannot agree to {what}: start"
-                f" it, or run `raft remove {server_id}`"
-            )
-        advice = f"start it, or run `raft remove {server_id}`"
-        if not record.incarnation or verdict is not IncarnationVerdict.KNOWN:
-            return (
-                f"{server_id} is silent, and no server remembers whether it knows {what}: {advice}"
-            )
-        if record.shared < needed.shared:
-            return f"{server_id} is silent, and last said that it lacks {what}: {_UPGRADE_ADVICE}"
-        if record.term < self._term and not self._has_records_of_majority():
-            return (
-                f"{server_id} is silent, and too few voters confirm that it knows {what}: {advice}"
-            )
-        return ""
-
-    def _has_records_of_majority(self) -> bool:
-        """Return True if this leader has merged the feature records of a majority of the voters."""
-        core, latest = self._core, self._core.membership.latest
-        intact = [i for i, each in self._reporters.items() if not self._has_lost_data(i, each)]
-        return sum(map(latest.has_vote, {core.local_id, *intact})) >= latest.quorum()
 
     def plan_restore_check(self) -> Callable[[], str]:
         """Return a callback that says why the voters could not load a backup, or "" if they can.
 
-        The callback runs on the FSM thread, once the backup is loaded there. A voter that was never
-        heard does not prevent the restore, so that a majority can rebuild a lost cluster.
+        The callback runs on the FSM thread, once the backup is loaded there. A silent voter
+        does not prevent the restore, so that a majority can rebuild a lost cluster.
         """
         core, features = self._core, self._core.features
-        before, votes = features.in_use(), core.feature_records.vote_headers(self._term)
+        before, votes = features.in_use(), core.elections.vote_headers(self._term)
         # Right after the election, a voter's only response may be its vote.
         headers = {
             i: header if header is None or header.id or header.address else votes.get(i)
@@ -148,7 +84,6 @@ class Consent:
         }
         absent = self._absent(headers)
         has_majority = len(headers) - len(absent) >= core.membership.latest.quorum()
-        records = {i: core.feature_records.get(i) for i in absent}
 
         def check() -> str:
             for server_id, header in headers.items():
@@ -157,9 +92,6 @@ class Consent:
             needed = features.in_use().newer_than(before)
             if any(needed) and not has_majority:
                 return _describe_no_majority(absent, needed)
-            for server_id, record in records.items():
-                if record.incarnation and max(1, record.shared) < needed.shared:
-                    return f"{server_id} lacks {_describe(needed)}: {_UPGRADE_ADVICE}"
             return ""
 
         return check

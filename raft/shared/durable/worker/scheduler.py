@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from math import inf
 from typing import Any
 
-from raft.encoding.values import dump_value, load_value
+from raft.encoding.values import dump_value
 from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, calendar_time, frozen_time_ns
@@ -17,9 +17,7 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import nanoseconds
 from raft.shared.durable.functions import Function
 from raft.shared.durable.worker.schedules import Schedule
-from raft.shared.fsm.commands import RemoveSchedule, ReportDueTime, StartScheduledRun
-from raft.shared.fsm.run_store import FINAL_STATES, RunRecord
-from raft.shared.fsm.schedules import SCHEDULES_PREFIX
+from raft.shared.fsm.commands import RemoveSchedule, ReportDueTime
 
 _log = get_logger(__name__)
 
@@ -86,8 +84,9 @@ class Scheduler:
     def _report(self, function: Function[..., Any], schedule: Schedule, now: float) -> float:
         """Report a function's latest due time once, and return the seconds until the next check."""
         due, following = schedule.previous_and_next(now)
-        is_new = self._reported.get(function.name) != due
-        if is_new and (command := self._make_command(function, schedule, due, following)):
+        if self._reported.get(function.name) != due:
+            self._connection.require_version_4()
+            command = self._make_command(function, schedule, due, following)
             if early := self._connection.apply_run_command(command):
                 return early / 1e9  # the leader's clock has not reached the due time
             self._reported[function.name] = due
@@ -96,26 +95,11 @@ class Scheduler:
 
     def _make_command(
         self, function: Function[..., Any], schedule: Schedule, due: float, following: float
-    ) -> ReportDueTime | StartScheduledRun | None:
-        """Return the report of a due time, or None if the report has to wait."""
+    ) -> ReportDueTime:
         key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
-        report = StartScheduledRun(function.name, schedule.text, key, data, nanoseconds(due))
-        if self._connection.has_version_4():
-            options = str(schedule.zone), function.priority, function.overlap
-            return ReportDueTime(*report, nanoseconds(following), *options, self._worker_id)
-        # Version 3 would start the run at once, so the worker has to hold the report back.
-        return report if function.overlap or not self._is_in_progress(report) else None
-
-    def _is_in_progress(self, report: StartScheduledRun) -> bool:
-        """Return True if the run for an earlier due time has begun, and has not ended."""
-        entries = self._connection.query(
-            "get", SCHEDULES_PREFIX + report.function, [report.schedule]
-        )
-        last, number = load_value(entries[report.schedule][0]) if entries else (inf, 0)
-        if last >= report.scheduled_at or not (row := self._connection.query_runs("run", number)):
-            return False
-        run = RunRecord(*row)
-        return bool(run.began) and run.state not in FINAL_STATES
+        report = function.name, schedule.text, key, data, nanoseconds(due), nanoseconds(following)
+        options = str(schedule.zone), function.priority, function.overlap
+        return ReportDueTime(*report, *options, self._worker_id)
 
     def reconcile(self) -> None:
         """Bring the cluster's schedules into line with this worker's functions.
@@ -128,7 +112,7 @@ class Scheduler:
             workers = [each["workers"] for each in stored if each["function"] == name]
             if function.schedule is not None:
                 is_current = all(workers) and any(self._worker_id in each for each in workers)
-                if not is_current and self._connection.has_version_4():
+                if not is_current:
                     self._reported.pop(name, None)
             elif workers and not any(workers):
                 _log.info("removing schedule that the code no longer has function=%s", name)

@@ -293,9 +293,10 @@ class Worker:
             self._deregistered.wait(_RETRY_DELAY)
 
     def _check_version(self) -> None:
-        """Activate version 4 if all voters support it, and tell the courier whether to use it."""
-        with suppress(RaftError, TimeoutError):  # version 3 serves until the next heartbeat
-            self._courier.has_version_4 = self._connection.has_version_4()
+        """Enable version 4, and let the courier send batches again after one has failed."""
+        with suppress(RaftError, TimeoutError):  # single commands serve until the next heartbeat
+            self._connection.require_version_4()
+            self._courier.has_version_4 = True
 
     def _wait_for_next_heartbeat(self) -> None:
         began = THREADS.elapsed()

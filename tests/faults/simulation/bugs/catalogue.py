@@ -69,7 +69,7 @@ SIMULATED = {
     "mistyped address stops the cluster": "liveness",
     "committed entries are truncated silently": "invariant",
     "empty servers outvote the survivor": "invariant",
-    "consent ends with the connection": "liveness",
+    "silence is consent": "liveness",
     "asker counts in any term": "oracle",
     "state on disk gets entries twice": "invariant",
     "any release applies the log": "oracle",
