@@ -5,8 +5,6 @@ round, because absolute numbers are unreliable on a shared machine. The output s
 range over all rounds, and the disk's fsync latency.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

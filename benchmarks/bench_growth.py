@@ -7,8 +7,6 @@ entries, and its throughput is measured along the way. The leader then takes a s
 its log, while 8 callers in another process keep writing.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import statistics

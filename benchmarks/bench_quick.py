@@ -6,8 +6,6 @@ dropped by more than a quarter. Results are noisy on a shared machine, so rerun 
 regression.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -5,8 +5,6 @@
 The systems run alternately. Each round restarts a follower from several different states.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -5,8 +5,6 @@
 `make bench-tasks` measures runs in a cluster.
 """
 
-from __future__ import annotations
-
 import gc
 import statistics
 import time

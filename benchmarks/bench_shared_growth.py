@@ -6,8 +6,6 @@ Each row shows the CPU time in milliseconds (best of three) at size N and at ten
 The cost must not grow with the size, unless the command touches all of the data.
 """
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Callable

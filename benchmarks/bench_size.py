@@ -5,8 +5,6 @@
 Each row of the output fills a new node with data, and takes two snapshots.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

@@ -7,8 +7,6 @@ of commands, reads and forwarded calls, and one event: a leadership transfer, or
 joining, restarting or leaving. Snapshots use the default settings.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

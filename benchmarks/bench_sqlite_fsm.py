@@ -13,8 +13,6 @@ follows the size of one node's constant database under commands with results of 
 All exit with an error if a server has the wrong rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import resource

@@ -9,8 +9,6 @@ dataclass, one command at a time. It then kills the node again and again, and me
 the start of the next process until a query returns the last write.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import shutil

@@ -4,8 +4,6 @@ The state is that of `make bench-deployments ARGS=--state=dataclass`. The sizes 
 a new process. Memory is the growth of that process's peak, with a restore over the live state.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import resource

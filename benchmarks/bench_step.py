@@ -9,8 +9,6 @@ The two processes take short turns, and the result is the median ratio of adjace
 The exit status is 1 if a case exceeds its ratio in `LIMITS`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

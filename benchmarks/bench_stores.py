@@ -5,8 +5,6 @@ not a valid index here. Each operation runs repeatedly on one thread. A durable 
 one fsync, so the disk's fsync latency is also printed.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import tempfile

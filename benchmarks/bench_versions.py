@@ -5,8 +5,6 @@ half in that time. Here a cluster of each version stays up, and the two take sho
 are restarted for each round, because one start can be faster than another.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -3,8 +3,6 @@
 It accepts the same JSON requests as `benchmarks.member`.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

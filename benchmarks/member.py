@@ -4,8 +4,6 @@ It reads requests from stdin and writes responses to stdout, as one JSON value p
 benchmark nodes for other systems use the same protocol.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -3,8 +3,6 @@
 python -m benchmarks.plot results.json results.png
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

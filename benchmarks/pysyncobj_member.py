@@ -1,7 +1,5 @@
 """A benchmark node that uses PySyncObj, and accepts the same requests as `benchmarks.member`."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A node of `bench_sqlite_fsm`. It is controlled in the same way as `benchmarks.member`."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The systems that `make bench` compares, and the commands that start their nodes."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import platform

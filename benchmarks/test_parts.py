@@ -7,8 +7,6 @@ Each benchmark processes 64 commands, so divide by 64 to get the cost per comman
 passes through these stages, so a regression in any of them slows all writes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread

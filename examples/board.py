@@ -1,7 +1,5 @@
 """Feature flags and a counter: the state machine of `flask_app`, `django_app` and `grpc_app`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A single-node counter that each run of `python -m examples.counter FOLDER` increments."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Simulate three hosts on this machine, each with a `raft serve` node and a web server."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 Each stream ends after a few seconds, so that the web server can stop. The browser reconnects.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import operator

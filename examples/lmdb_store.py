@@ -4,8 +4,6 @@ Requires `pip install lmdb`. Unlike `SQLiteStore`, this store does not detect da
 lost or corrupted.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from pathlib import Path

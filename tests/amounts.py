@@ -1,7 +1,5 @@
 """Choose how much work the heaviest tests do: less by default, more if RAFT_TEST_FULL is set."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

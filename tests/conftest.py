@@ -1,7 +1,5 @@
 """Fixtures for the whole suite, including a check for leaked threads and incomplete futures."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

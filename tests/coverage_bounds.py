@@ -3,8 +3,6 @@
 coverage.py has one threshold for lines and branches combined. This script checks them separately.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

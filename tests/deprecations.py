@@ -5,8 +5,6 @@ The warnings are recorded instead of raised: in a node's thread, a handler could
 exception, and the test would pass.
 """
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 

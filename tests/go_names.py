@@ -1,7 +1,5 @@
 """The names that hashicorp/raft exports, and their spelling in Python."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A fake name server for the names that end in `.test`, so that no query leaves the process."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

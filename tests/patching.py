@@ -4,8 +4,6 @@ The mutation tests (`tests/faults/mutants`) use copies, and the seeded bugs
 (`tests/faults/simulation/bugs`) use `inject`.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -4,8 +4,6 @@ Plain pytest runs both sets. `--quick` leaves out the slow tests, and `-m slow` 
 The files in `medium.txt` count as slow, unless `--medium` is given. `--sample` is for `.ci/run`.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

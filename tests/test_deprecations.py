@@ -1,7 +1,5 @@
 """`make test-newest` fails for our own deprecation warnings, but not for third-party ones."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that the rules in docs/go-names.md map each hashicorp/raft name to one of ours."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import re

@@ -4,8 +4,6 @@
 test names the rows that it covers in its docstring or in a comment.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the split into quick and slow tests, and of the samples of `.ci/run`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -19,8 +19,6 @@ cuts long requests short, and so moves the ratio toward 1.
 Exit status: 1 if this checkout failed a request or lost a lock. The logs are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

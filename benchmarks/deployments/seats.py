@@ -1,7 +1,5 @@
 """State machines like the tutorial's, whose results depend on the release that applies them."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The Flask views of docs/tutorial.md, with its timeouts. A read returns one seat, not all."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

@@ -3,8 +3,6 @@
 benchmarks/README.md defines the figures.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 

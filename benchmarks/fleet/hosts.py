@@ -1,7 +1,5 @@
 """Nodes that `raft serve` runs with a secret, and the client processes that use them."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from collections.abc import Iterator

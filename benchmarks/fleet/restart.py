@@ -3,8 +3,6 @@
 Exit status: 1 if a call fails, a lock is lost, or a watch misses a change. The logs are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

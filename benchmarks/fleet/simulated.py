@@ -4,8 +4,6 @@ A message takes 0.2 ms, and disks and processors take no time. So requests share
 on a real leader. The snapshots that one server sends share a link of 1 Gbit/s.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A process with one client at a non-voter and one at the leader, for `latency.py`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

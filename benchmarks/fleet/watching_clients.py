@@ -1,7 +1,5 @@
 """A process with many TCP clients, for `restart.py`. The argument is its pipe's descriptor."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

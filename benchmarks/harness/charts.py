@@ -1,7 +1,5 @@
 """Draw the figures of the rounds as a grid of bar charts. Requires matplotlib."""
 
-from __future__ import annotations
-
 import importlib
 import statistics
 from collections.abc import Mapping, Sequence

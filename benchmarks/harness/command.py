@@ -1,7 +1,5 @@
 """The options and the signal handling that the benchmarks' commands have in common."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import signal

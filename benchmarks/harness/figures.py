@@ -1,7 +1,5 @@
 """The figures of the rounds, and their medians. A ratio compares figures of the same round."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from typing import NamedTuple

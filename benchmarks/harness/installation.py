@@ -1,7 +1,5 @@
 """Find the programs and Python packages of the peers, and report their versions."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

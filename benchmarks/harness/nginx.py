@@ -1,7 +1,5 @@
 """Run nginx with examples/deploy/nginx.conf, on other addresses."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ A request on a pipe is the name of a method and its arguments. The response is a
 None, and the result.
 """
 
-from __future__ import annotations
-
 import traceback
 from contextlib import suppress
 from multiprocessing.connection import Connection

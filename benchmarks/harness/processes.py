@@ -1,7 +1,5 @@
 """Start the processes of one system in a temporary folder, wait for them, and stop them."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

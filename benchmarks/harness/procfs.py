@@ -1,7 +1,5 @@
 """Read CPU times and context switches from /proc, so that no system needs instrumentation."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

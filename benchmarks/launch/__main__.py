@@ -6,8 +6,6 @@ Exit status: 1 if too little was served, a surviving host lost its lock, or the 
 response. The logs are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import shutil

@@ -1,7 +1,5 @@
 """A slow state machine, and a view that is written like those of the manual."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass, field

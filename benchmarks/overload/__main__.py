@@ -6,8 +6,6 @@ benchmarks/README.md defines the figures.
 Exit status: 1 if a cell could not be measured, or a result was wrong. Its logs are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -1,7 +1,5 @@
 """A client process, which imports the measured checkout. The arguments are a role and a pipe."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

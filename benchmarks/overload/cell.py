@@ -1,7 +1,5 @@
 """Measure one cell of the table: one peak, on a new cluster of one checkout."""
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

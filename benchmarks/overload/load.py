@@ -3,8 +3,6 @@
 Times are on the clock of `time.monotonic`, which all processes share.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -3,8 +3,6 @@
 A request has a *tag*, which is unique and comes back as its result, and an *amount* of work.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Format the figures of the cells as a Markdown table."""
 
-from __future__ import annotations
-
 from benchmarks.harness.figures import NOISY_CORES, format_number
 from benchmarks.overload.cell import LOCK_TTL, Cell, Result
 

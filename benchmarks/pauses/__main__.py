@@ -1,7 +1,5 @@
 """Measure the longest pause of a client when a server fails, in turns with etcd."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """The process that writes to one cluster, and checks it. The argument is its pipe's descriptor."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

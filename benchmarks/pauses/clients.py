@@ -1,7 +1,5 @@
 """A client for each system. A process imports only its own system's package."""
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The servers and the caller of one system, on which one event is repeated."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import secrets

@@ -1,7 +1,5 @@
 """The failures that the benchmark causes."""
 
-from __future__ import annotations
-
 from signal import Signals
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The state machine of this library's nodes. Imports count toward a restart, so it has few."""
 
-from __future__ import annotations
-
 import json
 
 import raft

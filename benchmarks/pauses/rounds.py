@@ -1,7 +1,5 @@
 """Run the rounds of each event, with the systems in turns."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

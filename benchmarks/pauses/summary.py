@@ -4,8 +4,6 @@ A pause depends on random timers more than on the machine's speed during its rou
 compare medians, and not the figures of one round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from statistics import median
 from typing import Any, NamedTuple

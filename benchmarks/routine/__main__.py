@@ -11,8 +11,6 @@ repository whose `node-files` does not list the view. All events and rounds use 
 Exit status: 1 if a request failed or a lock was lost. The logs are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

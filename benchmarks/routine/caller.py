@@ -1,7 +1,5 @@
 """The client process of one host. The argument is its pipe's descriptor."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Three hosts that are set up as in docs/install.md, and the events that happen to them."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import shlex

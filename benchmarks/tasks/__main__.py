@@ -1,7 +1,5 @@
 """Run the benchmark of tasks, or load its saved figures, and print the summary."""
 
-from __future__ import annotations
-
 import json
 import sys
 

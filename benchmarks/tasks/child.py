@@ -1,7 +1,5 @@
 """The entry point of a worker or producer process. Its arguments are a role and the settings."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Plot the rounds of the benchmark. Requires matplotlib."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

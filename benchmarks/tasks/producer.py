@@ -1,7 +1,5 @@
 """The workloads: start tasks, measure them, and check every result."""
 
-from __future__ import annotations
-
 import os
 import random
 import statistics

@@ -1,7 +1,5 @@
 """The settings and timeouts that the benchmark shares with its workers and producers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from benchmarks.harness.processes import BenchmarkError as BenchmarkError

@@ -1,7 +1,5 @@
 """Format the figures of the rounds as text. Ratios always compare figures of the same round."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from benchmarks.harness.figures import (

@@ -1,7 +1,5 @@
 """The systems that the benchmark compares, and where their programs are installed."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 WORKLOADS = ("tasks", "steps", "start_many", "latency", "wakeups")

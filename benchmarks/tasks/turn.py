@@ -1,7 +1,5 @@
 """One turn of one system: start its servers, workers and producer, and stop them afterwards."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Measure this library, a control cluster and etcd in turns, and print the ratios."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

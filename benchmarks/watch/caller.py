@@ -1,7 +1,5 @@
 """A process that writes or watches on one host. For etcd, it runs without this library."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Three servers, a reading process on each host, a writing process, and their measurements."""
 
-from __future__ import annotations
-
 import shutil
 import statistics
 import time

@@ -3,8 +3,6 @@
 Each pipe carries calls to the methods of one `Caller`.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Each system as a web worker uses it. A process imports only the package of its own system."""
 
-from __future__ import annotations
-
 import importlib
 from abc import ABC, abstractmethod
 from typing import Any

@@ -1,7 +1,5 @@
 """The same store as a dataclass and as a hand-written machine with JSON, for `--machines`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 

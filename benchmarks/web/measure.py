@@ -1,7 +1,5 @@
 """Run one load on a started system, and compute its figures."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """A node of this library with a dict as its state machine. It must run on 0.2.0 too."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import threading

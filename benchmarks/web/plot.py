@@ -1,7 +1,5 @@
 """Plot the rates of the six default loads. Requires matplotlib."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

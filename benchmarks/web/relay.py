@@ -4,8 +4,6 @@ With `--net-delay` or `--distant-follower`, nodes dial each other at ports of th
 netem, this needs neither root nor a kernel module.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

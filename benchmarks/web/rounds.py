@@ -1,7 +1,5 @@
 """Plan the turns of a round, and run the rounds."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Start the three servers of each system, and wait until they are ready."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Sequence

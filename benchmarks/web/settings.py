@@ -1,7 +1,5 @@
 """The systems and loads, and the settings that the benchmark shares with its processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """One turn of one system: start its servers and callers, check its results, and stop it."""
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Run three servers on this machine."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -6,8 +6,6 @@
 If several addresses are given, the request goes to the leader.
 """
 
-from __future__ import annotations
-
 import sys
 
 import grpc

@@ -6,8 +6,6 @@ If this is the only client, `total` equals `counted`, which shows that no increm
 applied twice.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

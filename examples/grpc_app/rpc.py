@@ -1,7 +1,5 @@
 """Helpers to serve and call the services in `app.proto`, using only its generated messages."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Sequence

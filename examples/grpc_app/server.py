@@ -4,8 +4,6 @@ The admin calls can break the cluster. If untrusted clients can reach the counte
 a separate address.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

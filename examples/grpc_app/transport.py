@@ -13,8 +13,6 @@ The transport has its own port and threads. If it shared the application's, clie
 commit could occupy all the threads that are needed to receive entries.
 """
 
-from __future__ import annotations
-
 import io
 import ipaddress
 import queue

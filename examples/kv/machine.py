@@ -1,7 +1,5 @@
 """The replicated state of the service: keys with JSON values, and each node's HTTP address."""
 
-from __future__ import annotations
-
 import json
 import threading
 from typing import Any, BinaryIO

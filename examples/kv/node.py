@@ -1,7 +1,5 @@
 """Run one node of the key-value service: `python -m examples.kv.node --help`."""
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

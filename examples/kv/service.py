@@ -9,8 +9,6 @@
 504       The outcome is unknown. Read the key before retrying.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import math

@@ -1,7 +1,5 @@
 """The `make demo` script: start three nodes, kill and restart the leader, then add a fourth."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The shop's views. Workers write through their host's node, and read its database directly."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The shop's tables and commands. This code runs in the node of every host."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

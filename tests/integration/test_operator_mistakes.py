@@ -4,8 +4,6 @@ A row has a scene, and the ways in that apply to it. Every way must reach the sa
 refusal must change nothing. A row may bring any scene and ways that fit `Scene` and `Way`.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable, Iterator, Mapping

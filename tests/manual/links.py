@@ -1,7 +1,5 @@
 """Find dead links in Markdown pages. `.ci/release` runs this on the installed wheel's manual."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable

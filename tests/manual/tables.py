@@ -6,8 +6,6 @@ from `METRICS`. The code has no descriptions of its variables, so they are here,
 decide which variables need one.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import re

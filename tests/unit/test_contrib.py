@@ -1,7 +1,5 @@
 """Test the error responses and logging of the web framework integrations."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

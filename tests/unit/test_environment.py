@@ -1,7 +1,5 @@
 """Test that an unsupported Python environment is reported immediately and by name."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import types

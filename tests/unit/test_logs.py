@@ -1,7 +1,5 @@
 """Test the content of log records, and that logging never blocks the caller."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Windows cannot move a folder that has an open file. Wine can, so these tests model that rule."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test OpenTelemetry metrics, and trace propagation from a caller to every state machine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

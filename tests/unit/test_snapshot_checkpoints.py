@@ -1,7 +1,5 @@
 """Test that `open_partially` verifies only what is read, and never returns a damaged byte."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import closing

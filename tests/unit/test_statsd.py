@@ -1,7 +1,5 @@
 """Test the statsd sink by inspecting the packets that it sends."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

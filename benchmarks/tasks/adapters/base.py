@@ -1,7 +1,5 @@
 """The interface between the benchmark and a system, and the bodies of the tasks and steps."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Celery, with Redis as its broker and result store. A chain of tasks stands for steps."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

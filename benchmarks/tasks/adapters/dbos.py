@@ -1,7 +1,5 @@
 """DBOS on Postgres. Tasks are workflows without steps, and all workflows go through one queue."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

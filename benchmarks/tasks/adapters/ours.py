@@ -1,7 +1,5 @@
 """This library with its default settings. Use only APIs that older checkouts have, too."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Sequence

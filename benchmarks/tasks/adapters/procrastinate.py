@@ -1,7 +1,5 @@
 """Procrastinate on Postgres. It has no steps, and stores a job's status but not its result."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any

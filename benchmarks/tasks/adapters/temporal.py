@@ -1,7 +1,5 @@
 """Temporal. A task is a standalone activity, and a function with steps is a workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta

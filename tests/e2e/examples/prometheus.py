@@ -1,7 +1,5 @@
 """Runs promtool on the files of examples/monitoring."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

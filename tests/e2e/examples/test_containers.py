@@ -4,8 +4,6 @@ Nodes are started with the commands and environment variables from those files. 
 paths are replaced with local ones. `make guest` runs the same files under systemd and Docker.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Test the gRPC example application with three servers and its clients."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

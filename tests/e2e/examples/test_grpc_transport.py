@@ -1,7 +1,5 @@
 """Test the example gRPC transport against the transport contract and in a cluster."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Test that pressing Ctrl-C while the demo is starting a process leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

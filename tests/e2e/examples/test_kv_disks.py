@@ -1,7 +1,5 @@
 """Test that the key-value example survives lost disks, with real processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test the HTTP views of the example key-value service, using in-memory nodes."""
 
-from __future__ import annotations
-
 import json
 from argparse import Namespace
 from collections.abc import Iterator

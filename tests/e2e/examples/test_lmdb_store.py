@@ -1,7 +1,5 @@
 """Run the store contract tests against the example LMDB store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that the example alerts and dashboard use exported metrics, and that the alerts fire."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run the example programs in the manual that no other test covers."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

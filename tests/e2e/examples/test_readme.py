@@ -1,7 +1,5 @@
 """Run the README's programs and the manual's `open_node` programs exactly as printed."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

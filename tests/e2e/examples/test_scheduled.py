@@ -1,7 +1,5 @@
 """Test the scheduled job example under gunicorn: each job runs on only one worker."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run examples/shop on three hosts with three gunicorn workers each."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading

@@ -1,7 +1,5 @@
 """Run the programs of docs/sqlite.md as printed."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import sqlite3

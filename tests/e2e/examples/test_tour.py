@@ -1,7 +1,5 @@
 """Test how the tour example's client handles truncated responses and refused connections."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Record the traffic between Go and Python servers, and check that all of it can be decoded."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from pathlib import Path

@@ -6,8 +6,6 @@ output line reports an observation and whether it is as expected.
 Exit status: 0 if all checks pass, 1 if any fails, 2 if Go is not installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

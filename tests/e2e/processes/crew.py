@@ -3,8 +3,6 @@
 The workers append events to a shared file, one JSON value per line, with monotonic timestamps.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -8,8 +8,6 @@ Exit status: 1 if a run fails, repeats a step without having been restarted, or 
 steps.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -9,8 +9,6 @@ forked from a server that has already imported the library, and has never connec
 Exit status: 1 if a takeover took more than 3 s, which means that it waited for a lease to expire.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

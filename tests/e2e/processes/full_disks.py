@@ -10,8 +10,6 @@ the disks every few seconds, and no operator intervenes. No write may take longe
 Exit status: 0 on success, 1 if a check failed (the directory with the logs is kept).
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

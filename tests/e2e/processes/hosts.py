@@ -4,8 +4,6 @@ Programs in tests/released import this module with the `raft` of a release, so i
 that those have.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -10,8 +10,6 @@ worker died before or during the job.
 Exit status: 0 on success, 1 if a check failed (the directory with the logs is kept).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

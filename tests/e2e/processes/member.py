@@ -4,8 +4,6 @@ The state machine stays small however large its snapshots are, so the process's 
 that of the library.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from dataclasses import replace

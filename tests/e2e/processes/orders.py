@@ -9,8 +9,6 @@ Exit status: 1 unless every order is paid once, exactly the approved orders are 
 every status query explains what the order is waiting for.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

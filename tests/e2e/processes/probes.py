@@ -1,7 +1,5 @@
 """Asks a node's health check port, as an orchestrator does."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 

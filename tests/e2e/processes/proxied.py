@@ -1,7 +1,5 @@
 """Node factory for `test_failover.py`. The node dials each peer through a proxy of the test."""
 
-from __future__ import annotations
-
 import json
 import os
 

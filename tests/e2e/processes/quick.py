@@ -1,7 +1,5 @@
 """Node factory for the web examples that uses the short timeouts from docs/performance.md."""
 
-from __future__ import annotations
-
 import os
 
 from examples.board import Board

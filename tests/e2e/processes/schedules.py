@@ -6,8 +6,6 @@ Exit status: 1 if any scheduled time has two runs or none. A run may be attempte
 worker was killed.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

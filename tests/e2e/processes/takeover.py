@@ -9,8 +9,6 @@ Exit status: 1 if resuming took more than 1 s (killed worker) or 5 s (lost host)
 step ran again.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

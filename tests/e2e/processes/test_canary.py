@@ -1,7 +1,5 @@
 """Test over TCP that one upgraded host never stops the two hosts that run the old program."""
 
-from __future__ import annotations
-
 import selectors
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Test `raft serve` without arguments, and that programs find its node automatically."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test closing a node during interpreter shutdown, when its threads no longer run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that an interrupted test run leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test the checker that `jobs.py` uses to find duplicated or lost job executions."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.processes.jobs import Run, violations

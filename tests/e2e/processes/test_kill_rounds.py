@@ -1,7 +1,5 @@
 """Test that no acknowledged write is lost in rounds of `kill -9` on a three-node cluster."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that a follower that missed a log compaction catches up by a 200 MB snapshot over TCP."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test that the names which `raft` imports on first use survive a fork."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Test the `raft serve` ports for health probes and remote clients."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Test `raft serve` with clients in other processes, across restarts and crashes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Run the programs in docs/servers.md that use a node as a service, exactly as printed."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

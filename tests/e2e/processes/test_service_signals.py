@@ -1,7 +1,5 @@
 """Test the signal handling and systemd notifications of `raft serve`."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

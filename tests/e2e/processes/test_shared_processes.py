@@ -5,8 +5,6 @@ To run more rounds than the default, and print how long the other processes wait
     RAFT_TEST_ROUNDS=20 pytest -s tests/e2e/processes/test_shared_processes.py -k killed_owner
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

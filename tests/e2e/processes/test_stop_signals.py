@@ -1,7 +1,5 @@
 """Test that the commands stop on SIGTERM, as process 1 where the system permits that."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test that a new process can take over a store from an old one, as in a web server restart."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import subprocess

@@ -4,8 +4,6 @@ The objects are created at module level. Threads, asyncio tasks, and forked and 
 them, and exit through exceptions, `sys.exit` and Ctrl-C.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

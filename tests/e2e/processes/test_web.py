@@ -1,7 +1,5 @@
 """Test the example web applications, each on three hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

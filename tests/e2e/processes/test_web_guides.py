@@ -1,7 +1,5 @@
 """Run the `raft.shared` application in docs/asyncio.md as printed."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run the embedded node of docs/embedded.md, as printed, under development and real web servers."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

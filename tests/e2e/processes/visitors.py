@@ -11,8 +11,6 @@ Exit status: 1 if, before the restore, a request failed or two requests got the 
 A restore rolls back operations in progress, so errors during the restore are only printed.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

@@ -4,8 +4,6 @@ Each line on stdin, such as "fork exit 3", says where to use the primitives (her
 worker) and how to exit. The application replies with one line: the number of uses, or the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

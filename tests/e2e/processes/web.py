@@ -7,8 +7,6 @@ Clients increment a counter over HTTP. A client that gets no response retries on
 the same `Idempotency-Key`.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import signal

@@ -1,7 +1,5 @@
 """Hosts that run the embedded node of docs/embedded.md, as printed, in a web server."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

@@ -12,8 +12,6 @@ Real file systems preserve more ordering, so some of these states never occur in
 covers every state that they can leave, except for file contents that were never written.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -13,8 +13,6 @@ the write-ahead log; the same without its high-water mark, as a power failure ma
 the write-ahead log, so silent flips there are counted but are not failures.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

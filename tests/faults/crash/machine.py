@@ -1,7 +1,5 @@
 """A `SQLiteFSM` as the crash tests drive it, and a model of what it must hold after each step."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

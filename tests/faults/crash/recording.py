@@ -4,8 +4,6 @@ Tracing system calls captures every operation, whichever library makes it. An un
 call on the directory is an error and is never skipped.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

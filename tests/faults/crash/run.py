@@ -12,8 +12,6 @@ Exit status: 0 if the requested number of distinct images lost nothing, 1 if dat
 check could not be run.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

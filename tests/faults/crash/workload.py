@@ -8,8 +8,6 @@ acknowledged when it returns. From then on, its writes must survive a crash. The
 a state machine, which promises that only for `store_position`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Clients in other processes, whose node gets their answers from a peer during its snapshots."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The simulator is deterministic, so a story passes the same points in every run.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Iterator, Sequence

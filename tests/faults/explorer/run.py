@@ -5,8 +5,6 @@ python -m tests.faults.explorer.run readmission --part 1/10
 python -m tests.faults.explorer.run readmission --fault 17:power:n2
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

@@ -4,8 +4,6 @@ A story must stay within the guarantees of docs/limits.md, whichever host is the
 yield further faults that it can tolerate.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator
 from functools import partial

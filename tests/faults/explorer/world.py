@@ -1,7 +1,5 @@
 """A simulated cluster for a story, and callers who remember what each later read must show."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress

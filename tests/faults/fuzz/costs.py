@@ -4,8 +4,6 @@ A call into C holds the GIL until it returns, so the longest such call is the lo
 other threads. It is measured in this thread's CPU time, to exclude other load on the machine.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

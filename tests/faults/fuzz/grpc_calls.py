@@ -5,8 +5,6 @@ An input consists of all messages of one call, each prefixed with its length. Th
 measured with the native protocol instead, which uses the same decoder.
 """
 
-from __future__ import annotations
-
 import queue
 import random
 import threading

@@ -1,7 +1,5 @@
 """Fuzz inputs and target node for the hashicorp/raft wire protocol."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -4,8 +4,6 @@ Input that starts out valid reaches deeper code. Most inputs are therefore well-
 and frames with one mutation: a bit, a length, a CBOR item, or the order.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

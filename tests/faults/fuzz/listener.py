@@ -4,8 +4,6 @@ Streams are in memory and time is virtual, so a connection takes less than a mil
 else is production code: accept loop, handshake, framing, codec, inbox, roles and in-memory stores.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 

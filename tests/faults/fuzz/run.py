@@ -7,8 +7,6 @@ fresh node. A failure prints the command that reproduces its batch.
 Exit status: 0 on success, 1 if a check failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

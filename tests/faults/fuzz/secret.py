@@ -5,8 +5,6 @@ but not the secret. Whatever it sends after the handshake must close the connect
 is accepted as data.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 

@@ -1,7 +1,5 @@
 """Base fuzz target and invariant checks for streams that authenticate before accepting data."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

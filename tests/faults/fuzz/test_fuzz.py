@@ -1,7 +1,5 @@
 """Run a short version of `make fuzz`, and flood a live test cluster with connections."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import random

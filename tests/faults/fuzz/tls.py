@@ -3,8 +3,6 @@
 Traffic after the handshake is not fuzzed here: it is the native protocol, from a known peer.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import ssl

@@ -4,8 +4,6 @@ Mutations make conditions constant, shift bounds by one, drop operands of `and` 
 calls and attribute assignments. Code that only produces diagnostics is not mutated.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

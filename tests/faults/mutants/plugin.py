@@ -1,7 +1,5 @@
 """The pytest plugin that tries each mutant of `switches.py`, in a fork of the loaded test suite."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

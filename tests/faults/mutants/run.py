@@ -8,8 +8,6 @@ Surviving mutants are printed: each is either an untested rule or a change with 
 Exit status: 0 if enough mutants are killed, 1 if too few are, 2 if the tests fail without a mutant.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import re

@@ -3,8 +3,6 @@
 One process can then load the tests for all mutants, and can see which tests reach each of them.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 from collections.abc import Mapping

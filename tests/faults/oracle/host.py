@@ -5,8 +5,6 @@ jumps to the next timer whenever no run is ready. The process reads pickled `Tur
 standard input, and answers each with a `TurnResult`.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import linecache
 import logging

@@ -4,8 +4,6 @@ A step is an ordinary call that is retried in place. A wait returns at once, wit
 message that `host.py` sends to the durable run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

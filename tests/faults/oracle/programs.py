@@ -7,8 +7,6 @@ around it, and `$body` and `$other` are nested blocks. Programs collect what the
 The templates leave out what docs/functions.md lists as the limits of a replay.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

@@ -1,7 +1,5 @@
 """The records that the oracle exchanges with its host processes."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from tests.faults.oracle.world import Effect

@@ -19,8 +19,6 @@ Any other run is `wrong`, such as one that repeats an effect or ends as `done` w
 Its program is shrunk and printed, and the exit status is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

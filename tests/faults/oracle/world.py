@@ -4,8 +4,6 @@ Every step appends to `effects`, so that two executions of a program can be comp
 does not import `raft`, because it also serves plain Python and the sources of a release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import enum

@@ -6,8 +6,6 @@ It prints a line after its first successful calls, and reads a line once the fau
 recovering, it checks its writes, and prints its longest pause and its problems as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The node of one host, for `raft serve`. It also runs with the sources of a release."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """A minimal DNS server (RFC 1035) for the hosts of `network.py`. It runs in their namespace."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

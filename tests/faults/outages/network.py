@@ -1,7 +1,5 @@
 """Hosts on a bridge, with a name server, in network namespaces of this machine. Needs root."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

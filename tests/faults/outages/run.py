@@ -7,8 +7,6 @@ three clients begin at a different host each. A trial's pause is the longest of 
 with 1 if a write was lost or doubled, a lock was lost, or a pause exceeded the target.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

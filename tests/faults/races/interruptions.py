@@ -10,8 +10,6 @@ a call to a C function. Afterwards, the object must still work.
 Exit status: 0 on success, 1 if a check failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import io

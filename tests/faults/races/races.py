@@ -8,8 +8,6 @@ must be complete once its node has shut down, and no thread may leak.
 Exit status: 0 on success, 1 if a check failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

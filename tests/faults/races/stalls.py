@@ -10,8 +10,6 @@ are counted.
 Exit status: 0 if neither cluster held an election, 1 if one did, 2 if the check could not be run.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -1,7 +1,5 @@
 """Ages a simulated cluster that has real stores, and measures everything that its voters keep."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import sqlite3

@@ -11,8 +11,6 @@ capacity of a cluster is `1 / cost` commands a second. A query takes that long o
             print(burst.goodput(), burst.on(load.hosts[0]).count(REFUSED))
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

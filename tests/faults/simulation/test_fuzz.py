@@ -6,8 +6,6 @@ replication window. A simulation stops at the first safety violation (see
 `raft.testing.invariants`), such as two leaders in one term, a double vote, or diverging entries.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Test the simulation of state machines on disk, the built-in ones and a user's own."""
 
-from __future__ import annotations
-
 import random
 import re
 import tempfile

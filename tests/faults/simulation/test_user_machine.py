@@ -1,7 +1,5 @@
 """Test that `simulate` detects nondeterminism in a user's state machine."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -4,8 +4,6 @@ The machine logs the beginning and end of each snapshot and restore, so that the
 kills that hit one. If the nemesis has set a trap, the process kills itself during the next one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The nemesis of `make torture ARGS=--sqlite`, which adds faults of the state machine's files."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Torture test clients, which write, read and compare-and-set, and record their history."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

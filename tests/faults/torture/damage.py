@@ -5,8 +5,6 @@ server can have the entries. In that case the original bytes are restored, and n
 missing.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

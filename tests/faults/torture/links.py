@@ -11,8 +11,6 @@ responses on connections that `b` dialed. Blocking that direction holds up both.
 blocked data is delayed but not lost. `cut` closes the connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

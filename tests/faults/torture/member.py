@@ -11,8 +11,6 @@ This module also runs against released versions of `raft`, so names that some re
 imported only where they are used.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import logging

@@ -1,7 +1,5 @@
 """The torture test's nemesis, which chooses faults, injects them, and repairs them."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -5,8 +5,6 @@ leader must therefore accept a write within `WRITE_SECONDS`. A removed server st
 cluster until it is added again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

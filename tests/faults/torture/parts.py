@@ -7,8 +7,6 @@ The torture test also kills and pauses the workers, and may run them against rel
 monotonic clock, which all processes share.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

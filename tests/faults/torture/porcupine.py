@@ -1,7 +1,5 @@
 """Cross-check client histories with Porcupine, a third-party linearizability checker. Needs Go."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

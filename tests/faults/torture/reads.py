@@ -1,7 +1,5 @@
 """Read on every server of a mixed cluster, under a leader of each kind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """The nemesis and the checks of `make torture ARGS=--releases`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

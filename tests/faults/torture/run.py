@@ -29,8 +29,6 @@ Exit status: 0 on success, 1 if a check failed (the directory with logs, stores 
 kept), 2 if the test could not be run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

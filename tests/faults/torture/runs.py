@@ -8,8 +8,6 @@ messages and are deleted, and some are cancelled with a cleanup. Others share a 
 execute one at a time and in order. With `--released`, the workers use only what release 0.1.0 has.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Start, pause, kill and query the server processes of the torture test."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

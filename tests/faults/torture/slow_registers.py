@@ -3,8 +3,6 @@
 A server of release 0.6.0 imports this module too.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time

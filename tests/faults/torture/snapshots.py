@@ -1,7 +1,5 @@
 """The clients, the nemesis and the checks of `make torture ARGS=--snapshots`."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Select the `raft` sources for a torture test process: this checkout or a released version."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

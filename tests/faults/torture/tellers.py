@@ -1,7 +1,5 @@
 """The clients of `make torture ARGS=--sqlite`, and the checks of what they saw."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

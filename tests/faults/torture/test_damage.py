@@ -1,7 +1,5 @@
 """Test how the torture test corrupts a log on disk, and how it undoes the corruption."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Test the torture test's checker for events on shared locks, queues and counters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

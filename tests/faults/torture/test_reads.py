@@ -1,7 +1,5 @@
 """Test reads on followers beside real 0.2.0 processes, and the torture test's count of them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

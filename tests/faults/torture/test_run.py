@@ -1,7 +1,5 @@
 """Test the components of the torture test that need no cluster."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

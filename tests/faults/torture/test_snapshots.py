@@ -1,7 +1,5 @@
 """Test the checks of `make torture ARGS=--snapshots` without a cluster."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the checks of the torture test's watchers without a cluster."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -4,8 +4,6 @@ They follow a counter that only grows. Even a restore raises it, because the bac
 high values before the watchers start. So any lower result has gone back in time.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

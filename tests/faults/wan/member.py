@@ -7,8 +7,6 @@ It accepts these additional commands:
     disk      add a delay of `seconds` to each write to the store
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

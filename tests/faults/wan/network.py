@@ -1,7 +1,5 @@
 """Emulate hosts with slow links on one machine, using network namespaces. Needs root."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

@@ -12,8 +12,6 @@ Packets above LARGEST bytes are dropped silently, as in an MTU black hole. For t
 LARGEST, 0 means no limit. The router exits when stdin closes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import json

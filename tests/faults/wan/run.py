@@ -6,8 +6,6 @@ line reports a measurement and whether it is acceptable.
 Exit status: 0 if all checks pass, 1 if any fails, 2 if the network cannot be emulated here.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Hosts that run a user's state machine in this process, and an operator who types commands."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

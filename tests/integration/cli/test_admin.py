@@ -1,7 +1,5 @@
 """Test the `raft` commands that administer a running node, as operators and scripts use them."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

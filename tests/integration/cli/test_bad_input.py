@@ -1,7 +1,5 @@
 """Give bad values to every argument of every command, and check what the `raft` command prints."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """Test shell tab completion for the `raft` command."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

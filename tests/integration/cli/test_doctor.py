@@ -1,7 +1,5 @@
 """Test that `raft doctor` warns on every host if a server lost data, diverged or cannot restart."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Test `raft import` with files written by raft-boltdb and raft-wal."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Test `raft inspect` and `raft recover` on the data directories of stopped servers."""
 
-from __future__ import annotations
-
 import csv
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Test writing backups to shell pipes and restoring from them."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

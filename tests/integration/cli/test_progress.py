@@ -1,7 +1,5 @@
 """Test the status line that long commands show on a terminal."""
 
-from __future__ import annotations
-
 import io
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Test the `raft shared` and `raft lock` commands."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

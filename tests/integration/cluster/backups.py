@@ -1,7 +1,5 @@
 """Takes the snapshots that tests pass to `Raft.restore`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

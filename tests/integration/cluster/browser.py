@@ -1,7 +1,5 @@
 """Drive headless Chromium through the DevTools protocol, for tests of the admin web page."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

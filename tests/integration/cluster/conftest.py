@@ -1,7 +1,5 @@
 """Run in-memory clusters in virtual time, and give the other cluster tests a longer timeout."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import threading

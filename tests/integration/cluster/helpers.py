@@ -1,7 +1,5 @@
 """Helpers for the cluster tests: apply commands, change leaders or members, and send raw RPCs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Any

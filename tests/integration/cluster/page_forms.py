@@ -1,7 +1,5 @@
 """Reads the text and the buttons of the admin web page, and submits its forms."""
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Logs in to the admin web page with a token, and posts its actions."""
 
-from __future__ import annotations
-
 from flask.testing import FlaskClient
 
 TOKEN = "a token of operators"

@@ -1,7 +1,5 @@
 """State machines with different features, and clusters to deploy them to."""
 
-from __future__ import annotations
-
 import json
 
 from raft.shared import SharedMachine

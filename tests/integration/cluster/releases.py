@@ -1,7 +1,5 @@
 """A cluster that runs named releases, and records which one applied each command."""
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager
 

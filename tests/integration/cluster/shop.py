@@ -1,7 +1,5 @@
 """A sample application that uses every shared primitive, for tests of the admin web page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A log store whose writes a test can stall or fail."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

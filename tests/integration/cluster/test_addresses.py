@@ -1,7 +1,5 @@
 """Test that a node rejects an undialable address before that server can count toward a quorum."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Test that a follower forwards its clients' admin requests to the leader."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

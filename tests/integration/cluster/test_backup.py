@@ -1,7 +1,5 @@
 """Test saving a backup to a single file and restoring it."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import io

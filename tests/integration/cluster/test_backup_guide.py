@@ -1,7 +1,5 @@
 """Run the backup program in docs/backup.md exactly as printed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import BinaryIO

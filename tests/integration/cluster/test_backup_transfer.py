@@ -1,7 +1,5 @@
 """Test that a node releases the resources of backup and restore transfers that clients abandon."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack

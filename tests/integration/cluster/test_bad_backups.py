@@ -1,7 +1,5 @@
 """Test that restoring an unusable backup raises an error and leaves the cluster unchanged."""
 
-from __future__ import annotations
-
 import io
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test `Raft.call`, which submits a command through any server, leader or follower."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Test client sessions that have been dropped, and more clients than the session limit allows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

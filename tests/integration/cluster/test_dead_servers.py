@@ -1,7 +1,5 @@
 """Test the optional automatic removal of servers that are permanently down."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

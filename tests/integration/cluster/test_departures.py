@@ -1,7 +1,5 @@
 """Test the differences from hashicorp/raft (see docs/design-rules.md) on live clusters."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

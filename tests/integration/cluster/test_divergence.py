@@ -1,7 +1,5 @@
 """Test that the leader compares all state machines and identifies a server that has diverged."""
 
-from __future__ import annotations
-
 import json
 import queue
 import random

@@ -1,7 +1,5 @@
 """Stage typical incidents, and test that `raft doctor` reports the problem and the next step."""
 
-from __future__ import annotations
-
 import errno
 import math
 import re

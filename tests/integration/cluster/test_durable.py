@@ -1,7 +1,5 @@
 """Test nodes that use SQLite on disk and TCP, all running in one process."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

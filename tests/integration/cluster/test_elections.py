@@ -1,7 +1,5 @@
 """Test elections, the leader lease and leadership verification (scenario area ELE)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft import Config, LeadershipLostError, NotLeaderError, RaftState

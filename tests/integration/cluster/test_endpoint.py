@@ -1,7 +1,5 @@
 """Test access to a node from other processes through `raft.endpoint` and `raft.client`."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Test that `ExactlyOnce` applies each command once and returns its result across failovers."""
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 

@@ -1,7 +1,5 @@
 """Test that a cluster survives and reports commands that make the state machine raise."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,7 +1,5 @@
 """Test disk failure handling and the write invariants with disks that stall or fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

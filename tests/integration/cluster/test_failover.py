@@ -1,7 +1,5 @@
 """Test that a TCP client chooses among several nodes, and moves when its node fails."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Test `open_node`, which runs a node from a data directory and forms clusters automatically."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Test disk-loss detection: a voter loses its disk and restarts empty with the same id."""
 
-from __future__ import annotations
-
 import queue
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """Test that malformed responses from a peer's address fail only the RPCs sent to that address."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

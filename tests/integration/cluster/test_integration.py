@@ -1,7 +1,5 @@
 """Run hashicorp/raft's integration tests (INT-01 to INT-04) over loopback TCP."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace

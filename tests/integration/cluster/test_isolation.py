@@ -3,8 +3,6 @@
 These are etcd's scenarios (area ETC). `tests/unit/roles` tests each decision on a single node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Test status, doctor and the web page in a cluster with many non-voters."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Test startup, bootstrap and bounded shutdown (scenario area LIF)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Test that blocked or failing logging output never stops a node."""
 
-from __future__ import annotations
-
 import logging
 import re
 import subprocess

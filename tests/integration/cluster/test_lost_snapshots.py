@@ -1,7 +1,5 @@
 """Test recovery from snapshots that are missing or unreadable when a follower needs them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test adding, removing, promoting and demoting servers (scenario area MEM)."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

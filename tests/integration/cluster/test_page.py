@@ -1,7 +1,5 @@
 """Test the admin web page: its content, its access control, and its behavior in a browser."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Test how the admin web page shows and controls an application's locks, runs and queues."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

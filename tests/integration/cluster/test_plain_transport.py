@@ -1,7 +1,5 @@
 """Test that a cluster works over a transport that has none of the optional capabilities."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any, NoReturn

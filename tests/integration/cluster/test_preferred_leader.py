@@ -1,7 +1,5 @@
 """Test that leadership moves to the highest-priority server, unless that server is unhealthy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Test how a node detects that a client's process has exited."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

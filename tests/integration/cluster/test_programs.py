@@ -1,7 +1,5 @@
 """Test clusters whose servers run different application versions, as in a rolling deployment."""
 
-from __future__ import annotations
-
 import io
 import threading
 

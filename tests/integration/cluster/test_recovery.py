@@ -1,7 +1,5 @@
 """Test manual recovery of a cluster while all of its servers are stopped."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test `Config.release`: each command is applied by one release, whatever a deployment meets."""
 
-from __future__ import annotations
-
 import io
 import json
 import time

@@ -1,7 +1,5 @@
 """Test log replication, lagging followers and catch-up by snapshot (scenario area REP)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Test restarting a single server from its existing stores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

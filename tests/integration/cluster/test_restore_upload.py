@@ -1,7 +1,5 @@
 """Test that backups and restores copy the state no more than needed, and fail without effect."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from dataclasses import replace

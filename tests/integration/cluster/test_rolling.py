@@ -1,7 +1,5 @@
 """Test a rolling upgrade of the application while clients keep writing."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

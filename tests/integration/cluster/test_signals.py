@@ -1,7 +1,5 @@
 """Test signal handlers that call the node while the interrupted code is also using it."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test the callbacks that a user's state machine gets when snapshots are taken and restored."""
 
-from __future__ import annotations
-
 import logging
 import queue
 import sys

@@ -1,7 +1,5 @@
 """Test replication, readmission and restarts while servers stand by for another release."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.engine.fsm.releases import RELEASE_KEY

@@ -1,7 +1,5 @@
 """Test the `PersistentFSM` contract, with a machine whose "file" outlives its nodes."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import json

@@ -1,7 +1,5 @@
 """Test that a store can be used by only one node at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft import Configuration, Raft, Server, StoreLockedError, bootstrap_cluster, recover_cluster

@@ -1,7 +1,5 @@
 """Test live clusters over TLS: replication, certificate rotation, and rejecting untrusted peers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from pathlib import Path
 

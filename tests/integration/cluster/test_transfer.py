@@ -1,7 +1,5 @@
 """Test leadership transfer on live nodes (scenario area XFR)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

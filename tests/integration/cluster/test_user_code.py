@@ -1,7 +1,5 @@
 """Test that a node survives application code that raises, blocks, forks or exits."""
 
-from __future__ import annotations
-
 import os
 import queue
 import subprocess

@@ -1,7 +1,5 @@
 """Test user restore, which replaces a cluster's state with a snapshot (SNP-16 to SNP-39)."""
 
-from __future__ import annotations
-
 import io
 import threading
 from collections.abc import Callable

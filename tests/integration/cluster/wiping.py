@@ -1,7 +1,5 @@
 """Helpers for tests in which a voter loses its disk."""
 
-from __future__ import annotations
-
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.cluster import Cluster, Member, WatchedStore
 from tests.integration.cluster.helpers import WAIT_TIMEOUT

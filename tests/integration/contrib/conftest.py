@@ -1,7 +1,5 @@
 """Fixtures for the adapter tests: a single node with the shared primitives, and its address."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Each suite is taken from the source archive of the installed version, and gets i
 Exit status: 1 if a test failed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

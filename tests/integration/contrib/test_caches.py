@@ -1,7 +1,5 @@
 """Test how the caches handle values, keys, expiry and size limits, using the cachelib adapter."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import time

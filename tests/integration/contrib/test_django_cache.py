@@ -3,8 +3,6 @@
 `tests.integration.contrib.suites` runs Django's own cache tests against the backend.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import pickle

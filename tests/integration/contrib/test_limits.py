@@ -3,8 +3,6 @@
 `tests.integration.contrib.suites` runs that package's own storage tests against the backend.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test the `raft_node` pytest fixture in a separate pytest run, as users would use it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Applies commands to a `SharedFSM` without a node."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the shared primitives from asyncio tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

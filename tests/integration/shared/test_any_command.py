@@ -5,8 +5,6 @@ One is repeatedly restored from its own snapshot, and receives extra queries. Bo
 the same results. RAFT_TEST_SEEDS sets the number of histories.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import io
 import os

@@ -1,7 +1,5 @@
 """Test how `Shared` validates its address, and what `Shared.close` shuts down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the environment variables that configure `raft.shared:make_node`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Test many subscribers in one process that follow changes to the shared state."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

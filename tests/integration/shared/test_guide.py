@@ -1,7 +1,5 @@
 """Run the `raft.shared` programs in the guides exactly as printed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

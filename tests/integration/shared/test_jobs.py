@@ -1,7 +1,5 @@
 """Test shared queues, rate limits, and jobs that run on only one of several processes."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

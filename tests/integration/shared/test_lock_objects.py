@@ -1,7 +1,5 @@
 """Test reusing a lock object across blocks and threads: tokens, handovers and self-deadlocks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test the state machine behind the shared primitives, one command at a time."""
 
-from __future__ import annotations
-
 import io
 import random
 import time

@@ -1,7 +1,5 @@
 """Test shared dicts, counters and locks on three nodes in one process."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 import time

@@ -1,7 +1,5 @@
 """Dataclasses and Pydantic models as the arguments and results of runs and steps."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import gc

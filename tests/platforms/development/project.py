@@ -1,7 +1,5 @@
 """A developer's folder, and the processes that run in it, on Linux, macOS and Windows."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """Only the node's user can connect to it."""
 
-from __future__ import annotations
-
 import ctypes
 import re
 import socket

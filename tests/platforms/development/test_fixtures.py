@@ -1,7 +1,5 @@
 """The pytest plugin and Django's test runner."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.platforms.development.project import Project

@@ -1,7 +1,5 @@
 """A development node and its clients."""
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

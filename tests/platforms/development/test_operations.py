@@ -1,7 +1,5 @@
 """The other commands and features: each works, or fails at once with a clear error."""
 
-from __future__ import annotations
-
 import sys
 import urllib.request
 import zipfile

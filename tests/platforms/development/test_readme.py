@@ -1,7 +1,5 @@
 """The library imports, and the README's programs and commands work as printed."""
 
-from __future__ import annotations
-
 import urllib.request
 
 import pytest

@@ -1,7 +1,5 @@
 """A `SQLiteFSM`, and the commands for it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

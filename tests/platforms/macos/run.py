@@ -4,8 +4,6 @@ The command gets the model of the system calls, a Mac's temporary folder, and it
 files. On a real Mac, it runs unchanged.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """A few seconds under the model of macOS. `make macos` runs much more."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

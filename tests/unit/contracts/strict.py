@@ -1,7 +1,5 @@
 """Extra contract tests that apply only to this project's own log stores."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raft.testing.contracts import StrictContract, entries

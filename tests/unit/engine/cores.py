@@ -1,7 +1,5 @@
 """Builds a `Core` in a given state, for tests of the diagnostics."""
 
-from __future__ import annotations
-
 from raft.engine.core import Core
 from raft.engine.diagnostics.explain import find_problems, local_findings
 from raft.engine.diagnostics.peers import join_findings

@@ -1,7 +1,5 @@
 """Test how long a comparison of replicas waits for slow digests, in virtual time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock

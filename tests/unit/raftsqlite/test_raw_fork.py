@@ -1,7 +1,5 @@
 """Test a fork that bypasses Python's fork hooks while a node runs, as uWSGI's master does."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that a store in an older format is migrated only if there is enough free disk space."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from pathlib import Path

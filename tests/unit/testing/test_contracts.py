@@ -1,7 +1,5 @@
 """Test what the contract suites require of third-party stores."""
 
-from __future__ import annotations
-
 from unittest import SkipTest
 from unittest.mock import Mock
 

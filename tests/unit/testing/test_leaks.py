@@ -1,7 +1,5 @@
 """Test that the suite's leak check fails only the test that caused the leak."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

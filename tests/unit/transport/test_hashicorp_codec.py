@@ -1,7 +1,5 @@
 """Test the hashicorp/raft codec against bytes recorded from Go (tests/vectors/hashicorp)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

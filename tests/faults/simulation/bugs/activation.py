@@ -1,7 +1,5 @@
 """Seeded bugs in the activation of features. The simulations with `--activation` find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug
 from tests.patching import Change
 

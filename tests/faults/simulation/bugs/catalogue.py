@@ -1,7 +1,5 @@
 """The list of all seeded bugs, and of those that the simulation must find."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs import (
     activation,
     clients,

@@ -1,7 +1,5 @@
 """Seeded bugs in the command outcomes and read results that clients receive."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

@@ -1,7 +1,5 @@
 """Seeded bugs in the commit rule, including how the leader counts its own disk writes."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug, bug
 from tests.patching import Change
 

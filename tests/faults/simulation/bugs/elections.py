@@ -1,7 +1,5 @@
 """Seeded bugs in terms, voting and the persistent vote record."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

@@ -1,7 +1,5 @@
 """Seeded bugs in the leader's handling of many non-voters."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

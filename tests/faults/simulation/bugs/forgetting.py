@@ -1,7 +1,5 @@
 """Seeded bugs that are triggered by a server's data loss. The data-loss simulations find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

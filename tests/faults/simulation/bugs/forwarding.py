@@ -1,7 +1,5 @@
 """Seeded bugs in forwarding commands to the leader."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

@@ -1,7 +1,5 @@
 """Seeded bugs in the first election check. The simulations with `--founding` find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

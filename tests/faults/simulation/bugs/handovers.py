@@ -1,7 +1,5 @@
 """Seeded bugs that give the leadership to a server that is slow or behind."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 _TESTS = "tests/faults/simulation/test_successors.py::"

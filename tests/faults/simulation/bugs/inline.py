@@ -1,7 +1,5 @@
 """Seeded bugs in the fast paths, where a thread handles, writes or sends a message inline."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

@@ -1,7 +1,5 @@
 """Seeded bugs in lease reads, which depend on clocks and on the lease promise."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

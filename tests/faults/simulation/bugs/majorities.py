@@ -1,7 +1,5 @@
 """Seeded bugs in the rules that let a running majority serve. Runs with `--elections` find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug, bug
 from tests.patching import Change
 

@@ -1,7 +1,5 @@
 """Seeded bugs in membership changes and server identity."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug, bug
 from tests.patching import Change
 

@@ -1,7 +1,5 @@
 """Define a seeded bug: a small patch to the production code, and the failure that it reproduces."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.patching import Change

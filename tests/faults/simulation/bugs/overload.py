@@ -1,7 +1,5 @@
 """Seeded bugs in the handling of more load than a cluster can take."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

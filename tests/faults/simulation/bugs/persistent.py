@@ -1,7 +1,5 @@
 """Seeded bugs in the contract with a `PersistentFSM`. Runs with `--persistent` find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

@@ -1,7 +1,5 @@
 """Seeded bugs in the rule that a follower confirms its own read. Runs with `--reads` find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 BUGS = (

@@ -1,7 +1,5 @@
 """Seeded bugs in deployments under `Config.release`. Runs with `--releases` find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 _TESTS = "tests/integration/cluster/test_releases.py::"

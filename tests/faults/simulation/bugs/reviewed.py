@@ -1,7 +1,5 @@
 """Seeded bugs that reintroduce defects found in reviews of version 0.0.2."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug, bug
 from tests.patching import Change
 

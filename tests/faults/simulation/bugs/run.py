@@ -8,8 +8,6 @@ Exit status: 0 if all bugs were detected, 1 if one was not, 2 if the check itsel
 no longer applies, or a test or seed also fails without the bug).
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """Seeded bugs that spread one server's fault to the others. The service simulations find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug, bug
 from tests.patching import Change
 

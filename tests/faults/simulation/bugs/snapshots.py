@@ -1,7 +1,5 @@
 """Seeded bugs in snapshot installation, startup from a snapshot, and user restore."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug, bug
 from tests.patching import Change
 

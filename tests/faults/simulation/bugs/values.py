@@ -1,7 +1,5 @@
 """Seeded bugs that let one value from a visitor stop a node, or block the reads of others."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import bug
 
 _TESTS = "tests/unit/test_guard.py::"

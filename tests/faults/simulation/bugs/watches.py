@@ -1,7 +1,5 @@
 """Seeded bugs that let a watch go back in time, or stop silently. Simulated watchers find them."""
 
-from __future__ import annotations
-
 from tests.faults.simulation.bugs.model import Bug, bug
 from tests.patching import Change
 

@@ -1,7 +1,5 @@
 """Deployments amid random faults, with hosts that are left behind, and on new disks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

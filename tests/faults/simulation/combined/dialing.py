@@ -9,8 +9,6 @@
 A call on an open connection only times out, whatever the cause. That closes the connection.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

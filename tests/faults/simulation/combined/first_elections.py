@@ -1,7 +1,5 @@
 """The first election after a bootstrap or a recovery, while some voters are still starting."""
 
-from __future__ import annotations
-
 from raft.bootstrap import recover_cluster
 from raft.sessions import ExactlyOnce
 from raft.testing.invariants import InvariantViolation

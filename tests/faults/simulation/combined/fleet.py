@@ -5,8 +5,6 @@ run. The run's clients call and read on all members. The simulated state machine
 so a waiter for the next command stands for the waiter of one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A cluster without application code, which 0.4.0 has labelled, leaves releases by itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft.engine.fsm.releases import RELEASE_KEY

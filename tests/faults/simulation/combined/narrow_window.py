@@ -1,7 +1,5 @@
 """A window of one command, so that faults meet the leader's line, its tickets and its receipts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial

@@ -3,8 +3,6 @@
 The deadlines of the other topics assume free commands, so costs apply only during these trials.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Disk faults without an operator: a wiped voter must regain its vote by itself."""
 
-from __future__ import annotations
-
 from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.data_loss import TrialSetup
 from raft.testing.simulation.fault_limits import would_detect_disk_loss

@@ -7,8 +7,6 @@ a majority has asked for. Any other erasure loses data.
 The checks use the entries on the disks and the programs that really ran, not the servers' reports.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 

@@ -4,8 +4,6 @@ python -m tests.faults.simulation.combined.run --count 1000 --jobs 2
 python -m tests.faults.simulation.combined.run --first 17 --verbose
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

@@ -12,8 +12,6 @@ in between. Besides the topics of `raft.testing.simulation`, there are seven mor
 - "window": the leader's window holds one command, and faults strike while others wait in its line.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Iterable
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ Some also have a bottleneck: a slow processor, disk, link or state machine.
 The deadlines of the other topics assume quick hosts, so hosts are slow only during these trials.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

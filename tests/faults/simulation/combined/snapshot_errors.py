@@ -1,7 +1,5 @@
 """Exceptions with long texts from the user's `snapshot` and `persist`."""
 
-from __future__ import annotations
-
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.faults import FaultGroup
 

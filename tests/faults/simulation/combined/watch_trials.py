@@ -1,7 +1,5 @@
 """The runs of `--watches`: a watcher in every process, faults aimed at them, and a recovery."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raft.node import Raft

@@ -1,7 +1,5 @@
 """Callers of `Watch`, which check that it never goes back in time and never stops silently."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ in advance, so both runs offer the same ones. The runs have different schedules 
 If a request fails, more unpaced runs check that the first was not just lucky.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from enum import Enum

@@ -4,8 +4,6 @@ python -m tests.faults.simulation.programs.run --count 300 --jobs 2
 python -m tests.faults.simulation.programs.run --first 17 --verbose
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

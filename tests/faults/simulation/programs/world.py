@@ -13,8 +13,6 @@ so it is fast enough for hundreds of programs.
     print(run_program(program, with_sessions))
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter
