@@ -13,7 +13,7 @@ from pathlib import Path
 
 from raft.client import RaftClient
 from raft.shared import Shared
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 LOADS = ((1, 100), (100_000, 100), (10_000, 10_000))  # (number of keys, bytes per value)
 _BATCH_BYTES = 500_000  # approximate bytes per update command

@@ -24,8 +24,8 @@ from raft.client import RaftClient
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, read_members
 from tests.released.nodes import ROOT, unpack_sources
+from tests.support.hosts import WAIT_TIMEOUT, Host, read_members
 
 VOTERS, REPLICA = ("n1", "n2", "n3"), "n4"
 

@@ -14,10 +14,10 @@ from examples.ports import free_address
 from raft.endpoint import Endpoint
 from raft.snapshots import FileSnapshotStore
 from raftsqlite import SQLiteStore
-from tests.e2e.processes.hosts import Host
 from tests.released.limits import ONCE, SHARED, WRAPPERS, Sales, sell_after_eviction
 from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT, wait_until
+from tests.support.hosts import Host
 
 _HOW = {"by": "open_node"}
 

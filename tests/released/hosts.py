@@ -25,8 +25,8 @@ from pathlib import Path
 from raft import Raft
 from raft.client import RaftClient
 from raft.folder import open_node
-from tests.e2e.processes.hosts import Host, read_members, start_hosts
 from tests.released.nodes import ROOT, Ledger, machine_for, unpack_sources
+from tests.support.hosts import Host, read_members, start_hosts
 
 WAIT_TIMEOUT = 60.0  # seconds for each step, and for each call of a client
 TTL = 45.0  # seconds; a lock is kept if the node is back within two thirds of it

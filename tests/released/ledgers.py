@@ -22,7 +22,7 @@ import raft
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
 from raftsqlite import SQLiteFSM, execute_sql, reading, sql_machine
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 WITH_CODE, WITHOUT_CODE = ("own", "sqlite-with-apply"), ("sqlite", "shared")
 KINDS = (*WITH_CODE, *WITHOUT_CODE)

@@ -21,9 +21,9 @@ from raft.client import RaftClient
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.shared import SharedMachine
-from tests.e2e.processes.hosts import Host, read_members
 from tests.released.nodes import FAST, ROOT
 from tests.released.shop import TIMEOUT
+from tests.support.hosts import Host, read_members
 
 WRAPPERS = {"ExactlyOnce": ExactlyOnce, "SharedMachine": SharedMachine}
 ONCE, SHARED = WRAPPERS

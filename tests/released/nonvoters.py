@@ -15,9 +15,9 @@ from pathlib import Path
 
 from examples.ports import free_address
 from raft import RaftClient
-from tests.e2e.processes.hosts import Host, leader_of, start_hosts
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 from tests.released.nodes import ROOT, unpack_sources
+from tests.support.hosts import Host, leader_of, start_hosts
 
 _PROGRAM = "tests.released.ledgers:served"
 _NONVOTERS = 5

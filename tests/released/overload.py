@@ -23,8 +23,8 @@ from pathlib import Path
 
 from examples.ports import free_address
 from raft import NotAppliedError, OutcomeUnknownError, RaftClient
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, leader_of, start_hosts
 from tests.released.nodes import ROOT, unpack_sources
+from tests.support.hosts import WAIT_TIMEOUT, Host, leader_of, start_hosts
 
 _PROGRAM = "tests.released.overload:SlowSet"
 _COST, _TIMEOUT, _FACTOR, _SECONDS = 0.04, 2.0, 3, 8.0

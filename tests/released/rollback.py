@@ -19,9 +19,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from raft import RaftClient
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, leader_of, start_hosts
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 from tests.released.nodes import ROOT, unpack_sources
+from tests.support.hosts import WAIT_TIMEOUT, Host, leader_of, start_hosts
 
 CASES = dict.fromkeys(("0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"), KINDS)
 SHORT = {

@@ -26,9 +26,9 @@ from pathlib import Path
 
 from examples.ports import free_address
 from raft.cli import certificates
-from tests.e2e.processes.hosts import Host
 from tests.released.nodes import ROOT, unpack_sources
 from tests.released.shop import wait_until
+from tests.support.hosts import Host
 
 WAIT_TIMEOUT = 30.0  # seconds for each request
 

@@ -17,9 +17,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from raft import RaftClient
-from tests.e2e.processes.hosts import Host, leader_of, start_hosts
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 from tests.released.nodes import ROOT, unpack_sources
+from tests.support.hosts import Host, leader_of, start_hosts
 
 SHORT = [("own", "rolling"), ("own", "host_down"), ("sqlite", "rolling"), ("shared", "crash")]
 """The cases of `make released`."""

@@ -20,9 +20,9 @@ import yaml
 from examples.ports import free_address
 from raft import RaftClient
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, Section
 from tests.e2e.processes.probes import probe
+from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
 FOLDER = ROOT / "examples/containers"
 IMAGE = (FOLDER / "Containerfile").read_text()

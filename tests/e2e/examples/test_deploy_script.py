@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, Section
+from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
 DEPLOY = Section("install.md", "Deploy new code").example("deploy/deploy-node")
 BUILD = (ROOT / "examples/containers/build-node.sh").read_text()

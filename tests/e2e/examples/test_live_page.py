@@ -11,10 +11,10 @@ from examples.hosts import three_hosts
 from raft import RaftClient
 from raft.testing.cluster import SCALE, wait_for
 from tests.e2e.examples.proxy import NGINX, Proxy, is_listening
-from tests.e2e.processes.hosts import ROOT
 from tests.e2e.processes.visitor import Visitor
 from tests.e2e.processes.web import WAIT_TIMEOUT, WEB
 from tests.integration.cluster.browser import PROGRAM, Browser
+from tests.support.hosts import ROOT
 
 pytestmark = [
     pytest.mark.timeout(240),

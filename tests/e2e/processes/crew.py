@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.shared import Shared
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, start_hosts
+from tests.support.hosts import WAIT_TIMEOUT, Host, start_hosts
 
 Note = dict[str, Any]
 

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from raft.errors import RaftError
 from raft.shared import Shared
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, start_hosts
+from tests.support.hosts import WAIT_TIMEOUT, Host, start_hosts
 
 MIB = 1 << 20
 VALUE_BYTES = MIB // 2

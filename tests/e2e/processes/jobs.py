@@ -29,7 +29,7 @@ from typing import Any
 
 from raft.errors import RaftError
 from raft.shared import Shared, Turn
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, leader_of, start_hosts
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host, leader_of, start_hosts
 
 NAME = "each second"
 TTL = 2.0  # seconds: less than some nodes are down, so that locks are lost

@@ -17,7 +17,7 @@ import textwrap
 import time
 from pathlib import Path
 
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
 
 _CODE = re.compile(r"```\w*\n(.*?) *```|`([^`]+)`", re.DOTALL)
 _SYSTEM_PATH = re.compile(r"(?<![\w/.])/(?=(?:srv|etc|var|run|usr/local)/)")

@@ -3,7 +3,7 @@
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 
-from tests.e2e.processes.hosts import WAIT_TIMEOUT
+from tests.support.hosts import WAIT_TIMEOUT
 
 
 def probe(address: str, path: str, method: str = "GET") -> int:

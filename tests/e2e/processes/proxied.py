@@ -7,7 +7,7 @@ from raft import Config, Raft
 from raft.folder import open_node
 from raft.shared import SharedMachine
 from raft.transport import TCPTransport
-from tests.e2e.processes.hosts import read_members
+from tests.support.hosts import read_members
 
 TIMEOUT = 3.0  # seconds; so long that a loaded machine causes no election
 TIMEOUTS = dict.fromkeys(("heartbeat_timeout", "election_timeout", "leader_lease_timeout"), TIMEOUT)

@@ -20,7 +20,7 @@ from functools import partial
 from raft.client import RaftClient
 from raft.shared import Shared, step
 from tests.e2e.processes.crew import Crew, Process, check, say, until
-from tests.e2e.processes.hosts import leader_of
+from tests.support.hosts import leader_of
 
 LIMITS = {"kill -9": 1.0, "lost follower": 5.0, "lost leader": 5.0}  # seconds
 shared = Shared()

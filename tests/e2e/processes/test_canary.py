@@ -17,7 +17,7 @@ from raft import RaftError
 from raft.folder import open_node
 from raft.testing.cluster import wait_for
 from raft.transport import TCPTransport
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
+from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
 # The upgraded host. Its callers keep sending commands that need `ExactlyOnce`.
 _CANARY = """

@@ -12,7 +12,7 @@ from examples.ports import free_address
 from raft import RaftClient
 from raft.cli.certificates import main as certificates
 from raft.shared import Shared
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host, leader_of
+from tests.support.hosts import WAIT_TIMEOUT, Host, leader_of
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -13,8 +13,8 @@ from raft.endpoint import Endpoint
 from raft.testing import Cluster
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.e2e.processes.hosts import WAIT_TIMEOUT
 from tests.integration.cluster.clients import SECRET, blocked
+from tests.support.hosts import WAIT_TIMEOUT
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import pytest
 
 from raft import RaftClient, RaftError
 from raft.testing.cluster import SCALE, wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
 
 pytestmark = pytest.mark.timeout(120)
 

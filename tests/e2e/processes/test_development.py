@@ -14,7 +14,7 @@ from examples.ports import free_address
 from raft.errors import InvalidConfigError
 from raft.ipc.discovery import find_address
 from raft.shared import Shared
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
+from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
 pytestmark = pytest.mark.timeout(90)
 

@@ -21,9 +21,9 @@ from examples.ports import free_address
 from raft import RaftClient, RaftError
 from raft.shared import LockLostError, Shared
 from raft.transport import TCPTransport
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 from tests.e2e.processes.proxied import MAX_INBOUND, TIMEOUT, TIMEOUTS
 from tests.faults.torture.links import Links
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 pytestmark = pytest.mark.timeout(120)
 

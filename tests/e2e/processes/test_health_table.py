@@ -24,7 +24,7 @@ from raft import RaftClient, RaftError
 from raft.cli.main import main
 from raft.contrib.web import make_page
 from tests.e2e.examples.prometheus import FOLDER, needs_promtool, promtool
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 SHOP = """
 import errno, math, os, socket, threading, zlib

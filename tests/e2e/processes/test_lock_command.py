@@ -16,7 +16,7 @@ from raft.endpoint import Endpoint
 from raft.shared import LockTakenError, Shared, SharedMachine
 from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
+from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 

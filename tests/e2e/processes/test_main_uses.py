@@ -14,7 +14,7 @@ import pytest
 
 from examples.ports import free_address
 from raft import RaftClient
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
 
 pytestmark = pytest.mark.timeout(180)
 

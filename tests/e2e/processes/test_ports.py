@@ -19,9 +19,9 @@ from raft.service.http_port import HTTPPort
 from raft.shared import Shared
 from raft.testing.cluster import wait_for
 from raft.transport.listening import listen, split_address
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 from tests.e2e.processes.probes import probe
 from tests.names import needs_ipv6
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 pytestmark = pytest.mark.timeout(120)
 

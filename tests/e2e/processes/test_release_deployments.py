@@ -21,8 +21,8 @@ from raft.cli.main import main
 from raft.contrib.web import make_page
 from raft.shared import LockTakenError, Shared, step
 from raftsqlite import reading
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 from tests.released.nodes import unpack
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
 
 SECRET = b"s" * 32
 APP = """

@@ -11,8 +11,8 @@ import pytest
 from examples.ports import free_address
 from raft import RaftClient
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
 from tests.integration.cli.conftest import SHOP
+from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -16,7 +16,7 @@ from examples.ports import free_address
 from raft.client import RaftClient
 from raft.status.findings import NONVOTER_ADVICE
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
 
 _APP = """
 import os

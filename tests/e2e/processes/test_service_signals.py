@@ -12,7 +12,7 @@ from examples.ports import free_address
 from raft.cli.certificates import main as certificates
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 _APP = """
 import os

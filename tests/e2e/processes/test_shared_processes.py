@@ -18,8 +18,8 @@ import pytest
 
 from raft.shared import Shared
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
 from tests.faults.torture.parts import write_token
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
 
 ROUNDS = int(os.environ.get("RAFT_TEST_ROUNDS", "3"))
 

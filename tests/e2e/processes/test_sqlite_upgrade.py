@@ -17,8 +17,8 @@ from raft.cli.main import main
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 from raftsqlite import reading
-from tests.e2e.processes.hosts import start_hosts
 from tests.released.nodes import ROOT, unpack
+from tests.support.hosts import start_hosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -13,7 +13,7 @@ from examples.ports import free_address
 from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT
+from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
 pytestmark = pytest.mark.timeout(90)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raft.shared import Shared
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 PLACES = ("threads", "tasks", "fork", "spawn")
 ENDS = ("well", "error", "exit", "interrupt")

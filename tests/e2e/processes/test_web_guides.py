@@ -10,7 +10,7 @@ import pytest
 
 from examples.ports import free_address
 from raft.testing.cluster import wait_for
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
 
 
 def post(address: str, path: str) -> str:

@@ -25,7 +25,7 @@ from pathlib import Path
 from examples.ports import free_address
 from raft.client import RaftClient
 from raft.shared import Shared
-from tests.e2e.processes.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host, start_hosts
 
 VISITORS = 4  # of each application, at a time
 SERVERS = {

@@ -15,9 +15,9 @@ from raft import Config, InvalidConfigError, RaftClient
 from raft.contrib.django import environment
 from raft.logs import flush
 from raft.service.config_variable import read_config
-from tests.e2e.processes.hosts import WAIT_TIMEOUT, Host
 from tests.integration.cli.conftest import SHOP
 from tests.manual.tables import VARIABLES
+from tests.support.hosts import WAIT_TIMEOUT, Host
 
 NAMES = [
     name

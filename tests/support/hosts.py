@@ -17,7 +17,7 @@ from examples.ports import free_address
 from raft.client import RaftClient
 from raft.errors import RaftError
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 WAIT_TIMEOUT = 40.0  # seconds to wait for a process to exit, or to reach a state
 _POLL_INTERVAL = 0.02
 
