@@ -13,8 +13,8 @@ from raft.cli.admin import CommandResult, UsageError
 from raft.cli.offline import text_or_bytes
 from raft.cli.output import dump_json
 from raft.client import RaftClient
-from raft.compat.shared_format import SHARED_NAME, shared_version_of
 from raft.encoding.entries import unpack_entries
+from raft.encoding.shared_format import SHARED_NAME, shared_version_of
 from raft.encoding.values import load_value
 from raft.engine.fsm.marks import NOT_APPLIED, RAISED
 from raft.engine.fsm.releases import SEALED, parse_release_entry

@@ -2,7 +2,11 @@
 
 import pytest
 
-from raft.compat.shared_format import VERSION_ENTRY_DATA, describe_shared_version, shared_version_of
+from raft.encoding.shared_format import (
+    VERSION_ENTRY_DATA,
+    describe_shared_version,
+    shared_version_of,
+)
 from raft.encoding.values import dump_value
 from raft.sessions import SHARED_STATE_MAGIC
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from raft.codec import dumps, loads
-from raft.compat.shared_format import shared_version_of
+from raft.encoding.shared_format import shared_version_of
 from raft.errors import RaftError
 from raft.futures import Future
 from raft.interfaces import FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from raft.compat.shared_format import VERSION_ENTRY_DATA
+from raft.encoding.shared_format import VERSION_ENTRY_DATA
 from raft.messages import AppendEntriesRequest
 from raft.sessions import ExactlyOnce, Operation, encode_open_session, join_extensions
 from raft.snapshots import FileSnapshotStore
