@@ -12,18 +12,17 @@ import shutil
 import sqlite3
 import sysconfig
 import tempfile
-import zlib
-from collections.abc import Callable
 from urllib.parse import quote
 
-from raft.errors import DiskFullError, StoreError, StoreVersionError
+from raft.errors import StoreError, StoreVersionError
 from raft.logs import get_logger
 from raft.util.files import check_file, make_directories, open_file
 from raft.util.system import sync, sync_directory
 from raftsqlite import batches
 from raftsqlite.high_water_mark import StorePosition, create_mark_file
+from raftsqlite.keys import check_key
 from raftsqlite.locking import REBUILD_ADVICE, close_and_release, prevent_finalization
-from raftsqlite.reserve import free_bytes
+from raftsqlite.migrations import MIGRATIONS, check_free_space
 
 _log = get_logger(__name__)
 
@@ -33,42 +32,6 @@ APPLICATION_ID = 0x72616674  # ASCII "raft"; identifies a database as a store of
 _HEADER_BYTES, _USER_VERSION_OFFSET, _APPLICATION_ID_OFFSET = 100, 60, 68
 
 _WAL_LIMIT = 16 << 20  # bytes; SQLite truncates a larger WAL to this size when it resets the WAL
-
-
-def _create_tables(connection: sqlite3.Connection) -> None:
-    # `idx` is the rowid, so range reads and deletes scan one B-tree and need no index.
-    connection.execute(
-        "CREATE TABLE log (idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, type INTEGER NOT NULL,"
-        " data BLOB NOT NULL, extensions BLOB NOT NULL, appended_at INTEGER NOT NULL,"
-        " checksum INTEGER NOT NULL)"
-    )
-    # `kind` is the key's namespace: "bytes", "uint64", or "store" for the store's internal keys. An
-    # integer of 2**63 or more is stored as the negative integer with the same 64 bits.
-    connection.execute(
-        "CREATE TABLE stable (kind TEXT, key BLOB, value BLOB NOT NULL, PRIMARY KEY (kind, key))"
-    )
-
-
-def _add_checksums(connection: sqlite3.Connection) -> None:
-    """Migrate to schema version 2: add a checksum to each row of the `stable` table."""
-    connection.execute("ALTER TABLE stable ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0")
-    rows = connection.execute("SELECT kind, key, value FROM stable").fetchall()
-    for kind, key, value in rows:
-        if not _has_valid_key_types(kind, key, value):
-            raise _corrupt_key_error(key, "the store")
-        connection.execute(
-            "UPDATE stable SET checksum = ? WHERE kind = ? AND key = ?",
-            (key_checksum(kind, key, value), kind, key),
-        )
-
-
-# Entry N migrates the schema from version N to N + 1, and runs inside a transaction. Never change a
-# released migration; append a new one.
-MIGRATIONS: tuple[Callable[[sqlite3.Connection], None], ...] = (
-    _create_tables,
-    _add_checksums,
-    batches.pack_log,
-)
 
 
 def open_database(path: str, *, unsafe_no_sync: bool) -> sqlite3.Connection:
@@ -127,31 +90,6 @@ def _validate_read_only(connection: sqlite3.Connection, path: str) -> sqlite3.Co
         close_and_release(connection)
         raise
     return connection
-
-
-def key_checksum(kind: str, key: bytes, value: bytes | int) -> int:
-    """Return the CRC32 of a row of the `stable` table."""
-    data = b"%d" % value if isinstance(value, int) else value
-    return zlib.crc32(data, zlib.crc32(b"%s %d %s " % (kind.encode(), len(key), key)))
-
-
-def check_key(kind: str, key: bytes, value: bytes | int, checksum: int, path: str) -> None:
-    """Raise `StoreError` if a row of the `stable` table has wrong types or a wrong checksum."""
-    is_typed = _has_valid_key_types(kind, key, value)
-    if not is_typed or checksum != key_checksum(kind, key, value):
-        raise _corrupt_key_error(key, path)
-
-
-def _has_valid_key_types(kind: object, key: object, value: object) -> bool:
-    """Return True if the columns of a `stable` row have the expected types.
-
-    SQLite allows any type in any column, so the schema does not guarantee this.
-    """
-    return tuple(map(type, (kind, key, value))) in ((str, bytes, bytes), (str, bytes, int))
-
-
-def _corrupt_key_error(key: object, where: str) -> StoreError:
-    return StoreError(f"the key {key!r} in {where} is damaged: {REBUILD_ADVICE}")
 
 
 def check_content(connection: sqlite3.Connection, path: str) -> None:
@@ -373,9 +311,8 @@ def _migrate(connection: sqlite3.Connection, path: str) -> None:
     if 0 < version < len(MIGRATIONS):
         # Detect corruption before the migration reads or changes data.
         _check_pages(connection, path)
-        _checkpoint_all(connection, path)  # recover a leftover WAL, as the older version would have
-        if batches.pack_log in MIGRATIONS[version:]:
-            _check_free_space(batches.space_needed_to_pack(connection), path)
+        _checkpoint_all(connection, path)  # recover a leftover WAL under the schema that wrote it
+        check_free_space(connection, version, path)
     for step in range(version, len(MIGRATIONS)):
         if version:  # do not log the initial setup of a new file
             _log.info("migrating store path=%s version=%d", path, step + 1)
@@ -388,20 +325,6 @@ def _migrate(connection: sqlite3.Connection, path: str) -> None:
             if connection.in_transaction:
                 connection.execute("ROLLBACK")
             raise
-
-
-def _check_free_space(needed: int, path: str) -> None:
-    """Raise `DiskFullError` if fewer than `needed` bytes are free for a migration.
-
-    A migration that runs out of space may already be partly durable.
-    """
-    free = free_bytes(path)
-    if free < needed:
-        raise DiskFullError(
-            f"migrating {path} to this version of the library temporarily needs"
-            f" {(needed >> 20) + 1} MB, but only {free >> 20} MB are free. Nothing was changed:"
-            " free some disk space and restart, or keep using the previous version"
-        )
 
 
 def _checkpoint_all(connection: sqlite3.Connection, path: str) -> None:

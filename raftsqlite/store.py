@@ -18,8 +18,9 @@ from raft.types import NO_INDEX, SEGMENT_LOG_KEY, Log, check_entries, check_type
 from raftsqlite import batches
 from raftsqlite.database import Database
 from raftsqlite.high_water_mark import HighWaterMark, StorePosition
+from raftsqlite.keys import check_key, key_checksum
 from raftsqlite.reserve import DiskReserve, free_bytes
-from raftsqlite.schema import SEQUENCE_KEY, check_content, check_key, key_checksum, read_position
+from raftsqlite.schema import SEQUENCE_KEY, check_content, read_position
 from raftsqlite.wal import preallocate_wal
 
 # Upserts for one key and for two keys. A single statement is atomic without BEGIN and COMMIT.

@@ -9,7 +9,7 @@ import pytest
 from raft.errors import StoreError
 from raft.testing.contracts import entries, stored
 from raftsqlite import SQLiteStore
-from raftsqlite.schema import MIGRATIONS
+from raftsqlite.migrations import MIGRATIONS
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raft.errors import DiskFullError
-from raftsqlite import SQLiteStore, schema
-from raftsqlite.batches import pack_log, space_needed_to_pack
+from raftsqlite import SQLiteStore, migrations, schema
+from raftsqlite.migrations import pack_log, space_needed_to_pack
 
 VECTORS = Path(__file__).parents[2] / "vectors"
 
@@ -21,7 +21,7 @@ def test_without_room_an_older_store_stays_as_it_is(
     before = path.read_bytes()
 
     with monkeypatch.context() as patch:
-        patch.setattr(schema, "free_bytes", lambda _: 1 << 20)
+        patch.setattr(migrations, "free_bytes", lambda _: 1 << 20)
         with pytest.raises(DiskFullError, match=r"needs 2 MB, but only 1 MB are free"):
             SQLiteStore(path)
 
@@ -39,7 +39,7 @@ def test_the_room_that_is_asked_for_is_enough(count: int, size: int, tmp_path: P
     path = tmp_path / "raft.db"
     connection = sqlite3.connect(path, isolation_level=None)
     connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-    for step in schema.MIGRATIONS[:2]:
+    for step in migrations.MIGRATIONS[:2]:
         step(connection)
     schema._configure(connection, "OFF")
     connection.execute("BEGIN")
