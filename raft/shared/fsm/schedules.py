@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 
 from raft.encoding.values import dump_value, load_value
 from raft.shared.fsm.keyspace import MISSING_ITEM, Item, Keyspace
-from raft.shared.fsm.run_store import READY, RUNNING, WAITING, RunRecord, RunStore, WorkerRecord
+from raft.shared.fsm.run_store import READY, RUNNING, WAITING, RunRecord, RunStore
 
 SCHEDULE_ROW = 0
 """The first field of a schedule's snapshot row. `RunStore` uses it for a row without data."""
@@ -26,7 +26,7 @@ SCHEDULES_PREFIX = "schedules/"
 """The prefix of the namespaces that store each schedule's last due time and the run for it."""
 
 # If a schedule's last time is more than this far in the future, the leader's clock has gone back.
-_MAX_CLOCK_SKEW_NS = 300 * 10**9
+MAX_CLOCK_SKEW_NS = 300 * 10**9
 _MAX_SERVED_RANGES = 32
 # A scheduled run's data is `[[], {}, due]`. The data of other runs has two elements.
 _SCHEDULED_DATA_PREFIX = dump_value([[], {}, None])[:-1]
@@ -42,7 +42,7 @@ class ScheduleRecord(NamedTuple):
     zone: str
     priority: int
     overlap: bool
-    next_due: int  # 0 if unknown, because only a worker of 0.1.0 has reported the last due time
+    next_due: int  # 0 if unknown, because a `StartScheduledRun` reported the last due time
     workers: tuple[int, ...] = ()  # the workers that have reported this schedule
     served: TimeRanges = ()  # sorted, inclusive ranges of the due times that have been reported
 
@@ -74,7 +74,6 @@ class RunOperations(Protocol):
         parent: int,
     ) -> int: ...
     def wait_for_run(self, number: int, other: int) -> None: ...
-    def workers_of(self, owner: bytes) -> list[WorkerRecord]: ...
 
 
 def is_scheduled(run: RunRecord) -> bool:
@@ -94,37 +93,13 @@ class ScheduleHandler:
 
     # ---- commands ----
 
-    def start_scheduled_run(self, due: DueTime) -> int:
-        """Apply the version 3 report of a due time.
-
-        Return the nanoseconds remaining if the leader's clock has not reached that time, else 0. A
-        new schedule only records the time, so its first run is at the next scheduled time. No run
-        is started while the schedule's previous run is still waiting for its first worker.
-
-        If a newer worker has reported the same schedule, the rules of `report_due_time` apply, so
-        that it does not matter which worker reports first.
-        """
-        now = self._keyspace.clock.stamp
-        if due.at > now:
-            return due.at - now
-        if (record := self._records.get(due.function, {}).get(due.schedule)) is not None:
-            senders = self._runs.workers_of(self._keyspace.caller_session)
-            workers = [each.number for each in senders if due.function in each.functions]
-            self._advance(record, due, record.next_due if record.next_due > due.at else 0, workers)
-            return 0
-        stored = self._keyspace.find(SCHEDULES_PREFIX + due.function, due.schedule)
-        last, number = (due.at, 0) if stored is MISSING_ITEM else load_value(stored.value)
-        if stored is not MISSING_ITEM and due.at <= last <= now + _MAX_CLOCK_SKEW_NS:
-            return 0
-        if not self._is_queued(number) and due.at != last:
-            number = self._start_run(due, 0)
-        self._store_last_report(due, number)
-        return 0
-
     def report_due_time(
         self, due: DueTime, next_due: int, zone: str, priority: int, overlap: bool, worker: int
     ) -> int:
-        """Apply the version 4 report of a due time. The result is that of `start_scheduled_run`.
+        """Apply the report of a due time.
+
+        Return the nanoseconds remaining if the leader's clock has not reached that time, else 0. A
+        new schedule only records the time, so its first run is at the next scheduled time.
 
         Unless `overlap` is set, the new run waits for the end of the previous scheduled run. Until
         it begins, it also stands for all later due times.
@@ -132,11 +107,11 @@ class ScheduleHandler:
         if due.at > self._keyspace.clock.stamp:
             return due.at - self._keyspace.clock.stamp
         self._remove_replaced_schedules(due.function, due.schedule)
-        record = self._records.get(due.function, {}).get(due.schedule)
+        record = self.find(due)
         if record is None:
             record = ScheduleRecord(due.function, due.schedule, zone, priority, overlap, 0)
         record = record._replace(zone=zone, priority=priority, overlap=overlap)
-        self._advance(record, due, next_due, [worker])
+        self.advance(record, due, next_due, [worker])
         return 0
 
     def remove(self, function: str) -> bool | None:
@@ -151,20 +126,24 @@ class ScheduleHandler:
         deleted = self._keyspace.delete_keys(SCHEDULES_PREFIX + function, None, None)
         return True if records or deleted else None
 
-    # ---- due times ----
+    # ---- due times (also used by `retired.py`) ----
 
-    def _advance(
+    def find(self, due: DueTime) -> ScheduleRecord | None:
+        """Return the record of the schedule that a report names."""
+        return self._records.get(due.function, {}).get(due.schedule)
+
+    def advance(
         self, record: ScheduleRecord, due: DueTime, next_due: int, workers: list[int]
     ) -> None:
         """Store a report, and start a run if the report has a new due time."""
         last, number = self._last_report(due.function, due.schedule)
-        is_set_back = last is not None and last > self._keyspace.clock.stamp + _MAX_CLOCK_SKEW_NS
+        is_set_back = last is not None and last > self._keyspace.clock.stamp + MAX_CLOCK_SKEW_NS
         served = record.served or (() if last is None else ((last, last),))
         if last is None or due.at > last or is_set_back:
             is_served = any(first <= due.at <= end for first, end in served)
             if last is not None and due.at > last and not is_served:
                 number = self._start_in_turn(record, due, number)
-            self._store_last_report(due, number)
+            self.store_last_report(due, number)
             # A range ends where due times were skipped. The clock may have jumped ahead by mistake,
             # and the schedule must then go on when the clock is corrected.
             is_successor = last is not None and last < due.at <= record.next_due
@@ -177,11 +156,11 @@ class ScheduleHandler:
     def _start_in_turn(self, record: ScheduleRecord, due: DueTime, previous: int) -> int:
         """Return the number of the run that serves a due time, starting a run if necessary."""
         if record.overlap:
-            return previous if self._is_queued(previous) else self._start_run(due, record.priority)
+            return previous if self.is_queued(previous) else self.start_run(due, record.priority)
         unfinished = self._unfinished_scheduled_runs(due.function)
         if queued := [run.number for run in unfinished if not run.began]:
             return max(queued)
-        number = self._start_run(due, record.priority)
+        number = self.start_run(due, record.priority)
         if unfinished and number == self._keyspace.version:  # else the id was already in use
             self._runs.wait_for_run(number, max(run.number for run in unfinished))
         return number
@@ -195,11 +174,13 @@ class ScheduleHandler:
         runs = (store.runs[number] for heap in heaps for number in heap.ranks)
         return [run for run in runs if is_scheduled(run)]
 
-    def _is_queued(self, number: int) -> bool:
+    def is_queued(self, number: int) -> bool:
+        """Return True if a run is still waiting for its first worker."""
         run = self._runs.store.runs.get(number)
         return run is not None and not run.began and run.state == READY
 
-    def _start_run(self, due: DueTime, priority: int) -> int:
+    def start_run(self, due: DueTime, priority: int) -> int:
+        """Start the run for a due time, and return its number."""
         digest = dump_value(due.at)
         return self._runs.start_run(due.function, due.key, digest, due.data, 0, priority, 0, 0)
 
@@ -209,7 +190,8 @@ class ScheduleHandler:
         last, number = (None, 0) if item is MISSING_ITEM else load_value(item.value)
         return last, number
 
-    def _store_last_report(self, due: DueTime, number: int) -> None:
+    def store_last_report(self, due: DueTime, number: int) -> None:
+        """Store a schedule's last due time, and the number of its latest run."""
         item = Item(dump_value([due.at, number]), self._keyspace.version)
         self._keyspace.store(SCHEDULES_PREFIX + due.function, due.schedule, item)
 

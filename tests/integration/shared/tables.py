@@ -6,6 +6,7 @@ from typing import Any
 from raft.encoding.values import dump_value
 from raft.interfaces import take_fsm_snapshot
 from raft.shared.fsm import commands as c
+from raft.shared.fsm import retired
 from raft.shared.fsm.commands import RUNS_PREFIX, V1_PREFIX
 from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.run_commands import (
@@ -138,14 +139,14 @@ def draw_command(chance, runs, now):
         c.SignalRun(number, signal, b"v"),
         c.SignalWaitingRun(number, signal, b"v"),
         *[c.SendMessage(number, "m", b"v", pick([b"", b"k", b"l"]))] * 2,
-        c.CancelRun(number, b"c", "c", delay),
+        retired.CancelRun(number, b"c", "c", delay),
         *[c.StopRun(pick([number, owned.number]), b"c", "c", delay)] * 2,
         *[c.InterruptRun(pick([number, owned.number]), b"c", "c", delay)] * 2,
         c.RetryRun(number, pick([None, 0])),
         c.RewindRun(number, pick([0, 1]), b"n"),
         c.DeleteRun(number, pick([False, True])),
         c.RemoveWorker(worker),
-        c.StartScheduledRun(*due),
+        retired.StartScheduledRun(*due),
         c.ReportDueTime(*due, at + 5 * SECOND, "UTC", 0, pick([False, True]), worker),
         c.RemoveSchedule(pick("fg")),
     ]

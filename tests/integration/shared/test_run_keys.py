@@ -15,6 +15,7 @@ from raft.shared import RunFailedError, Shared, SharedFullError, StepError, slee
 from raft.shared.durable.context import current_context
 from raft.shared.durable.task_starts import TaskStarts, task_starts
 from raft.shared.fsm import commands as c
+from raft.shared.fsm import retired
 from raft.shared.fsm.run_store import PUBLIC_FIELD_COUNT, RunStore
 from raft.testing import check_replay
 from tests.integration.shared.replay_driver import Driver
@@ -93,7 +94,7 @@ def test_the_claim_that_reports_a_run_gets_the_next_one_in_the_format_of_0_1_0(m
     assert (fields[0], len(fields)) == (second, PUBLIC_FIELD_COUNT)
 
 
-@pytest.mark.parametrize("cancel", [c.CancelRun, c.StopRun])
+@pytest.mark.parametrize("cancel", [retired.CancelRun, c.StopRun])
 def test_a_cancelled_run_keeps_its_turn_until_its_step_has_ended(machine, cancel):
     _, second, third = machine.queue(count=3)
     run = machine.take()

@@ -12,11 +12,11 @@ from raft.shared.fsm.commands import (
     RenewWorker,
     ReportDueTime,
     RetryRun,
-    StartScheduledRun,
     StopRun,
     encode,
 )
 from raft.shared.fsm.machine import SharedFSM
+from raft.shared.fsm.retired import StartScheduledRun
 from tests.integration.shared.tables import SECOND, Machine, packed
 
 HOUR = 3600 * SECOND
