@@ -85,7 +85,7 @@ clean:  ## delete .venv, caches and build output
 ##@ Fault injection
 
 simulate: $(VENV)/.installed-dev  ## test simulated clusters under random faults (SEEDS=300)
-	$(RUN) -m raft.testing.simulation --count $(SEEDS) --jobs 2 --strict $(ARGS)
+	$(RUN) -m tests.faults.simulation.campaign.run --count $(SEEDS) --jobs 2 --strict $(ARGS)
 
 combine: $(VENV)/.installed-dev  ## simulate several kinds of faults together, also during deployments
 	$(RUN) -m tests.faults.simulation.combined.run --count $(SEEDS) --jobs 2 $(ARGS)

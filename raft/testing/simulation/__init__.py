@@ -7,9 +7,7 @@ seeds. Requires `greenlet` (install the `simulation` extra).
 - `runtime` and `primitives`: the scheduler, and simulated locks and queues.
 - `network`, `transport` and `disk`: the simulated network and storage.
 - `cluster`: servers that crash and restart.
-- `nemesis`: chooses the faults to inject.
-- `recovery`: checks that a cluster returns to normal.
-- `scenario`: one complete run, with clients and final checks.
+- `random_faults`: one complete run, with clients, faults and final checks.
 """
 
 from raft.testing.simulation.user_machine import simulate

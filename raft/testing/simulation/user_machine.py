@@ -39,7 +39,8 @@ from raft.testing.determinism import (
 )
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.machine import MarkedFSM
-from raft.testing.simulation.scenario import SeedFailedError, run_seed
+from raft.testing.simulation.random_faults import run_seed
+from raft.testing.simulation.runtime import SimulationError
 from raft.types import Log
 
 _NULL_HANDLER = logging.NullHandler()
@@ -82,7 +83,7 @@ def simulate(
         replicas = ReplicaChecker(seed, make_fsm, commands, check, view or comparable_bytes)
         try:
             run_seed(seed, nodes, seconds, replicas.machine)
-        except SeedFailedError as error:
+        except SimulationError as error:
             if not isinstance(error.__cause__, InvariantViolation) or replicas.fault is None:
                 raise
             raise NotDeterministicError(
@@ -233,7 +234,7 @@ class MirroringFSM(MarkedFSM):
     def restore(self, reader: SnapshotReader) -> None:
         """Restore the simulation's state machine and the user's.
 
-        A simulated user restore has no snapshot of the user's FSM, so its commands are replayed.
+        If a crash kept the user's snapshot from being saved, its commands are replayed.
         """
         super().restore(reader)
         place = self._position()

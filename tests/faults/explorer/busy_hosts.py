@@ -10,8 +10,8 @@ from raft.futures import REMOTE, Future
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.machine import unpack_state
-from raft.testing.simulation.scenario import TIMEOUT
 from tests.faults.explorer.world import World, WrongReadError
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 
 _POLL_INTERVAL = 0.002
 

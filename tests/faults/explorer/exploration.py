@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from raft.messages import AppendEntriesRequest, Request
 from raft.testing.simulation.cluster import SimServer
-from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.runtime import SimRuntime, SimulationError
-from raft.testing.simulation.scenario import TIMEOUT
 from tests.faults.explorer.stories import STORIES, Scene, latest_configuration_index
 from tests.faults.explorer.world import STEP_SECONDS, World
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 
 COMMAND = "python -m tests.faults.explorer.run"
 KINDS = {

@@ -13,12 +13,12 @@ from raft.engine.disk_loss.incarnations import IncarnationVerdict
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.machine import MarkedFSM, Program, pack_state
-from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.runtime import SimRuntime
-from raft.testing.simulation.scenario import TIMEOUT
 from raft.types import Configuration, LogType, SnapshotMeta
 from tests.faults.explorer.busy_hosts import Client, begin_snapshot, let_peers_answer
 from tests.faults.explorer.world import STEP_SECONDS, World
+from tests.faults.simulation.campaign.operations import add_voter, transfer_to
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 from tests.faults.simulation.combined.first_elections import recover
 
 _SLOW_DISK = 20.0  # times the usual duration of a write

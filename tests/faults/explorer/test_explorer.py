@@ -5,12 +5,12 @@ import logging
 import pytest
 
 from raft.engine.disk_loss.incarnations import CommitFloor
-from raft.testing.simulation.operations import add_voter
-from raft.testing.simulation.releases import fewer_heartbeats
 from tests.faults.explorer import run
 from tests.faults.explorer.exploration import Case, Fault, Run
 from tests.faults.explorer.stories import STORIES
 from tests.faults.explorer.world import STEP_SECONDS, World
+from tests.faults.simulation.campaign.operations import add_voter
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
 
 
 @pytest.mark.parametrize("name", STORIES)

@@ -10,10 +10,10 @@ from raft.errors import NotAppliedError, RaftError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import NO_MARK, unpack_state
-from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.runtime import Scheduler, SimulationError
-from raft.testing.simulation.scenario import TIMEOUT
 from raft.testing.simulation.transport import SimTransport
+from tests.faults.simulation.campaign.operations import add_voter, transfer_to
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 from tests.faults.simulation.worlds import quick
 
 STEP_SECONDS = 30.0  # within which each step of a story must succeed

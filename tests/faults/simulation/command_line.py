@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[3]
 def simulate(*arguments, hash_seed="0"):
     """Start the command line program in a process of its own."""
     return subprocess.Popen(
-        [sys.executable, "-m", "raft.testing.simulation", *map(str, arguments)],
+        [sys.executable, "-m", "tests.faults.simulation.campaign.run", *map(str, arguments)],
         cwd=ROOT,
         env=os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,

@@ -26,9 +26,9 @@ from raft.errors import NotAppliedError, OutcomeUnknownError, RaftError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import MarkedBatchingFSM, MarkedFSM, Program
-from raft.testing.simulation.recovery import Measurement, Meter, expect_recovery
 from raft.testing.simulation.runtime import ProcessState, Scheduler, SimRuntime, SimulationError
 from raft.types import Log, LogType
+from tests.faults.simulation.campaign.recovery import Measurement, Meter, expect_recovery
 from tests.faults.simulation.worlds import first_task
 
 PENDING, SUCCEEDED, REFUSED, UNKNOWN = "pending", "succeeded", "refused", "unknown"

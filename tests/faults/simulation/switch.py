@@ -6,8 +6,8 @@ from itertools import count
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.network import _MAX_LONG_DELAY
-from raft.testing.simulation.operations import transfer_to
 from raft.testing.simulation.runtime import Scheduler
+from tests.faults.simulation.campaign.operations import transfer_to
 
 OLD, NEW = Program(code=1, release="r1"), Program(code=2, release="r2")
 SEEDS = range(3)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.testing.simulation.operations import transfer_to
+from tests.faults.simulation.campaign.operations import transfer_to
 from tests.faults.simulation.switch import NEW, OLD, SEEDS, Switch
 
 pytestmark = pytest.mark.quick

@@ -8,10 +8,10 @@ from raft.codec import encode_configuration
 from raft.errors import RaftInternalError
 from raft.testing.contracts import entries
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster
-from raft.testing.simulation.fault_limits import can_tolerate_loss_of, is_fully_intact
 from raft.testing.simulation.machine import NO_MARK, MarkedFSM, pack_state
 from raft.testing.simulation.runtime import Scheduler
 from raft.types import Configuration, Log, LogType
+from tests.faults.simulation.campaign.fault_limits import can_tolerate_loss_of, is_fully_intact
 from tests.faults.simulation.worlds import in_led_cluster
 
 pytestmark = pytest.mark.quick

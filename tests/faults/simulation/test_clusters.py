@@ -8,11 +8,12 @@ from functools import partial
 import pytest
 
 from raft.testing.invariants import InvariantViolation
-from raft.testing.simulation import campaign, scenario
 from raft.testing.simulation.cluster import NodeFailedError
 from raft.testing.simulation.runtime import DeadlockFoundError, Scheduler, SimulationError
-from raft.testing.simulation.scenario import Scenario, SeedFailedError, run_seed
 from tests.amounts import amount
+from tests.faults.simulation.campaign import run as campaign
+from tests.faults.simulation.campaign import scenario
+from tests.faults.simulation.campaign.scenario import Scenario, SeedFailedError, run_seed
 from tests.faults.simulation.command_line import output, simulate
 
 
@@ -117,7 +118,7 @@ def test_a_seed_that_fails_says_how_to_see_it_again(monkeypatch):
     def fail(*_):
         raise RuntimeError("broken on purpose")
 
-    monkeypatch.setattr("raft.testing.simulation.scenario.Scenario._check_end", fail)
+    monkeypatch.setattr("tests.faults.simulation.campaign.scenario.Scenario._check_end", fail)
 
     with pytest.raises(SeedFailedError) as caught:
         run_seed(4, nodes=3, seconds=1.0)
@@ -125,7 +126,7 @@ def test_a_seed_that_fails_says_how_to_see_it_again(monkeypatch):
     assert "leader" in str(caught.value)
     assert "RuntimeError: broken on purpose" in str(caught.value)
     assert str(caught.value).endswith(
-        "python -m raft.testing.simulation --seed 4 --nodes 3 --seconds 1"
+        "python -m tests.faults.simulation.campaign.run --seed 4 --nodes 3 --seconds 1"
     )
     assert caught.value.found_by == "crash"
 

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from raft.engine.roles.leadership.deployments import Deployments
-from raft.testing.simulation.scenario import SeedFailedError, run_scenario
+from tests.faults.simulation.campaign.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined import release_checks, run
 from tests.faults.simulation.combined.scenario import COMMAND, TOPICS, CombinedScenario, draw_topics
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raft.testing.simulation.disk import DiskContent
-from raft.testing.simulation.scenario import replay_command
+from tests.faults.simulation.campaign.scenario import replay_command
 
 pytestmark = pytest.mark.quick
 

@@ -3,8 +3,8 @@
 import pytest
 
 from raft.engine.roles.leadership.peers import Peers
-from raft.testing.simulation.releases import STAGES, ReleaseTrials
-from raft.testing.simulation.scenario import SeedFailedError, run_seed
+from tests.faults.simulation.campaign.releases import STAGES, ReleaseTrials
+from tests.faults.simulation.campaign.scenario import SeedFailedError, run_seed
 
 pytestmark = pytest.mark.slow
 

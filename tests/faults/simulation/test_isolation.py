@@ -6,13 +6,13 @@ import pytest
 
 from raft.engine.log import size_index
 from raft.errors import DiskFullError, SnapshotError
-from raft.testing.simulation.isolation import ClientTrials, delay
-from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.scenario import replay_command, run_seed
 from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIN_FREE_BYTES, Volume
 from raft.types import EMPTY_CONFIGURATION, SNAPSHOT_VERSION, Log
 from tests.amounts import amount
+from tests.faults.simulation.campaign.isolation import ClientTrials, delay
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.scenario import replay_command, run_seed
 from tests.faults.simulation.command_line import output, simulate
 from tests.faults.simulation.worlds import in_quick_cluster
 

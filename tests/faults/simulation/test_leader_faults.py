@@ -6,11 +6,11 @@ from raft.engine.disk_loss.incarnations import Incarnations, IncarnationVerdict
 from raft.engine.lease_promise import LeasePromise
 from raft.engine.receivers import sender_check
 from raft.engine.roles.leadership.read_lease import ReadLease
-from raft.testing.simulation.faults import DiskFaults, ServerFaults
-from raft.testing.simulation.leader_faults import LeaderFaults
-from raft.testing.simulation.membership_faults import MembershipFaults
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.scenario import TIMEOUT
+from tests.faults.simulation.campaign.faults import DiskFaults, ServerFaults
+from tests.faults.simulation.campaign.leader_faults import LeaderFaults
+from tests.faults.simulation.campaign.membership_faults import MembershipFaults
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 from tests.faults.simulation.worlds import in_led_cluster, occurs
 
 

@@ -5,11 +5,11 @@ from functools import partial
 import pytest
 
 from raft.service.dead_servers import remove_dead_server
-from raft.testing.simulation.fault_limits import can_elect_leader
-from raft.testing.simulation.liveness import LivenessTrials
-from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.scenario import Scenario
+from tests.faults.simulation.campaign.fault_limits import can_elect_leader
+from tests.faults.simulation.campaign.liveness import LivenessTrials
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.scenario import Scenario
 from tests.faults.simulation.worlds import in_led_cluster, in_quick_cluster, quick
 
 pytestmark = pytest.mark.quick

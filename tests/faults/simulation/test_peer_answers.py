@@ -4,10 +4,10 @@ from functools import partial
 
 import pytest
 
-from raft.testing.simulation.releases import fewer_heartbeats
-from raft.testing.simulation.scenario import TIMEOUT
 from tests.faults.explorer.busy_hosts import Client, begin_snapshot, let_peers_answer
 from tests.faults.explorer.world import STEP_SECONDS, World
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 
 
 def run_clients(world):

@@ -16,11 +16,11 @@ from raft.engine.fsm.resuming import PersistentState
 from raft.testing import Cluster, NotDeterministicError, check_interpreters
 from raft.testing.fsm import RecordingFSM
 from raft.testing.simulation.cluster import SimServer
-from raft.testing.simulation.faults import DiskFaults
-from raft.testing.simulation.nemesis import Nemesis
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.scenario import SeedFailedError, run_seed
 from raftsqlite import SQLiteFSM
+from tests.faults.simulation.campaign.faults import DiskFaults
+from tests.faults.simulation.campaign.nemesis import Nemesis
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.scenario import SeedFailedError, run_seed
 from tests.faults.simulation.worlds import in_quick_cluster, occurs, simulate_eventfully
 
 pytestmark = pytest.mark.timeout(120)

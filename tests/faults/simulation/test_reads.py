@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.testing.simulation.reads import ReadTrials
-from raft.testing.simulation.scenario import SeedFailedError, run_seed
+from tests.faults.simulation.campaign.reads import ReadTrials
+from tests.faults.simulation.campaign.scenario import SeedFailedError, run_seed
 
 
 def test_a_run_about_reads_contains_the_case_of_every_trial():

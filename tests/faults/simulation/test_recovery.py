@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.testing.simulation.recovery import Measurement
-from raft.testing.simulation.scenario import Scenario, SeedFailedError, run_seed
+from tests.faults.simulation.campaign.recovery import Measurement
+from tests.faults.simulation.campaign.scenario import Scenario, SeedFailedError, run_seed
 
 CALM = Measurement(latency=0.02, backlog=0, entries=1.0, messages=4.0)
 
@@ -31,7 +31,7 @@ def test_a_state_that_outlasts_the_faults_fails_the_run(remain, figure, monkeypa
         check(scenario)
 
     monkeypatch.setattr(Scenario, "_check_recovery", check_with_state)
-    monkeypatch.setattr("raft.testing.simulation.scenario._SETTLING_SECONDS", 0.5)
+    monkeypatch.setattr("tests.faults.simulation.campaign.scenario._SETTLING_SECONDS", 0.5)
 
     with pytest.raises(SeedFailedError, match=f"not recovered from the faults: .*{figure} is"):
         run_seed(0, seconds=0.0)

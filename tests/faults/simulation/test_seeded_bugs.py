@@ -5,9 +5,9 @@ from typing import get_args
 
 import pytest
 
-from raft.testing.simulation.nemesis import Topic
 from tests.faults.simulation.bugs import run
 from tests.faults.simulation.bugs.catalogue import BUGS, SIMULATED, TOPICS
+from tests.faults.simulation.campaign.nemesis import Topic
 from tests.patching import ROOT, Change, WrongCheckError
 
 pytestmark = pytest.mark.quick

@@ -3,8 +3,8 @@
 import pytest
 
 from raft.engine.fsm.runner import FsmRunner
-from raft.testing.simulation.releases import fewer_heartbeats
-from raft.testing.simulation.scenario import SeedFailedError, run_scenario
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
+from tests.faults.simulation.campaign.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined.run import run_seed
 from tests.faults.simulation.combined.watch_trials import WatchNemesis, WatchScenario
 from tests.faults.simulation.worlds import occurs

@@ -7,8 +7,9 @@ from unittest.mock import patch
 
 from raft.testing.simulation import simulate, user_machine
 from raft.testing.simulation.cluster import SimCluster
+from raft.testing.simulation.random_faults import run_seed
 from raft.testing.simulation.runtime import Scheduler
-from raft.testing.simulation.scenario import TIMEOUT, run_seed
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 
 
 def first_task(make):

@@ -15,10 +15,10 @@ from raft.folder import open_node
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.data_loss import DataLossTrials
-from raft.testing.simulation.faults import DiskFaults
-from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import Scheduler
+from tests.faults.simulation.campaign.data_loss import DataLossTrials
+from tests.faults.simulation.campaign.faults import DiskFaults
+from tests.faults.simulation.campaign.operations import Operations
 
 WAIT_TIMEOUT = 30.0  # seconds
 QUICK = Config("any", heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)

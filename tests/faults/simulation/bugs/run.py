@@ -20,11 +20,15 @@ from typing import Any
 import pytest
 from _pytest.runner import runtestprotocol
 
-from raft.testing.simulation.nemesis import Topic
-from raft.testing.simulation.scenario import DEFAULT_FAULT_SECONDS, SeedFailedError, run_seed
 from tests.amounts import parse_part
 from tests.faults.simulation.bugs.catalogue import BUGS, SIMULATED, TOPICS
 from tests.faults.simulation.bugs.model import Bug
+from tests.faults.simulation.campaign.nemesis import Topic
+from tests.faults.simulation.campaign.scenario import (
+    DEFAULT_FAULT_SECONDS,
+    SeedFailedError,
+    run_seed,
+)
 from tests.patching import Change, WrongCheckError, inject
 
 CHECKERS = ("invariant", "oracle", "liveness", "halt")  # a crash is only a side effect of a patch

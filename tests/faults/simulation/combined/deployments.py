@@ -5,11 +5,14 @@ from contextlib import contextmanager
 from functools import partial
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import can_tolerate_loss_of, would_detect_disk_loss
 from raft.testing.simulation.machine import Program
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.releases import ReleaseTrials
 from raft.testing.simulation.runtime import SimulationError
+from tests.faults.simulation.campaign.fault_limits import (
+    can_tolerate_loss_of,
+    would_detect_disk_loss,
+)
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.releases import ReleaseTrials
 from tests.faults.simulation.combined.slow_hosts import (
     SLOW_TIMEOUT,
     no_periodic_snapshots,

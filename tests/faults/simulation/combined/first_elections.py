@@ -5,11 +5,11 @@ from raft.sessions import ExactlyOnce
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.disk import SimSnapshotStore
-from raft.testing.simulation.founding import FoundingTrials
-from raft.testing.simulation.isolation import RECOVERY_TIMEOUT
 from raft.testing.simulation.runtime import SimRuntime
-from raft.testing.simulation.scenario import TIMEOUT
 from raft.types import Configuration
+from tests.faults.simulation.campaign.founding import FoundingTrials
+from tests.faults.simulation.campaign.isolation import RECOVERY_TIMEOUT
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 from tests.faults.simulation.combined.slow_hosts import slow_hosts
 
 _DRAIN_SECONDS = 8.0  # until no message is in flight

@@ -10,12 +10,15 @@ from functools import partial
 
 from raft.service.dead_servers import remove_dead_server
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.data_loss import TrialSetup
-from raft.testing.simulation.fault_limits import any_has_missing_data, possible_configurations
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.operations import MAX_VOTERS, Operations, add_voter
 from raft.testing.simulation.runtime import SimulationError
 from raft.types import Configuration, ServerSuffrage
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.fault_limits import (
+    any_has_missing_data,
+    possible_configurations,
+)
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import MAX_VOTERS, Operations, add_voter
 from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.watchers import Watcher
 

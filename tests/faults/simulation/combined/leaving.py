@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from raft.engine.fsm.releases import RELEASE_KEY
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import Program
+from tests.faults.simulation.campaign.faults import FaultGroup
 
 # 0.4.0 took the name for any state machine, as this version does for one with application code.
 _OLD = Program(shared=1, release="r1")

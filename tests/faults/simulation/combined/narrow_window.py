@@ -10,10 +10,10 @@ from raft.engine.roles.leadership.admission import Admission
 from raft.futures import ApplyFuture
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.operations import transfer_to_anybody
 from raft.testing.simulation.runtime import ProcessState, SimRuntime, SimulationError
-from raft.testing.simulation.scenario import TIMEOUT, _wait_for_result
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import transfer_to_anybody
+from tests.faults.simulation.campaign.scenario import TIMEOUT, _wait_for_result
 
 _DIRECT_PERIOD = 4  # at one in this many log indexes, a lone command passes an empty line
 _DEADLINES = (None, None, 0.002, 0.02, 0.2, 2.0)  # the shortest are about one commit

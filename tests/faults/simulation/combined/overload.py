@@ -16,11 +16,11 @@ from raft.errors import (
 )
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.data_loss import TrialSetup
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.recovery import expect_recovery
 from raft.testing.simulation.runtime import SimulationError
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.recovery import expect_recovery
 from tests.faults.simulation.load import (
     REFUSED,
     SUCCEEDED,

@@ -1,9 +1,9 @@
 """Disk faults without an operator: a wiped voter must regain its vote by itself."""
 
 from raft.testing.simulation.cluster import SimServer
-from raft.testing.simulation.data_loss import TrialSetup
-from raft.testing.simulation.fault_limits import would_detect_disk_loss
-from raft.testing.simulation.faults import DiskFaults, cut_power
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.fault_limits import would_detect_disk_loss
+from tests.faults.simulation.campaign.faults import DiskFaults, cut_power
 
 _PROPAGATION_SECONDS = 1.0  # fault-free seconds until all servers know each other's data directory
 _POLL_INTERVAL = 0.002  # seconds; short enough to strike between a demotion and its promotion

@@ -13,10 +13,10 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 
-from raft.testing.simulation.campaign import _log_to_stdout, summary
-from raft.testing.simulation.releases import fewer_heartbeats
-from raft.testing.simulation.scenario import Result, SeedFailedError, run_scenario
 from raft.testing.simulation.sizes import scaled_byte_limits
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
+from tests.faults.simulation.campaign.run import _log_to_stdout, summary
+from tests.faults.simulation.campaign.scenario import Result, SeedFailedError, run_scenario
 from tests.faults.simulation.combined.scenario import COMMAND, CombinedScenario, draw_topics
 from tests.faults.simulation.combined.watch_trials import WatchScenario
 

@@ -1,7 +1,7 @@
 """One run that combines several topics of the simulation, which the seed draws.
 
 A run is short: it has one trial or a few faults of each topic, in random order, with random faults
-in between. Besides the topics of `raft.testing.simulation`, there are seven more:
+in between. Besides the topics of `tests.faults.simulation.campaign`, there are seven more:
 
 - "fleet": dozens of non-voters join, serve callers, vanish and get promoted.
 - "leaving": servers without application code are upgraded, and leave releases.
@@ -20,21 +20,21 @@ from functools import partial
 from raft.config import Config
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.faults import (
+from raft.testing.simulation.runtime import Scheduler, SimulationError
+from raft.testing.simulation.sizes import scale_down
+from tests.faults.simulation.campaign.faults import (
     DiskFaults,
     Fault,
     FaultGroup,
     NetworkFaults,
     ServerFaults,
 )
-from raft.testing.simulation.isolation import ResourceFaults, delay
-from raft.testing.simulation.liveness import LivenessTrials
-from raft.testing.simulation.nemesis import Nemesis, Topic
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.runtime import Scheduler, SimulationError
-from raft.testing.simulation.scenario import Scenario, WrongEndError
-from raft.testing.simulation.sizes import scale_down
-from raft.testing.simulation.state_faults import StateFaults
+from tests.faults.simulation.campaign.isolation import ResourceFaults, delay
+from tests.faults.simulation.campaign.liveness import LivenessTrials
+from tests.faults.simulation.campaign.nemesis import Nemesis, Topic
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.scenario import Scenario, WrongEndError
+from tests.faults.simulation.campaign.state_faults import StateFaults
 from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.combined.first_elections import SlowFounding

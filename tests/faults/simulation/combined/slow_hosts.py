@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from functools import partial
 
 from raft.testing.simulation.cluster import Durations, SimCluster, SimServer
-from raft.testing.simulation.data_loss import TrialSetup
-from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import pack_state
-from raft.testing.simulation.operations import Operations, reset_settings
 from raft.testing.simulation.runtime import SimRuntime, SimulationError
-from raft.testing.simulation.scenario import _NO_THRESHOLD, TIMEOUT
 from raft.types import Configuration, SnapshotMeta
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import Operations, reset_settings
+from tests.faults.simulation.campaign.scenario import _NO_THRESHOLD, TIMEOUT
 
 # The durations that a host can draw, in election timeouts.
 _STARTS = 0, 3, 8, 15

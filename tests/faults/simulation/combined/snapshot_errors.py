@@ -1,7 +1,7 @@
 """Exceptions with long texts from the user's `snapshot` and `persist`."""
 
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.faults import FaultGroup
+from tests.faults.simulation.campaign.faults import FaultGroup
 
 # Characters of one and of four bytes, and some that need an escape.
 _PIECES = "row ", "\N{GRINNING FACE}", "\0\n", "\udc80"

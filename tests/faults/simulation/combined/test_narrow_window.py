@@ -7,7 +7,7 @@ import pytest
 from raft._deadlines import DeadlineTimer, ExpiringFuture
 from raft.engine.roles.leadership.admission import Admission
 from raft.engine.roles.leadership.line import Line
-from raft.testing.simulation.scenario import SeedFailedError, run_scenario
+from tests.faults.simulation.campaign.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined.scenario import CombinedScenario
 
 

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.leader_faults import LeaderFaults
-from raft.testing.simulation.liveness import LivenessTrials
-from raft.testing.simulation.nemesis import Topic
-from raft.testing.simulation.operations import Operations, reset_settings
-from raft.testing.simulation.scenario import Result
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.leader_faults import LeaderFaults
+from tests.faults.simulation.campaign.liveness import LivenessTrials
+from tests.faults.simulation.campaign.nemesis import Topic
+from tests.faults.simulation.campaign.operations import Operations, reset_settings
+from tests.faults.simulation.campaign.scenario import Result
 from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.combined.first_elections import SlowFounding
 from tests.faults.simulation.combined.scenario import CombinedNemesis, CombinedScenario

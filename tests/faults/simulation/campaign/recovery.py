@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from raft.config import Config
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.releases import fewer_heartbeats
 from raft.testing.simulation.runtime import Scheduler, SimulationError
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
 
 _REQUEST_TIMEOUT = 2.0  # seconds
 _START_SECONDS = 30.0  # for the first election of a calm cluster

@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.isolation import RECOVERY_TIMEOUT, ClientTrials
 from raft.testing.simulation.machine import Program
-from raft.testing.simulation.operations import Operations, transfer_to
 from raft.types import ServerID
+from tests.faults.simulation.campaign.isolation import RECOVERY_TIMEOUT, ClientTrials
+from tests.faults.simulation.campaign.operations import Operations, transfer_to
 
 _CALL_TIMEOUT = 1.5  # seconds for which a command is retried while the leader rejects it
 _MAX_SILENCE = 0.8  # maximum seconds for which a leader hears no peer; twice the heartbeat timeout

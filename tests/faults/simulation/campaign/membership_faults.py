@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import any_has_missing_data, has_missing_data
-from raft.testing.simulation.leader_faults import LeaderChangeFaultGroup
-from raft.testing.simulation.operations import (
+from tests.faults.simulation.campaign.fault_limits import any_has_missing_data, has_missing_data
+from tests.faults.simulation.campaign.leader_faults import LeaderChangeFaultGroup
+from tests.faults.simulation.campaign.operations import (
     MAX_VOTERS,
     Action,
     Operations,

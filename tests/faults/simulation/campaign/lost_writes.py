@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from raft.node import Raft
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster, SimServer
-from raft.testing.simulation.data_loss import TrialSetup
-from raft.testing.simulation.operations import transfer_to
 from raft.testing.simulation.runtime import SimulationError
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.operations import transfer_to
 
 _CALL_SECONDS = 4.0  # seconds allowed for one request
 _REPORT_SECONDS = 30.0  # seconds allowed for elections, and for a report to reach the leader

@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import can_elect_leader, possible_configurations
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
 from raft.types import NO_INDEX, NO_TERM
+from tests.faults.simulation.campaign.fault_limits import can_elect_leader, possible_configurations
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import Operations
 
 # Election timeouts before a leader with a full disk transfers leadership.
 _FULL_DISK_TRANSFER_TIMEOUTS = 10

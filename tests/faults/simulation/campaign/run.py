@@ -1,17 +1,17 @@
 """Run the cluster simulation: replay one seed, or run many seeds and print statistics.
 
-python -m raft.testing.simulation --seed 17 --nodes 3 --verbose
-python -m raft.testing.simulation --count 300 --jobs 2
-python -m raft.testing.simulation --count 20 --verify-determinism
-python -m raft.testing.simulation --count 60 --service
-python -m raft.testing.simulation --count 60 --forgetting
-python -m raft.testing.simulation --count 60 --elections
-python -m raft.testing.simulation --count 60 --losing
-python -m raft.testing.simulation --count 60 --founding
-python -m raft.testing.simulation --count 60 --activation
-python -m raft.testing.simulation --count 60 --persistent
-python -m raft.testing.simulation --count 20 --reads
-python -m raft.testing.simulation --count 500 --releases
+python -m tests.faults.simulation.campaign.run --seed 17 --nodes 3 --verbose
+python -m tests.faults.simulation.campaign.run --count 300 --jobs 2
+python -m tests.faults.simulation.campaign.run --count 20 --verify-determinism
+python -m tests.faults.simulation.campaign.run --count 60 --service
+python -m tests.faults.simulation.campaign.run --count 60 --forgetting
+python -m tests.faults.simulation.campaign.run --count 60 --elections
+python -m tests.faults.simulation.campaign.run --count 60 --losing
+python -m tests.faults.simulation.campaign.run --count 60 --founding
+python -m tests.faults.simulation.campaign.run --count 60 --activation
+python -m tests.faults.simulation.campaign.run --count 60 --persistent
+python -m tests.faults.simulation.campaign.run --count 20 --reads
+python -m tests.faults.simulation.campaign.run --count 500 --releases
 
 Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
@@ -29,9 +29,9 @@ from typing import NamedTuple
 
 from raft.logs import write_directly
 from raft.runtime import THREADS
-from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.scenario import DEFAULT_FAULT_SECONDS, Result, run_seed
+from tests.faults.simulation.campaign.nemesis import Topic
+from tests.faults.simulation.campaign.scenario import DEFAULT_FAULT_SECONDS, Result, run_seed
 
 # Initial voter counts, indexed by the seed modulo 7. No other choice that is derived from the seed
 # number has a period of 7, so the cluster size is independent of those choices.
@@ -113,7 +113,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m raft.testing.simulation",
+        prog="python -m tests.faults.simulation.campaign.run",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -224,7 +224,7 @@ def verify_determinism(arguments: Sequence[str]) -> bool:
 
     Return True if every seed passed and produced the same trace in both.
     """
-    command = [sys.executable, "-m", "raft.testing.simulation", *arguments]
+    command = [sys.executable, "-m", "tests.faults.simulation.campaign.run", *arguments]
     started = [
         subprocess.Popen(
             command,
@@ -241,3 +241,7 @@ def verify_determinism(arguments: Sequence[str]) -> bool:
     passed = sum("trace=" in line for line in first)
     print(f"{passed} seeds run twice, {len(different)} of them differ")
     return passed == len(first) > 0 and not different
+
+
+if __name__ == "__main__":
+    sys.exit(main())

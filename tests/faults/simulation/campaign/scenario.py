@@ -20,15 +20,20 @@ from raft.futures import ApplyFuture
 from raft.node import Raft
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster, SimServer
-from raft.testing.simulation.machine import CommandRefusedError, FSMFactory
-from raft.testing.simulation.nemesis import Nemesis, Topic
-from raft.testing.simulation.operations import add_voter, transfer_to
-from raft.testing.simulation.reads import TrialNotReachedError
-from raft.testing.simulation.recovery import calm_baseline, expect_recovery, probe, quick_machines
-from raft.testing.simulation.releases import fewer_heartbeats
+from raft.testing.simulation.machine import CommandRefusedError
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
 from raft.types import EntryID
+from tests.faults.simulation.campaign.nemesis import Nemesis, Topic
+from tests.faults.simulation.campaign.operations import add_voter, transfer_to
+from tests.faults.simulation.campaign.reads import TrialNotReachedError
+from tests.faults.simulation.campaign.recovery import (
+    calm_baseline,
+    expect_recovery,
+    probe,
+    quick_machines,
+)
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
 
 DEFAULT_FAULT_SECONDS = 36.0  # default duration of the fault phase, in virtual seconds
 TIMEOUT = 0.4  # heartbeat and election timeout, in seconds
@@ -125,35 +130,30 @@ def found_by(error: BaseException) -> str:
 def replay_command(seed: int, nodes: int, seconds: float, *, about: Topic = "") -> str:
     """Return the shell command that reproduces a run exactly."""
     options = f"--seed {seed} --nodes {nodes} --seconds {seconds:g}"
-    return f"python -m raft.testing.simulation {options}{about and ' --'}{about}"
+    return f"python -m tests.faults.simulation.campaign.run {options}{about and ' --'}{about}"
 
 
 def run_seed(
     seed: int,
     nodes: int = 3,
     seconds: float = DEFAULT_FAULT_SECONDS,
-    machine: FSMFactory | None = None,
     *,
     about: Topic = "",
 ) -> Result:
     """Run one simulation and return its statistics, or raise `SeedFailedError`.
 
-    `machine` replaces the built-in state machines. `about` selects extra faults and trials, so the
-    same seed gives a different run with it.
+    `about` selects extra faults and trials, so the same seed gives a different run with it.
     """
     scheduler = Scheduler(seed * 1000 + nodes)
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
     scenario.cluster.has_durable_fsms = (
-        machine is None
-        and about not in ("losing", "reads")
+        about not in ("losing", "reads")
         and not scenario.cluster.has_persistent_fsms
         and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
     )
     has_sessions = about == "activation" or (about == "persistent" and seed % 2 == 1)
     has_sessions |= about == "releases" and seed % 4 == 1
-    if machine is not None:
-        scenario.cluster.machines = (machine, machine)
-    elif seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1 or has_sessions:
+    if seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1 or has_sessions:
         scenario.oracle.is_exactly_once = True
         # Wall clocks differ by up to two hours. Half of these runs use a session lifetime short
         # enough for that skew to expire sessions. In the other half, clients retry with operation

@@ -13,15 +13,15 @@ from functools import partial
 
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import (
+from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIB, Volume
+from tests.faults.simulation.campaign.fault_limits import (
     any_has_missing_data,
     can_elect_leader,
     is_fully_intact,
 )
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIB, Volume
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import Operations
 
 _POLL_INTERVAL = 0.1  # seconds
 _SETTLE_TIMEOUT = 6.0  # seconds for the cluster to recover from earlier faults before a trial

@@ -18,18 +18,18 @@ from raft.engine.fsm.releases import SEALED, parse_release_entry
 from raft.engine.replication import heartbeat
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Request, TimeoutNowRequest
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import (
+from raft.testing.simulation.machine import Program
+from raft.testing.simulation.runtime import SimRuntime, SimulationError
+from raft.testing.simulation.transport import SimTransport
+from raft.types import ServerID
+from tests.faults.simulation.campaign.fault_limits import (
     can_elect_leader,
     can_tolerate_loss_of,
     possible_configurations,
     would_detect_disk_loss,
 )
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.machine import Program
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.runtime import SimRuntime, SimulationError
-from raft.testing.simulation.transport import SimTransport
-from raft.types import ServerID
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import Operations
 
 STAGES = ("standby", "sealing", "sealed", "transfer", "handover", "opening")
 _RECOVERY_SECONDS = 20.0  # allows for a switch that is given up

@@ -12,14 +12,14 @@ from functools import partial
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.disk import DiskContent
-from raft.testing.simulation.fault_limits import (
+from raft.types import Configuration, ServerID
+from tests.faults.simulation.campaign.fault_limits import (
     can_tolerate_loss_of,
     is_fully_intact,
     possible_configurations,
 )
-from raft.testing.simulation.faults import FaultGroup
-from raft.testing.simulation.operations import Action, Operations, add_voter, transfer_to
-from raft.types import Configuration, ServerID
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import Action, Operations, add_voter, transfer_to
 
 _PROPAGATION_SECONDS = 4.0  # fault-free seconds until all servers know of a restart or a new leader
 _SETUP_TIMEOUT = 4.0  # seconds allowed for one setup step before the trial is abandoned

@@ -10,9 +10,9 @@ from functools import partial
 from raft.engine.state import CLUSTER_ID_KEY
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.data_loss import TrialSetup
-from raft.testing.simulation.isolation import RECOVERY_TIMEOUT, ClientTrials
-from raft.testing.simulation.operations import Operations
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.isolation import RECOVERY_TIMEOUT, ClientTrials
+from tests.faults.simulation.campaign.operations import Operations
 
 _PROPAGATION_SECONDS = 2.0  # fault-free seconds until all servers know each other's data directory
 _ELECTION_SECONDS = 8.0  # seconds given to the empty servers for elections that must fail

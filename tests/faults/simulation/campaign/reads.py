@@ -20,12 +20,12 @@ from raft.errors import PeerUnreachableError
 from raft.messages import ReadIndexRequest
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.data_loss import TrialSetup
-from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import CommandRefusedError
-from raft.testing.simulation.operations import Action, Operations, add_voter, transfer_to
 from raft.testing.simulation.runtime import SimulationError
 from raft.types import NO_INDEX, NO_TERM, Server
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.faults import FaultGroup
+from tests.faults.simulation.campaign.operations import Action, Operations, add_voter, transfer_to
 
 _MAX_ATTEMPTS = 8  # attempts to set up each trial at the start of a run
 _CALL_TIMEOUT = 4.0

@@ -4,10 +4,13 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import can_tolerate_loss_of, would_detect_disk_loss
-from raft.testing.simulation.faults import FaultGroup, ServerFaults
-from raft.testing.simulation.operations import Action, Operations
 from raft.types import EntryID
+from tests.faults.simulation.campaign.fault_limits import (
+    can_tolerate_loss_of,
+    would_detect_disk_loss,
+)
+from tests.faults.simulation.campaign.faults import FaultGroup, ServerFaults
+from tests.faults.simulation.campaign.operations import Action, Operations
 
 _NEW_LEADER_TIMEOUT = 3.0  # seconds to wait for the other servers to elect a leader
 _STORE_TIMEOUT = 1.0  # seconds to wait for a snapshot or an entry to be stored

@@ -5,14 +5,14 @@ from functools import partial
 from typing import TypeAlias
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import (
+from raft.testing.simulation.runtime import SimRuntime, SimTask
+from raft.types import ServerID
+from tests.faults.simulation.campaign.fault_limits import (
     can_elect_leader,
     can_tolerate_loss_of,
     is_stored_as_sole_voter,
     would_detect_disk_loss,
 )
-from raft.testing.simulation.runtime import SimRuntime, SimTask
-from raft.types import ServerID
 
 # A fault returns False if it could not be injected in the cluster's current state.
 Fault: TypeAlias = Callable[[], bool | None]

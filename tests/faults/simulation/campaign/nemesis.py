@@ -5,31 +5,31 @@ At the end of a run it repairs every fault, and rebuilds lost servers as an oper
 
 from typing import Literal, TypeAlias
 
-from raft.testing.simulation.activation import ActivationTrials
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.data_loss import DataLossTrials, TrialSetup
-from raft.testing.simulation.elections import ElectionTrials
-from raft.testing.simulation.fault_limits import possible_configurations
-from raft.testing.simulation.faults import (
+from raft.testing.simulation.runtime import SimulationError
+from tests.faults.simulation.campaign.activation import ActivationTrials
+from tests.faults.simulation.campaign.data_loss import DataLossTrials, TrialSetup
+from tests.faults.simulation.campaign.elections import ElectionTrials
+from tests.faults.simulation.campaign.fault_limits import possible_configurations
+from tests.faults.simulation.campaign.faults import (
     DiskFaults,
     Fault,
     FaultGroup,
     NetworkFaults,
     ServerFaults,
 )
-from raft.testing.simulation.founding import FoundingTrials
-from raft.testing.simulation.isolation import ResourceFaults, ServiceTrials
-from raft.testing.simulation.leader_faults import LeaderFaults
-from raft.testing.simulation.liveness import LivenessTrials
-from raft.testing.simulation.lost_writes import LostWritesTrial
-from raft.testing.simulation.membership_faults import MembershipFaults
-from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.reads import ReadTrials
-from raft.testing.simulation.releases import ReleaseTrials
-from raft.testing.simulation.rogue_servers import RogueServerFaults
-from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.state_faults import StateFaults
-from raft.testing.simulation.upgrades import UpgradeTrials
+from tests.faults.simulation.campaign.founding import FoundingTrials
+from tests.faults.simulation.campaign.isolation import ResourceFaults, ServiceTrials
+from tests.faults.simulation.campaign.leader_faults import LeaderFaults
+from tests.faults.simulation.campaign.liveness import LivenessTrials
+from tests.faults.simulation.campaign.lost_writes import LostWritesTrial
+from tests.faults.simulation.campaign.membership_faults import MembershipFaults
+from tests.faults.simulation.campaign.operations import Operations
+from tests.faults.simulation.campaign.reads import ReadTrials
+from tests.faults.simulation.campaign.releases import ReleaseTrials
+from tests.faults.simulation.campaign.rogue_servers import RogueServerFaults
+from tests.faults.simulation.campaign.state_faults import StateFaults
+from tests.faults.simulation.campaign.upgrades import UpgradeTrials
 
 Topic: TypeAlias = Literal[
     "",

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.isolation import RECOVERY_TIMEOUT, ClientTrials
 from raft.testing.simulation.machine import Program
-from raft.testing.simulation.operations import Operations
 from raft.types import ServerID
+from tests.faults.simulation.campaign.isolation import RECOVERY_TIMEOUT, ClientTrials
+from tests.faults.simulation.campaign.operations import Operations
 
 # Probability that a server starts with the old version during an upgrade.
 _OLD_VERSION_PROBABILITY = 0.3

@@ -4,9 +4,9 @@ The log and the snapshots stay, so any number of servers may suffer these faults
 """
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.persistent_machine import StoredState
+from tests.faults.simulation.campaign.faults import FaultGroup
 
 _SNAPSHOT_TIMEOUT = 1.0  # seconds
 

@@ -10,17 +10,17 @@ from functools import partial
 
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.data_loss import TrialSetup
 from raft.testing.simulation.disk import DiskContent
-from raft.testing.simulation.isolation import ClientTrials, delay
 from raft.testing.simulation.machine import Program
-from raft.testing.simulation.operations import (
+from raft.testing.simulation.runtime import SimulationError
+from tests.faults.simulation.campaign.data_loss import TrialSetup
+from tests.faults.simulation.campaign.isolation import ClientTrials, delay
+from tests.faults.simulation.campaign.operations import (
     Action,
     Operations,
     add_voter,
     transfer_to_anybody,
 )
-from raft.testing.simulation.runtime import SimulationError
 
 _CURRENT_PROGRAM, _OLD_PROGRAM = Program(2), Program(1)
 _CALL_TIMEOUT = 4.0

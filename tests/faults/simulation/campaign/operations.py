@@ -14,11 +14,14 @@ from raft.engine.state import HARD_STATE_KEY
 from raft.errors import NotAppliedError, OutcomeUnknownError, SnapshotError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import any_has_missing_data, would_detect_disk_loss
-from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import FATAL_MARK, pack_state
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.types import Configuration, ServerID, SnapshotMeta
+from tests.faults.simulation.campaign.fault_limits import (
+    any_has_missing_data,
+    would_detect_disk_loss,
+)
+from tests.faults.simulation.campaign.faults import FaultGroup
 
 _CALL_SECONDS = 4.0
 _CATCH_UP_SECONDS = 8.0

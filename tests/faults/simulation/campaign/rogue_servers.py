@@ -21,9 +21,9 @@ from raft.messages import (
 )
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.network import EncodedResponse, Frame
 from raft.types import EMPTY_CONFIGURATION, Configuration, Log, LogType, ServerID
+from tests.faults.simulation.campaign.faults import FaultGroup
 
 _OUTSIDER_ID: ServerID = "intruder"
 _INTRUSION_SECONDS = 2.0  # duration of one intrusion, in seconds
