@@ -93,8 +93,11 @@ class StartupReplay:
                 self._incoming, self._may_skip = index, False
 
     def is_replaced_by(self, index: int) -> bool:
-        """Return True if the snapshot that ends at `index` was accepted, and is still arriving."""
-        return NO_INDEX < self._incoming == index
+        """Return True if the snapshot that ends at `index` is arriving, and still saves work.
+
+        The replay goes on during the transfer, and may pass the snapshot.
+        """
+        return self._state.applied_index < self._incoming == index
 
     def end_transfer(self) -> None:
         """Note that no snapshot is arriving any more."""

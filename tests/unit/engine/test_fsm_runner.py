@@ -34,8 +34,8 @@ def waiting(index, host=STANDALONE):
     return index, Apply(LogType.COMMAND, b"", b"", ApplyFuture(host))
 
 
-def write_snapshot(node, index, term, commands):
-    sink = node.snapshots.create(1, index, term, servers("n1"), 1)
+def write_snapshot(node, index, term, commands, **options):
+    sink = node.snapshots.create(1, index, term, servers("n1"), 1, **options)
     logs = [log for log in entries(2, terms=(1,) * 99) if log.index <= index][:commands]
     RecordedSnapshot(logs).persist(sink)
     sink.close()
@@ -512,6 +512,46 @@ def ask(node, question=b""):
     node.core.fsm.queries.submit(question, future)
     node.runtime.run()
     return future
+
+
+@pytest.mark.parametrize("indexes", [[3], [3, 4]], ids=["one snapshot", "two snapshots"])
+def test_a_snapshot_that_the_running_batch_passes_is_not_restored(indexes):
+    class Overtaken(Asked):
+        def apply(self, log):
+            if log.index == 2:
+                for index in indexes:
+                    meta = write_snapshot(node, index, 1, commands=index - 1)
+                    node.core.fsm.restore(meta, allow_rollback=False, keeps_queries=True)
+                node.core.fsm.notify_when_applied(5, reader)
+            return super().apply(log)
+
+    node, reader = node_with(4, Overtaken()), Future()
+
+    commit(node, 5)
+
+    assert (node.fsm.restores, reader.result(0), ask(node).result(0)) == (0, 5, 4)
+
+
+def test_a_query_that_arrives_during_a_rollback_waits_for_the_replay():
+    """Its read barrier may have completed before the trial began."""
+
+    class Picky(Asked):
+        def restore(self, reader):
+            super().restore(reader)
+            if not self.commands():
+                node.snapshots.remove(backup.id)
+                raise ValueError("an empty backup")
+            node.core.fsm.queries.submit(b"", late)
+
+    node, late = node_with(4, Picky()), Future()
+    commit(node, 5)
+    write_snapshot(node, 2, 1, commands=1)
+    backup = write_snapshot(node, 99, 1, commands=0, unsettled=True)
+
+    node.core.fsm.restores.start_trial(TrialRestore(backup, lambda _: None))
+    node.runtime.run()
+
+    assert (node.fsm.restores, late.result(0)) == (2, 4)
 
 
 def test_a_question_is_answered_between_commands():

@@ -95,6 +95,24 @@ def fail_to_delete(name):
 # ---- whether to take it ----
 
 
+@pytest.mark.parametrize("is_applied", [True, False], ids=["applied", "failed since"])
+def test_a_catch_up_snapshot_that_arrives_after_a_compaction_keeps_the_log(make, is_applied):
+    node = make(1, 1, 1, 1, 1, 1, config={"trailing_logs": 0})
+    node.core.startup_replay._incoming = 3
+    asked, go_on = send_slowly(node, install(1, 3, 1))
+    commit(node, 6)
+    node.core.on_snapshot_taken(announced(install(1, 6, 1)))
+    node.runtime.run()
+    assert (asked.response, node.core.raft_log.first_index()) == (None, 7)
+    if not is_applied:
+        node.core.state.set_applied(0)
+
+    go_on()
+
+    assert asked.response.success
+    assert (node.core.raft_log.last_index(), node.fsm.restores) == (7, 0)
+
+
 def test_a_snapshot_replaces_state_and_log(make):
     """ETC-60, ETC-67, Figure 5.3: the sender is the leader, and passes the cluster id check."""
     node = make()
