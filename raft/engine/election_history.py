@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from raft.encoding.refusals import Refusal
 from raft.engine.context import NodeContext
 from raft.messages import RPCHeader
 from raft.runtime import Runtime, Throttle, backoff, random_timeout
@@ -37,12 +38,12 @@ class LostRound:
 
     votes: int
     voters: int
-    refusals: Mapping[ServerID, str]  # for each voter that did not grant its vote, the reason
+    refusals: Mapping[ServerID, Refusal]  # of each voter that did not grant its vote
     unreachable: Collection[ServerID] = ()  # those of them that gave no sign of life
 
     def __str__(self) -> str:
         count = f"{self.votes} of {self.voters} votes"
-        reasons = ", ".join(f"{peer} {reason}" for peer, reason in self.refusals.items())
+        reasons = ", ".join(f"{peer} {each.reason}" for peer, each in self.refusals.items())
         return f"{count}: {reasons}" if reasons else count
 
 
@@ -154,17 +155,17 @@ class ElectionHistory:
         self,
         configuration: Configuration,
         granted: Collection[ServerID],
-        reasons: Mapping[ServerID, str],
+        reasons: Mapping[ServerID, Refusal],
         *,
         warn: bool,
         unreachable: Collection[ServerID] = (),
     ) -> None:
         """Record and log a lost round. `reasons` explains each rejected or failed vote request."""
         voters = [server.id for server in configuration.voters()]
+        withheld = {peer: reasons.get(peer, Refusal()) for peer in voters if peer not in granted}
         refusals = {
-            peer: _sanitize_reason(reasons.get(peer, "")) or "no answer"
-            for peer in voters
-            if peer not in granted
+            peer: each._replace(reason=_sanitize_reason(each.reason) or "no answer")
+            for peer, each in withheld.items()
         }
         silent = [peer for peer in refusals if peer in unreachable]
         self.last_lost_round = LostRound(len(voters) - len(refusals), len(voters), refusals, silent)

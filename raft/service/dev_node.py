@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from raft.compat.texts import DEVELOPMENT_ADDRESS
 from raft.config import Config
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
 from raft.transport import InmemTransport
+from raft.types import DEVELOPMENT_ADDRESS
 
 _NAME = "dev"
 _LOCK_TIMEOUT = 3.0  # seconds to wait for a previous process to release the data directory

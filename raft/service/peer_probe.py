@@ -8,7 +8,6 @@ configuration. Used before a recovery, and by `open_node` for `explain`.
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from raft.compat.texts import names_a_leader
 from raft.errors import ClusterMismatchError, ConnectionLostError, PeerUnreachableError, RaftError
 from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
@@ -76,7 +75,7 @@ def probe_peers(
             if response.voters:
                 heard.voters[server_id] = response.voters
                 asked.add(server_id)
-            if names_a_leader(response.reason):
+            if response.leader:
                 heard.with_leader.append(server_id)
     return heard
 

@@ -12,7 +12,6 @@ from typing import Any
 from msgpack import OutOfData, Unpacker
 from msgpack.exceptions import BufferFull, UnpackException
 
-from raft.compat.texts import UNEXPECTED_COMMAND
 from raft.errors import (
     ConnectionLostError,
     ProtocolError,
@@ -57,6 +56,7 @@ from raft.transport.snapshot_stream import CHUNK_SIZE, Wire
 from raft.transport.stream import Stream
 from raft.transport.tcp import TCPStreamLayer
 from raft.types import ServerAddress, ServerID, sanitize_for_log
+from raft.util.network_errors import UNEXPECTED_COMMAND
 
 _MAX_LISTS = 16  # maximum lists per message; a valid message has at most one, its entries
 _MAX_ITEMS = 16 * 1024  # maximum items per list or map; hashicorp/raft sends up to 1,024 entries

@@ -5,11 +5,13 @@ The library's own errors already include advice as a second sentence, so none is
 
 import re
 
-from raft.compat.texts import NOT_A_VOTER
 from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError
 
 SILENCE = (PeerUnreachableError, ConnectionLostError, OSError)
 """The errors of a request that got no answer. Timeouts are among the `OSError`s."""
+
+UNEXPECTED_COMMAND = "unexpected command"
+"""The error with which hashicorp/raft rejects an unknown RPC, such as a pre-vote."""
 
 EXPIRED_ADVICE = (
     "A certificate, an authority or a revocation list has expired. The servers' logs say which one:"
@@ -27,10 +29,6 @@ _ADVICE = (
     (
         "not known|name resolution|No address associated",
         "This host cannot resolve that name: fix DNS, or correct the address.",
-    ),
-    (
-        NOT_A_VOTER,
-        "If this server was removed, stop it. To let it rejoin, add it on the leader's host.",
     ),
     ("not yet valid", "Compare the clocks of both machines."),
     (

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from raft.client import RaftClient
-from raft.compat.texts import DEVELOPMENT_ADDRESS
 from raft.errors import RaftError
 from raft.runtime import THREADS, start_thread
 from raft.service.cluster_view import ClusterView, Report, ServerRow, ask_leader
@@ -17,7 +16,7 @@ from raft.service.operations import check_remaining_quorum
 from raft.status.findings import Finding, Kind
 from raft.status.merged_findings import MergedFinding
 from raft.status.release_state import ReleaseState
-from raft.types import LeadershipEvent, Peer
+from raft.types import DEVELOPMENT_ADDRESS, LeadershipEvent, Peer
 
 QUERY_TIMEOUT = 1.0
 """How many seconds the page waits for a response from the local node or the leader."""

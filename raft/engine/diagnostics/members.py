@@ -3,10 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raft.compat.texts import (
-    DISK_LOSS_REASON,
-    leader_named_in,
-)
+from raft.encoding.refusals import Cause
 from raft.engine.core import Core
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.state import PublishedState
@@ -17,6 +14,9 @@ from raft.util.network_errors import advise
 
 # A candidate that is still running requests votes again within this many election timeouts.
 _CAMPAIGN_WINDOW = 10
+_REMOVED_ADVICE = (
+    "If this server was removed, stop it. To let it rejoin, add it on the leader's host."
+)
 
 
 def own_address(core: Core) -> ServerAddress:
@@ -189,23 +189,26 @@ def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
     elif finding := core.first_election.describe(now.last_log):
         yield finding
     elif lost is not None:
-        quorum, reasons = lost.voters // 2 + 1, lost.refusals.values()
+        quorum, refusals = lost.voters // 2 + 1, lost.refusals.values()
+        wiped = sum(each.cause == Cause.VOTER_LOST_DISK for each in refusals)
         yield Finding(
             Kind.NO_LEADER,
             f"{own} got {lost.votes} of {lost.voters} votes, and needs {quorum}.",
             servers=[],
         )
-        for peer, reason in lost.refusals.items():
+        for peer, (reason, cause, _) in lost.refusals.items():
             is_silent = peer in lost.unreachable
             error, steps = advise_on_peer(core, peer, reason, is_silent=is_silent)
-            servers = [peer] if is_silent or reason == DISK_LOSS_REASON else []
+            if cause == Cause.NOT_A_VOTER:
+                steps = [_REMOVED_ADVICE]
+            servers = [peer] if is_silent or cause == Cause.VOTER_LOST_DISK else []
             vote = Finding(
                 Kind.NO_LEADER, f"{peer} has not voted for {own}: {error}", steps, servers
             )
             yield replace(vote, steps=[f"For {peer}: {step}" for step in steps], text=str(vote))
-        if leader := next(filter(None, map(leader_named_in, reasons)), ""):
+        if leader := next((each.leader for each in refusals if each.leader), ""):
             yield _describe_unheard_leader(core, now, leader)
-        elif lost.voters - len(lost.unreachable) - [*reasons].count(DISK_LOSS_REASON) < quorum:
+        elif lost.voters - len(lost.unreachable) - wiped < quorum:
             if any(
                 core.seed_addresses.get(s.id, s.address) != s.address
                 and s not in core.status.reached

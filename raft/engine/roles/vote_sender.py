@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, replace
 
-from raft.compat.texts import UNEXPECTED_COMMAND
 from raft.engine.core import Core
 from raft.engine.inbox_messages import VoteReceived
 from raft.errors import ClusterMismatchError, NoThreadError, RaftError, RemoteError, describe_error
@@ -16,7 +15,7 @@ from raft.messages import (
 from raft.metrics import measure
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, Server
-from raft.util.network_errors import is_unreachable
+from raft.util.network_errors import UNEXPECTED_COMMAND, is_unreachable
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,4 +96,6 @@ class VoteSender:
             response.is_copy,
             response.committed if isinstance(response, RequestPreVoteResponse) else NO_INDEX,
             response.header,
+            cause=response.cause,
+            leader=response.leader,
         )

@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, NamedTuple, cast
 
 from raft.client import RaftClient
-from raft.compat.texts import NOT_RESTORED_YET
+from raft.encoding.exceptions import NOT_RESTORED_YET
 from raft.encoding.values import dump_value
 from raft.errors import (
     EnqueueTimeoutError,

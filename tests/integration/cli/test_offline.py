@@ -326,7 +326,7 @@ def test_nothing_is_recovered_while_a_server_knows_a_leader(
     app: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The one that answers has no vote, and the voters cannot be reached from here."""
-    answer = RequestPreVoteResponse(RPCHeader("n2"), 5, reason="leader n3 is known")
+    answer = RequestPreVoteResponse(RPCHeader("n2"), 5, leader="n3")
     monkeypatch.setattr(TCPTransport, "request_pre_vote", lambda *_: answer)
 
     assert main(["recover", app, "--yes"]) == 1

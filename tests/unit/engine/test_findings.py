@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from raft.encoding.health import ServerStatus
+from raft.encoding.refusals import Refusal
 from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.diagnostics.explain import find_problems, is_ready, publish_status
 from raft.engine.diagnostics.health import assess_health
@@ -70,7 +71,9 @@ def test_an_exception_neither_becomes_a_step_nor_blames_the_servers_that_it_name
 
 def test_a_lost_majority_is_one_finding_whatever_the_errors_say():
     core = node_with(servers("n1", "n2", "n3"))
-    core.elections.last_lost_round = LostRound(1, 3, {"n2": "weg", "n3": "fort"}, ["n2", "n3"])
+    core.elections.last_lost_round = LostRound(
+        1, 3, {"n2": Refusal("weg"), "n3": Refusal("fort")}, ["n2", "n3"]
+    )
 
     assert kinds(core) == [("no_majority", ["n1", "n2", "n3"])]
     assert assess_health(core)["silent"] == ["n2", "n3"]

@@ -1,9 +1,11 @@
 """Test the receivers of RequestVote, RequestPreVote and TimeoutNow."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
+from raft.encoding.refusals import Cause
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
@@ -448,3 +450,20 @@ def test_other_protocol_versions_are_refused(version):
 
     assert isinstance(asked.error, UnsupportedProtocolError)
     assert node.core.state.term == 1
+
+
+@pytest.mark.parametrize("ask", [vote, pre_vote])
+def test_a_refusal_names_its_cause(ask):
+    def refusal(node, request):
+        response = node.ask(request).response
+        return response.cause, response.leader
+
+    assert refusal(led_by("n3"), ask(2)) == (Cause.KNOWN_LEADER, "n3")
+    assert refusal(node_with(1), ask(0)) == (Cause.OLDER_TERM, "")
+    assert refusal(node_with(1), ask(2, last=EntryID(1, 1))) == (Cause.LONGER_LOG_WITHOUT_DATA, "")
+    assert refusal(node_with(1, 1), ask(2, last=EntryID(1, 1))) == (Cause.LONGER_LOG, "")
+    assert refusal(node_with(1), replace(ask(2), header=header("n9"))) == (Cause.NOT_A_VOTER, "")
+
+    voted = node_with(1)
+    voted.ask(replace(vote(2), header=header("n3")))
+    assert refusal(voted, ask(2)) == (Cause.ALREADY_VOTED, "")

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raft.encoding.refusals import Cause
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.errors import ClusterMismatchError, PeerUnreachableError, RemoteError, RPCTimeoutError
@@ -19,9 +20,7 @@ from tests.unit.engine.cores import explain
 from tests.unit.engine.stopped_server import Site
 from tests.unit.roles.elections import answers, requests
 
-# Released servers send exactly these texts.
-WIPED = "candidate has another data directory, or another history, than before"
-SHORTER = "log ends earlier than ours at term 2 index 25"
+WIPED, SHORTER = Cause.CANDIDATE_LOST_DISK, Cause.LONGER_LOG
 RECOVERED = ClusterMismatchError("another cluster")
 DOWN = PeerUnreachableError("Connection refused")
 
@@ -32,12 +31,12 @@ def node(request):
 
 
 def says(node, peer, result):
-    """A step in which a peer answers the first request of a round. A text is a refusal."""
+    """A step in which a peer answers the first request of a round. A cause is a refusal."""
     kind, response = RequestPreVoteRequest, RequestPreVoteResponse
     if node.core.config.pre_vote_disabled:
         kind, response = RequestVoteRequest, RequestVoteResponse
-    if isinstance(result, str):
-        result = response(header(peer), 1, False, reason=result)
+    if isinstance(result, Cause):
+        result = response(header(peer), 1, False, cause=result)
     return answers(node, kind, **{peer: result})
 
 
@@ -53,7 +52,7 @@ def has_won(node):
     return bool(requests(node, RequestVoteRequest))
 
 
-@pytest.mark.parametrize("refusal", [WIPED, SHORTER, RECOVERED, "leader n4 is known", ""])
+@pytest.mark.parametrize("refusal", [WIPED, SHORTER, RECOVERED, Cause.KNOWN_LEADER, Cause.OTHER])
 def test_an_empty_majority_does_not_outvote_a_server_with_data(node, refusal):
     """A Go server gives no reason."""
     node.play(Candidate, *(*round_with(node, refusal), DEADLINE) * 4)
@@ -70,14 +69,14 @@ def test_the_finding_and_the_log_name_recover_cluster(node, refusal, caplog):
 
 
 def test_a_rival_is_not_reported_as_having_data(node):
-    node.play(Candidate, *round_with(node, "voted for n3 in this term"), DEADLINE)
+    node.play(Candidate, *round_with(node, Cause.ALREADY_VOTED), DEADLINE)
 
     assert "recover_cluster" not in str(explain(node.core))
 
 
 @pytest.mark.parametrize(
     "result",
-    [DOWN, RemoteError("stopping"), "disk is not fit", SHORTER.replace("25", "2")],
+    [DOWN, RemoteError("stopping"), Cause.UNFIT_DISK, Cause.LONGER_LOG_WITHOUT_DATA],
     ids=["down", "stopping", "failed disk", "only a no-op"],
 )
 def test_a_new_cluster_forms_at_once_without_a_member(node, result):
@@ -154,9 +153,9 @@ def test_an_empty_voter_does_not_elect_the_older_of_two_recovered_servers(result
 @pytest.mark.parametrize(
     "refusal",
     [
-        "it has promised a leader to elect nobody else yet",
-        "older term",
-        "voted for n3 in this term",
+        Cause.PROMISE,
+        Cause.OLDER_TERM,
+        Cause.ALREADY_VOTED,
     ],
 )
 def test_a_recovered_server_waits_until_a_voter_has_compared_their_logs(refusal):
@@ -219,7 +218,7 @@ def test_a_voter_that_has_answered_is_awaited_again_when_it_restarts(node):
 
 def test_the_refusal_of_a_server_without_a_vote_holds_nothing_back():
     node = ScriptedNode(servers("n1", "n2", "n3", nonvoters=["n4"]))
-    refusal = SimpleNamespace(server_id="n4", reason=SHORTER, granted=False, is_foreign=False)
+    refusal = SimpleNamespace(server_id="n4", cause=SHORTER, granted=False, is_foreign=False)
     refusal.header, refusal.members_index = header("n4"), 1
 
     node.core.first_election.record(refusal)

@@ -1,8 +1,12 @@
 """Warnings and errors about a durable function's code, and the step at which a run failed."""
 
+import re
 from typing import Literal, NamedTuple, Protocol
 
-from raft.compat.texts import FAILING_STEP, FAILING_STEP_PATTERN
+# The end of a run's stored error, so its wording is fixed. Workers read the step's position and
+# name back to choose the branch of `changed`.
+_FAILING_STEP = "\nThe failing step is '{}'."
+_FAILING_STEP_PATTERN = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
 
 FindingKind = Literal[
     "mismatch",
@@ -60,15 +64,15 @@ class _HasError(Protocol):
 
 def with_failing_step(error: str, step: str) -> str:
     """Add a step's position and name, such as `3 charge`, to the text of a run's error."""
-    return error.rstrip() + FAILING_STEP.format(step) if step else error
+    return error.rstrip() + _FAILING_STEP.format(step) if step else error
 
 
 def without_failing_step(error: str) -> str:
     """Return the text of a run's error without the line that `with_failing_step` has added."""
-    return FAILING_STEP_PATTERN.sub("\n", error)
+    return _FAILING_STEP_PATTERN.sub("\n", error)
 
 
 def failing_step(run: _HasError) -> str:
     """Return the step that caused a run's last error, such as `3 charge`, or "" if none did."""
-    match = FAILING_STEP_PATTERN.search(run.error)
+    match = _FAILING_STEP_PATTERN.search(run.error)
     return match[1] if match else ""

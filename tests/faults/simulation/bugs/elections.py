@@ -24,7 +24,7 @@ BUGS = (
         "the answer leaves before the disk has the vote (H7, S6)",
         "request_vote.receive_request_vote",
         "        if request.term > core.state.term:\n",
-        "        if reason is None:\n"
+        "        if refusal is None:\n"
         "            rpc.respond(RequestVoteResponse(core.header, request.term, granted=True))\n"
         "        if request.term > core.state.term:\n",
         caught_by="tests/unit/engine/test_request_vote.py::test_a_vote_is_durable_before_it_is_given",
@@ -49,8 +49,8 @@ BUGS = (
         "second vote of a term",
         "two votes in one term (§5.2)",
         "request_vote.receive_request_vote",
-        "reason = _already_voted_rejection(core, request) or _log_rejection(",
-        "reason = _log_rejection(",
+        "refusal = _already_voted_rejection(core, request) or _log_rejection(",
+        "refusal = _log_rejection(",
         caught_by="tests/unit/engine/test_request_vote.py::test_a_term_has_one_vote",
     ),
     bug(

@@ -17,7 +17,8 @@ BUGS = (
         "2236290: one flipped bit stops a cluster of two for good, two stop one of three",
         "request_vote._log_rejection",
         "    own, last =",
-        '    if not core.corruption.is_intact():\n        return "log is damaged"\n    own, last =',
+        '    if not core.corruption.is_intact():\n        return Refusal("log is damaged")\n'
+        "    own, last =",
         caught_by="tests/unit/engine/test_corruption.py::test_a_damaged_node_votes_by_where_its_log_once_ended",
     ),
     bug(
