@@ -497,6 +497,20 @@ def test_no_read_is_answered_between_a_trial_that_fails_and_the_way_back():
     assert "RestoreFailedError" in seen
 
 
+def test_a_stale_cost_keeps_no_command_out_although_entries_are_unapplied():
+    node = node_with(3)
+    runner = node.core.fsm
+    runner.window.begin_batch(1, 1)
+    node.runtime.advance(6.0)
+    runner.window.end_batch(1)
+    runner.workload.record_timeout()
+    assert runner.is_too_far_behind(5.0)
+
+    node.runtime.advance(1.1)
+
+    assert not runner.is_too_far_behind(5.0)
+
+
 # ---- questions ----
 
 

@@ -12,7 +12,7 @@ class Machine:
         self.window = Window(self.runtime.monotonic, has_overhead=overhead is not None)
 
     def apply(self, count, cost, unapplied=None):
-        self.window.begin_batch(unapplied or count)
+        self.window.begin_batch(unapplied or count, count)
         self.runtime.advance(self.overhead + count * cost)
         self.window.end_batch(count)
 
@@ -108,10 +108,21 @@ def test_a_commit_that_takes_seconds_does_not_close_the_window(machine):
 
 
 def test_a_machine_in_a_long_command_is_not_idle(machine):
-    machine.window.begin_batch(1)
+    machine.window.begin_batch(1, 1)
     machine.runtime.advance(5.0)
 
     assert not machine.window.is_idle()
+
+
+def test_the_librarys_own_commands_do_not_keep_a_measurement_fresh(machine):
+    machine.apply(1, 6.0)
+    for _ in range(11):
+        machine.runtime.advance(0.1)
+        machine.apply(0, 0.0)
+
+    machine.window.begin_batch(1, 0)
+
+    assert machine.window.is_idle()
 
 
 def test_a_very_slow_command_is_forgotten_after_one_quick_one(machine):
@@ -135,7 +146,7 @@ def test_one_slow_command_among_many_quick_ones_counts_with_its_share(machine):
 def test_a_batch_without_the_applications_commands_changes_nothing(machine):
     before = machine.fill(0.05, 40)[-1]
 
-    machine.window.begin_batch(1000)
+    machine.window.begin_batch(1000, 0)
     machine.window.end_batch(0)
 
     assert machine.window.size() == before
@@ -144,7 +155,7 @@ def test_a_batch_without_the_applications_commands_changes_nothing(machine):
 def test_the_idle_clock_stands_still_during_a_batch(machine):
     began = machine.window.idle_seconds()
     machine.runtime.advance(1.0)
-    machine.window.begin_batch(1)
+    machine.window.begin_batch(1, 1)
     machine.runtime.advance(2.0)
     assert machine.window.idle_seconds() - began == pytest.approx(1.0)
 
