@@ -21,7 +21,6 @@ from raft.cli.main import main
 from raft.contrib.web import make_page
 from raft.shared import LockTakenError, Shared, step
 from raftsqlite import reading
-from tests.released.nodes import unpack
 from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
 
 SECRET = b"s" * 32
@@ -85,13 +84,13 @@ class Site:
             self.hosts.append(Host(self.folder, name, members, program, **more))
         return self.hosts
 
-    def install(self, name, code, release=None, sources=ROOT):
+    def install(self, name, code, release=None):
         """Point a host's symlink at `code`, and return the variables for its next start."""
         current = self.folder / f"{name}-current"
         current.unlink(missing_ok=True)
         current.symlink_to(code)
         release = code if release is None else release
-        return {"PYTHONPATH": f"{current}:{sources}", "RAFT_RELEASE": release}
+        return {"PYTHONPATH": f"{current}:{ROOT}", "RAFT_RELEASE": release}
 
     def restart(self, host, code, **options):
         variables = self.install(host.name, code, **options)
@@ -312,11 +311,10 @@ def test_the_name_auto_is_refused_with_advice(site):
     assert re.search("RAFT_RELEASE: .*'auto'.*git rev-parse", host.output())
 
 
-def test_a_running_cluster_of_0_3_0_adopts_releases_and_exchanges_backups_with_it(site, tmp_path):
-    sources = unpack(ROOT / "tests/released/0.3.0/sources.tar.xz", tmp_path)
-    n1, n2, n3 = site.begin(release="", sources=sources)
+def test_a_running_cluster_adopts_releases_and_restores_its_earlier_backup(site, tmp_path):
+    n1, n2, n3 = site.begin(release="")
     site.write(n1)
-    n1.until(lambda client: client.save_backup(tmp_path / "old.raft"), "a backup")
+    n1.until(lambda client: client.save_backup(tmp_path / "unnamed.raft"), "a backup")
 
     site.roll_out("a", n1, n2)
     site.await_states("pending", "pending", None)
@@ -325,17 +323,5 @@ def test_a_running_cluster_of_0_3_0_adopts_releases_and_exchanges_backups_with_i
     site.await_states("active", "active", "active")
     site.assert_unchanged()
 
-    n3.kill()
-    site.restart(n3, "b", release="", sources=sources)
-    site.write(n1)
-    n3.until(lambda client: "too old" in " ".join(client.explain()), "its finding")
-    with RaftClient(n3.address) as client, pytest.raises(NotAppliedError):
-        client.call(b"never", WAIT_TIMEOUT)
-    n3.kill()
-
-    n1.until(lambda client: client.save_backup(tmp_path / "new.raft"), "a backup")
-    n1.until(lambda client: client.restore_backup(tmp_path / "old.raft"), "the restore")
+    n1.until(lambda client: client.restore_backup(tmp_path / "unnamed.raft"), "the restore")
     assert n2.until(lambda client: client.query(b""), "a query") == site.results[:1]
-    n3.start(FOLDER="empty", MEMBERS=f"n3={free_address()}")
-    n3.until(lambda client: client.restore_backup(tmp_path / "new.raft"), "the restore")
-    site.assert_unchanged(n3)

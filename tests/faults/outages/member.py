@@ -1,4 +1,4 @@
-"""The node of one host, for `raft serve`. It also runs with the sources of a release."""
+"""The node of one host, for `raft serve`."""
 
 import json
 import os

@@ -24,7 +24,6 @@ from pathlib import Path
 from raft import RaftClient, RaftError
 from raft.testing.cluster import wait_for
 from tests.faults.outages.network import ROOT, SWITCH, Network, host_name
-from tests.released.nodes import unpack
 
 HOSTS = ("n1", "n2", "n3")
 FAULTS = {
@@ -41,14 +40,12 @@ _MAX_LOAD_SECONDS = 5.0  # before the fault; one period of a lock's renewals
 class OutageCluster:
     """A cluster in a `Network`, on which trials run one after another."""
 
-    def __init__(self, folder: Path, release: str, opened: ExitStack) -> None:
+    def __init__(self, folder: Path, opened: ExitStack) -> None:
         self._folder = folder
         self._network = Network(HOSTS, folder, opened)
         (folder / "secret").touch(0o600)
         (folder / "secret").write_text(secrets.token_hex(32))
         self._environment = os.environ | {"SECRET_FILE": str(folder / "secret")}
-        archive = ROOT / "tests/released" / release / "sources.tar.xz"
-        self._sources = unpack(archive, folder) if release else ROOT
         self._nodes = {host: self._start_node(host) for host in HOSTS}
 
     def run_trial(self, name: str, fault: str, rng: random.Random) -> tuple[float, int, list[str]]:
@@ -83,7 +80,7 @@ class OutageCluster:
             "MEMBERS": ",".join(f"{each}={host_name(each)}:7000" for each in HOSTS),
             "RAFT_CLIENTS": "0.0.0.0:7100",
             "RAFT_SOCKET": self._socket(host),
-            "PYTHONPATH": f"{self._sources}:{ROOT}",
+            "PYTHONPATH": str(ROOT),
         }
         with (self._folder / f"{host}.log").open("a") as log:
             return self._network.start(
@@ -140,7 +137,6 @@ def main() -> int:
     parser.add_argument("faults", nargs="*", help=f"any of {', '.join(FAULTS)} (default: all)")
     parser.add_argument("--trials", type=int, default=20, help="trials for each fault")
     parser.add_argument("--seed", type=int, default=0, help="chooses the moments and the followers")
-    parser.add_argument("--release", default="", help="run the nodes of a release, such as 0.2.0")
     parser.add_argument("--keep", type=Path, help="a new folder in which to keep data and logs")
     options = parser.parse_args()
     if not set(options.faults) <= set(FAULTS) or options.trials < 1:
@@ -151,10 +147,7 @@ def main() -> int:
     with ExitStack() as opened:
         folder = options.keep or Path(opened.enter_context(tempfile.TemporaryDirectory()))
         folder.mkdir(exist_ok=not options.keep)
-        cluster, rng = (
-            OutageCluster(folder.resolve(), options.release, opened),
-            random.Random(options.seed),
-        )
+        cluster, rng = OutageCluster(folder.resolve(), opened), random.Random(options.seed)
         results = [measure(cluster, each, options.trials, rng) for each in options.faults or FAULTS]
     return 0 if all(results) else 1
 

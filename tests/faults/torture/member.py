@@ -6,9 +6,6 @@ SETTINGS is a `SettingsUpdater` object as JSON. The process prints its port when
 exits when stdin closes, so that it never outlives the test. Clients send one JSON request per line.
 The response is {"ok": result}, {"refused": reason, "leader": id} if the request certainly had no
 effect, or {"unknown": reason}.
-
-This module also runs against released versions of `raft`, so names that some releases lack are
-imported only where they are used.
 """
 
 import ctypes
@@ -40,6 +37,7 @@ from raft import (
 from raft.endpoint import Endpoint
 from raft.interfaces import LogStore
 from raft.sessions import ExactlyOnce
+from raft.shared import SharedMachine
 from raft.snapshots import FileSnapshotStore
 from raft.stores import SegmentLog
 from raft.transport import TCPTransport
@@ -240,10 +238,7 @@ class Member:
         if self._settings.has_bank:
             return [self._node.applied_index(), encode(self._machine.fsm.dump())]
         if self._settings.has_parts:
-            fsm = self._machine.fsm  # its attributes had other names up to 0.1.0
-            parts = (
-                fsm.keyspace.namespaces if hasattr(fsm, "keyspace") else fsm.items.parts
-            ).copy()
+            parts = self._machine.fsm.keyspace.namespaces.copy()
             state = {
                 part: {
                     key: [item.value.hex(), item.owner.hex(), *item[1:3], item.tries]
@@ -383,8 +378,6 @@ def machine_around(registers: Registers, settings: Settings) -> Any:
 
         return ExactlyOnce(Bank(Path(settings.folder), settings.version, registers.may_go_on))
     if settings.has_parts or settings.has_slow_snapshots:
-        from raft.shared import SharedMachine
-
         return SharedMachine(registers)
     return registers if settings.has_go else ExactlyOnce(registers)
 

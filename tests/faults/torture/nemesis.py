@@ -40,8 +40,8 @@ class Nemesis:
 
     def _faults(self) -> tuple[tuple[int, Callable[[], None]], ...]:
         """Return what may happen, and how often in comparison."""
-        # A voter in Go, or of an early release, would hold every new version back.
-        has_versions = not self._world.has_go and self._world.released is None
+        # A voter in Go would hold every new version back.
+        has_versions = not self._world.has_go
         return (
             (3, self.kill_one),
             (3, self.kill_leader),
@@ -159,16 +159,6 @@ class Nemesis:
 
     def _one(self) -> ServerProcess:
         return self._chance.choice(list(self._world.servers.values()))
-
-    def _one_to_demote(self) -> ServerProcess:
-        """Return any server but the first one of a release, whose vote holds new versions back.
-
-        Without it, the others could activate a version that the release can never apply.
-        """
-        servers = list(self._world.servers.values())
-        if self._world.released is not None:
-            del servers[1:2]
-        return self._chance.choice(servers)
 
     def _leader(self) -> ServerProcess:
         return self._world.leader() or self._one()
@@ -309,14 +299,14 @@ class Nemesis:
 
     def _remove(self) -> ServerProcess | None:
         """Return whom the leader has certainly removed."""
-        target = self._one_to_demote()
+        target = self._one()
         self._is_out.add(target.id)
         answer = self._leader().ask({"do": "remove", "server": target.id})
         return target if "ok" in answer else None
 
     def demote_voter(self) -> None:
         """Take a server's vote away for a while."""
-        leader, target = self._leader(), self._one_to_demote()
+        leader, target = self._leader(), self._one()
         self._is_out.add(target.id)
         leader.ask({"do": "demote", "server": target.id})
 

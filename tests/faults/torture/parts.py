@@ -2,9 +2,8 @@
 
     python -m tests.faults.torture.parts ADDRESS NOTES SEED
 
-The torture test also kills and pauses the workers, and may run them against released versions of
-`raft`. Events are written to NOTES, one JSON value per line. Their timestamps come from the
-monotonic clock, which all processes share.
+The torture test also kills and pauses the workers. Events are written to NOTES, one JSON value per
+line. Their timestamps come from the monotonic clock, which all processes share.
 """
 
 import fcntl
@@ -26,7 +25,6 @@ import cbor2
 
 from raft.errors import NotAppliedError, RaftError
 from raft.shared import Shared
-from tests.faults.torture.sources import ROOT, options_for
 
 if TYPE_CHECKING:
     from tests.faults.torture.servers import World
@@ -143,13 +141,11 @@ class Workers:
     """Processes at work, some of which are killed or stopped now and then."""
 
     program = "tests.faults.torture.parts"
-    options: tuple[str, ...] = ()  # appended to the program's arguments
 
     def __init__(self, world: World, folder: Path, seed: int) -> None:
         self._chance = random.Random(seed)
         self._folder = folder
         self._addresses = [server.address for server in world.servers.values()]
-        self._released = world.released or ROOT
         self._starts = 0
         self.counts: Counter[str] = Counter()
         self._processes = [self._start(number) for number in range(PROCESSES)]
@@ -161,20 +157,12 @@ class Workers:
         self._starts += 1
         address = self._addresses[number % len(self._addresses)]
         path = self._folder / f"worker-{number}"
-        # Released servers are every other one, so clients of both kinds meet servers of both.
-        sources = ROOT if number < PROCESSES // 2 else self._released
-        program = [sys.executable, "-m", self.program]
+        arguments = address, str(path.with_suffix(".notes")), str(self._starts)
         with path.with_suffix(".log").open("ab") as log:
             return subprocess.Popen(
-                [
-                    *program,
-                    address,
-                    str(path.with_suffix(".notes")),
-                    str(self._starts),
-                    *self.options,
-                ],
+                [sys.executable, "-m", self.program, *arguments],
                 stderr=log,
-                **options_for(sources),
+                cwd=Path(__file__).parents[3],
             )
 
     def _strike(self) -> None:

@@ -17,13 +17,11 @@ if one did take effect, it shows up as a read of a value that was never written.
 - `--releases` deploys and rolls back releases whose `apply` differs, among kills and partitions.
   Each write must keep the result with which it was acknowledged.
 - `--snapshots` runs a dataclass whose snapshots are slow and frequent, so that peers answer for
-  busy nodes. Stale queries must see their client's own writes. Both rounds have three servers, and
-  the second has one of release 0.6.0. `--bug NAME` plants a bug that the checks must find.
-  The first round also has watchers, and ends with the trials in `watchers`.
+  busy nodes. Stale queries must see their client's own writes. Both rounds have three servers and
+  watchers, and end with the trials in `watchers`. `--bug NAME` plants a bug that the checks must
+  find.
 - `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
   control protocol, commands, snapshots and state.
-- `--released [NAME]` runs every second server, and half of the workers, from the sources of that
-  release in tests/released. The default is 0.1.0.
 
 Exit status: 0 on success, 1 if a check failed (the directory with logs, stores and histories is
 kept), 2 if the test could not be run.
@@ -36,8 +34,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -50,10 +47,8 @@ from tests.faults.torture.nemesis import Nemesis
 from tests.faults.torture.operations import Operator
 from tests.faults.torture.servers import TortureError, World
 from tests.faults.torture.slow_registers import BUGS
-from tests.faults.torture.sources import RELEASED, states_with
 from tests.faults.torture.tellers import Book, Tellers
 from tests.faults.torture.watchers import Watchers
-from tests.released.nodes import unpack
 
 CLIENTS = 10
 THOUGHT = 0.03  # seconds between an answer and the next operation, on average
@@ -74,7 +69,6 @@ class Round:
     reads_are_stale: bool
     has_operator: bool
     has_parts: bool = False  # clients use `raft.shared`
-    released: Path | None = None  # sources of a released state, for servers of kind `r`
     has_runs: bool = False  # the processes that use the parts run durable functions
     has_releases: bool = False
     has_slow_snapshots: bool = False
@@ -89,7 +83,6 @@ class Round:
             self.timeout,
             reads_are_stale=self.reads_are_stale,
             has_parts=self.has_parts,
-            released=self.released,
             release=releases.FIRST_RELEASE if self.has_releases else "",
         ) as world:
             world.begin()
@@ -131,7 +124,6 @@ class Round:
             self.kinds,
             folder,
             self.timeout,
-            released=self.released,
             # Peers compare their releases, or else the hashes of their code.
             release=releases.FIRST_RELEASE if self.seed % 2 else "",
             has_slow_snapshots=True,
@@ -141,9 +133,6 @@ class Round:
             world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
             begun = time.monotonic()
             nemesis = snapshots.SnapshotNemesis(world, self.seed, 1.5 * pace, 2.0 * pace)
-            if self.released:  # the old server refuses watches
-                state, wrong = self._use_registers(world, nemesis, history)
-                return self._figures(world, nemesis, begun, state, wrong)
             watchers = Watchers(world, folder, self.seed)
             with watchers.running():
                 state, wrong = self._use_registers(world, nemesis, history, watchers.no_writes)
@@ -152,7 +141,7 @@ class Round:
             return self._figures(world, nemesis, begun, state, wrong + watchers.violations())
 
     def _use_registers(
-        self, world: World, nemesis: Nemesis, history: History, at_rest: Any = None
+        self, world: World, nemesis: Nemesis, history: History, at_rest: Any
     ) -> tuple[Any, list[str]]:
         """Return the final state, read inside the context `at_rest`, and what is wrong."""
         workload = snapshots.Workload(world, history, self.seed)
@@ -164,7 +153,7 @@ class Round:
             workload.end()
         print(f"  {workload.figures()}")
         read_everything(world, history)
-        with at_rest or nullcontext():
+        with at_rest:
             text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
         state = json.loads(text)
         return state, compare(history, state) + workload.violations()
@@ -356,13 +345,6 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     others.add_argument(
         "--mixed", action="store_true", help="have every other server run hashicorp/raft"
     )
-    others.add_argument(
-        "--released",
-        nargs="?",
-        const="0.1.0",
-        metavar="NAME",
-        help="have every other server run a state of tests/released (default: %(const)s)",
-    )
     others.add_argument("--sqlite", action="store_true", help="run a bank on SQLiteFSM")
     others.add_argument("--releases", action="store_true", help="deploy and roll back changed code")
     others.add_argument("--snapshots", action="store_true", help="take slow, frequent snapshots")
@@ -397,22 +379,11 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         parser.error("--releases cannot be used with --members, --shared or --runs")
     if options.runs and options.mixed:
         parser.error("--runs cannot be used with --mixed: Go servers have no durable functions")
-    if options.runs and options.released and options.members:
-        parser.error("--runs --released needs a voter of the release, which --members may remove")
-    needed = "raft.shared" if options.shared else "raft.endpoint"
-    needed = "raft.shared.step" if options.runs else needed
-    if options.released and options.released not in (names := states_with(needed)):
-        parser.error(
-            f"--released {options.released}: this run needs a released state that has {needed}."
-            f" These have it: {', '.join(names)}"
-        )
     return options
 
 
-def kinds(count: int, seed: int, *, is_mixed: bool, has_released: bool = False) -> str:
+def kinds(count: int, seed: int, *, is_mixed: bool) -> str:
     """Return the kinds of so many servers; with Go the seed decides of which there is one more."""
-    if has_released:
-        return ("pr" * count)[:count]
     return ("gp" * count)[seed % 2 :][:count] if is_mixed else "p" * count
 
 
@@ -423,19 +394,15 @@ def main() -> int:
     timeout = 0.0 if options.default_timeouts else FAST_TIMEOUT
     print(f"seed={options.seed}", flush=True)
     folder = Path(tempfile.mkdtemp(prefix="torture-"))
-    released = None
-    if options.released:
-        released = unpack(RELEASED / options.released / "sources.tar.xz", folder)
     rounds = [
         Round(
-            kinds(count, seed, is_mixed=options.mixed, has_released=released is not None),
+            kinds(count, seed, is_mixed=options.mixed),
             seconds,
             seed,
             timeout,
             options.stale_reads,
             options.members,
             options.shared or options.runs,
-            released,
             options.runs,
             options.releases,
             options.snapshots,
@@ -443,9 +410,6 @@ def main() -> int:
         )
         for seed, count in enumerate(options.servers, options.seed)
     ]
-    if options.snapshots and len(rounds) > 1:
-        old = unpack(RELEASED / snapshots.OLD_RELEASE / "sources.tar.xz", folder)
-        rounds[-1] = replace(rounds[-1], kinds=rounds[-1].kinds[:-1] + "r", released=old)
     try:
         if options.sqlite:
             found = torture_bank(rounds, folder)

@@ -1,11 +1,11 @@
 """Torture test workers that run durable functions, and a checker for their events.
 
-    python -m tests.faults.torture.runs ADDRESS NOTES SEED [--released]
+    python -m tests.faults.torture.runs ADDRESS NOTES SEED
 
 Each attempt of a step returns a different random string. The events therefore show which attempt
 was recorded, and whether all replays saw the same result. Besides plain orders, some runs receive
 messages and are deleted, and some are cancelled with a cleanup. Others share a key, and must
-execute one at a time and in order. With `--released`, the workers use only what release 0.1.0 has.
+execute one at a time and in order.
 """
 
 import json
@@ -19,16 +19,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import raft.shared
 from raft.errors import RaftError
 from raft.shared import RunNotFoundError, Shared, sleep, step, step_key, wait_for
 from tests.faults.torture import parts
 from tests.faults.torture.parts import Note
-
-if TYPE_CHECKING:
-    from tests.faults.torture.servers import World
 
 STEPS = 4  # of each order; the last one is of its child
 MESSAGES = 3  # of each chat
@@ -40,13 +37,13 @@ LONG_PAUSE = 17.0  # seconds: more than the lease of a worker
 class Shop:
     """The durable functions of one process, and the clients that start them."""
 
-    def __init__(self, address: str, path: Path, seed: int, *, has_release: bool) -> None:
+    def __init__(self, address: str, path: Path, seed: int) -> None:
         self._shared, self._chance = (
             Shared(address, timeout=parts.WAIT_TIMEOUT),
             random.Random(seed),
         )
         self._notes = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        self._path, self._name, self._has_release = path, f"{path.stem}.{seed}", has_release
+        self._path, self._name = path, f"{path.stem}.{seed}"
         durable = self._shared.durable(tries=100, pause=0.1)
         self._pack = self._shared.durable(self.pack, tries=100, pause=0.1, most=3)
         self._sell, self._reserve, self._chat = map(durable, (self.sell, self.reserve, self.chat))
@@ -66,9 +63,7 @@ class Shop:
         mark = os.urandom(6).hex()
         self._say("begun", step=f"{order}/{place}", key=step_key(), mark=mark)
         self._pause(0.2 if self._chance.random() < 0.95 else 4.0)
-        # In release 0.1.0, a step in `finally` turns off the retries of the steps before it.
-        may_fail = not (self._has_release and ".cancel" in order)
-        if may_fail and self._chance.random() < 0.05:
+        if self._chance.random() < 0.05:
             raise InterruptedError(mark)
         return mark
 
@@ -132,11 +127,7 @@ class Shop:
     def _cancel(self, order: str) -> None:
         run = self._start(self._reserve, order)
         self._pause(2.5)
-        if self._has_release:
-            self._say("abandoned", order=order)
-            run.cancel()
-        else:
-            run.cancel(cleanup=True)
+        run.cancel(cleanup=True)
 
     def _talk(self, order: str) -> None:
         run = self._start(self._chat, order)
@@ -166,9 +157,7 @@ class Shop:
     def run(self) -> None:
         """Start runs and work on them, until the process is killed."""
         self._shared.work(threads=3)
-        for client in (
-            [self._cancel] if self._has_release else [self._cancel, self._talk, self._queue]
-        ):
+        for client in self._cancel, self._talk, self._queue:
             threading.Thread(target=self._repeat, args=(client, 8.0), daemon=True).start()
         self._repeat(self._buy, 2.0)
         threading.Event().wait()
@@ -178,10 +167,6 @@ class Workers(parts.Workers):
     """Such processes, some of which are killed or paused now and then."""
 
     program = "tests.faults.torture.runs"
-
-    def __init__(self, world: World, folder: Path, seed: int) -> None:
-        self.options = ("--released",) if world.released else ()
-        super().__init__(world, folder, seed)
 
     def _pause_seconds(self) -> float:
         return LONG_PAUSE if self._chance.random() < 0.03 else super()._pause_seconds()
@@ -279,7 +264,7 @@ def _wrong_runs(notes: list[Note], marks: dict[str, Any]) -> list[str]:
         if note["kind"] == "started":
             numbers[note["function"], note["order"]].add(note["number"])
     results = {note["number"]: note["result"] for note in notes if note["kind"] == "ended"}
-    abandoned = {note["order"] for note in notes if note["kind"] == "abandoned"}
+
     wrong = []
     for (function, order), (number, *more) in numbers.items():
         if more:
@@ -296,7 +281,7 @@ def _wrong_runs(notes: list[Note], marks: dict[str, Any]) -> list[str]:
             is_right = is_right and result == list(range(len(result)))
         else:
             is_right = result == "expired" or _is_cancelled(result)
-            if f"{order}/0" in marks and f"{order}/release" not in marks and order not in abandoned:
+            if f"{order}/0" in marks and f"{order}/release" not in marks:
                 wrong.append(f"order {order} was not cleaned up")
         if not is_right:
             wrong.append(f"order {order} has ended with {result}")
@@ -304,6 +289,4 @@ def _wrong_runs(notes: list[Note], marks: dict[str, Any]) -> list[str]:
 
 
 if __name__ == "__main__":
-    Shop(
-        sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), has_release="--released" in sys.argv
-    ).run()
+    Shop(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])).run()

@@ -23,8 +23,8 @@ from raft.client import RaftClient
 from raft.shared import Shared, VersionError
 from tests.faults.torture.links import Links
 from tests.faults.torture.member import ANSWER_SECONDS, Settings, socket_of
-from tests.faults.torture.sources import ROOT, options_for
 
+ROOT = Path(__file__).resolve().parents[3]
 PYTHON = (sys.executable, "-m", "tests.faults.torture.member")
 SOURCE = Path(__file__).with_name("faulty_disk.c")
 START_SECONDS = 60.0  # on a busy machine; no disk hangs then
@@ -158,9 +158,7 @@ class DictLine(SocketLine):
 class ServerProcess:
     """One server: its folder always, and a process while it is up."""
 
-    def __init__(
-        self, settings: Settings, command: Sequence[str], library: Path, sources: Path
-    ) -> None:
+    def __init__(self, settings: Settings, command: Sequence[str], library: Path) -> None:
         self.id = settings.id
         self.folder = Path(settings.folder)
         self.is_go = command != PYTHON
@@ -182,8 +180,11 @@ class ServerProcess:
         self._log = self.folder.with_suffix(".log")
         self._switch = self.folder.with_suffix(".disk")
         self._switch.write_bytes(bytes([Disk.FINE]))
-        self._options = options_for(sources)
-        self._options["env"] |= {"LD_PRELOAD": str(library), "FAULTY_DISK": str(self._switch)}
+        self._environment = os.environ | {
+            "PYTHONPATH": str(ROOT),
+            "LD_PRELOAD": str(library),
+            "FAULTY_DISK": str(self._switch),
+        }
         self._process: subprocess.Popen[str] | None = None
 
     def __str__(self) -> str:
@@ -207,7 +208,8 @@ class ServerProcess:
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
-                **self._options,
+                cwd=ROOT,
+                env=self._environment,
             )
         self._process = process
         assert process.stdout is not None
@@ -342,19 +344,14 @@ class World:
         has_parts: bool = False,
         has_bank: bool = False,
         record: Path | None = None,
-        released: Path | None = None,
         release: str = "",
         has_slow_snapshots: bool = False,
         bug: str = "",
     ) -> None:
-        """Prepare one server for each letter of `kinds`.
-
-        That is `g` for Go, `p` for Python, or `r` for Python with the `released` sources.
-        """
+        """Prepare one server for each letter of `kinds`: `g` for Go, or `p` for Python."""
         library = build_faulty_disk(folder)
-        self.released = released
         self.has_go = "g" in kinds
-        commands: dict[str, tuple[str, ...]] = {"p": PYTHON, "r": PYTHON}
+        commands: dict[str, tuple[str, ...]] = {"p": PYTHON}
         if self.has_go:
             commands["g"] = (*prepare(REFERENCE, folder).command, "--torture")
         binds = {f"n{number + 1}": free_address() for number in range(len(kinds))}
@@ -375,10 +372,9 @@ class World:
                 release=release,
                 has_slow_snapshots=has_slow_snapshots,
                 tcp_address=f"tcp://{free_address()}" if has_slow_snapshots else "",
-                bug=bug if kind == "p" else "",
+                bug=bug,
             )
-            sources = released if kind == "r" and released else ROOT
-            self.servers[name] = ServerProcess(settings, commands[kind], library, sources)
+            self.servers[name] = ServerProcess(settings, commands[kind], library)
         self.looks = self.looks_with_leader = 0
         self.terms: set[int] = set()  # that had a leader
         self.stalled = 0.0  # seconds in which the machine ran no thread of the bench

@@ -1,7 +1,4 @@
-"""The dataclass of `make torture ARGS=--snapshots`, and the bugs that can be planted under it.
-
-A server of release 0.6.0 imports this module too.
-"""
+"""The dataclass of `make torture ARGS=--snapshots`, and the bugs that can be planted under it."""
 
 import logging
 import re

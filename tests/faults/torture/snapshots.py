@@ -15,7 +15,6 @@ from tests.faults.torture.nemesis import Nemesis, between
 from tests.faults.torture.servers import ServerProcess, SocketLine, World
 from tests.faults.torture.slow_registers import SNAPSHOT_SECONDS, SlowRegisters, snapshot_spans
 
-OLD_RELEASE = "0.6.0"  # the last one whose nodes do not answer for each other
 THINK_SECONDS = 0.02  # the longest pause before a request
 JOINT_SNAPSHOTS = 5
 LAG_CHANCE = 0.5

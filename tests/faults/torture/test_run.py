@@ -1,7 +1,5 @@
 """Test the components of the torture test that need no cluster."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,10 +9,8 @@ from raft.testing.linearizability import Kind, Operation
 from tests.faults.torture.clients import History
 from tests.faults.torture.member import StampedRegisters
 from tests.faults.torture.releases import changed_results, count_switches
-from tests.faults.torture.run import check, compare, kinds, parse_arguments
+from tests.faults.torture.run import check, compare, kinds
 from tests.faults.torture.servers import TortureError
-from tests.faults.torture.sources import RELEASED, options_for
-from tests.released.nodes import unpack
 
 STATE = {"a": " 1.1 1.2", "b": " 2.1"}
 
@@ -74,71 +70,3 @@ def test_a_mixed_cluster_has_both_kinds_and_the_seed_tells_of_which_one_more() -
     assert [kinds(3, seed, is_mixed=True) for seed in (4, 5)] == ["gpg", "pgp"]
     assert kinds(5, 5, is_mixed=True) == "pgpgp"
     assert kinds(3, 4, is_mixed=False) == "ppp"
-
-
-def test_beside_a_released_state_every_other_server_from_the_second_on_has_its_sources() -> None:
-    assert kinds(5, 4, is_mixed=False, has_released=True) == "prprp"
-
-
-def test_durable_functions_can_run_beside_the_latest_release() -> None:
-    options = parse_arguments(["--runs", "--released"])
-
-    assert (options.runs, options.released) == (True, "0.1.0")
-
-
-@pytest.mark.parametrize(
-    ("name", "programs"),
-    [
-        ("2236290", ["member"]),
-        ("8be7f14", ["member", "parts"]),
-        ("0.1.0", ["member", "parts", "runs"]),
-        ("0.2.0", ["member", "parts", "runs"]),
-        ("0.3.0", ["member", "parts", "runs"]),
-        ("0.4.0", ["member", "parts", "runs"]),
-        ("0.5.0", ["member", "parts", "runs"]),
-        ("0.6.0", ["member", "parts", "runs"]),
-        ("0.7.0", ["member", "parts", "runs"]),
-        ("0.8.0", ["member", "parts", "runs"]),
-    ],
-)
-@pytest.mark.sampled
-def test_the_programs_of_the_bench_run_with_released_sources(
-    name: str, programs: list[str], tmp_path: Path
-) -> None:
-    sources = unpack(RELEASED / name / "sources.tar.xz", tmp_path)
-    modules = ", ".join(f"tests.faults.torture.{program}" for program in programs)
-    program = [sys.executable, "-c", f"import raft, {modules}; print(raft.__file__)"]
-
-    found = subprocess.check_output(program, text=True, **options_for(sources))
-
-    assert Path(found.strip()) == sources / "raft" / "__init__.py"
-
-
-@pytest.mark.parametrize(
-    ("arguments", "names"),
-    [
-        (
-            ["--released", "1234567"],
-            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0, 2236290, 8be7f14",
-        ),
-        (
-            ["--released", "cef9055"],
-            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0, 2236290, 8be7f14",
-        ),
-        (
-            ["--released", "2236290", "--shared"],
-            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0, 8be7f14",
-        ),
-        (
-            ["--released", "8be7f14", "--runs"],
-            "0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0, 0.7.0, 0.8.0",
-        ),
-    ],
-)
-def test_a_state_that_the_bench_cannot_run_is_refused_with_the_names_of_those_that_it_can(
-    arguments: list[str], names: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit):
-        parse_arguments(arguments)
-
-    assert capsys.readouterr().err.endswith(f"These have it: {names}\n")

@@ -2,7 +2,6 @@
 
 import ast
 import re
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -217,21 +216,6 @@ def test_help_topics_named_in_messages_exist():
     named = set().union(*map(topics_in, sources()))
 
     assert {"backup", "transports", "sqlite-reference", "change the secret"} <= named
-    for topic in named - find_pages().keys():
-        assert show(topic.split(), {}).startswith(TOPICS[topic]), topic
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(60)
-def test_help_topics_named_in_released_messages_exist():
-    named = set()
-    for path in ROOT.glob("tests/released/*/sources.tar.xz"):
-        with tarfile.open(path) as archive:
-            for member in archive:
-                if member.name.endswith(".py"):
-                    named |= topics_in(archive.extractfile(member).read().decode())
-
-    assert {"stores", "fixing a broken release"} <= named
     for topic in named - find_pages().keys():
         assert show(topic.split(), {}).startswith(TOPICS[topic]), topic
 

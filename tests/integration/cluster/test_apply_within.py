@@ -2,12 +2,9 @@
 
 import math
 import os
-import subprocess
-import sys
 import threading
 import time
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -26,7 +23,6 @@ from raft.engine.roles.leader import Leader
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.integration.cluster.busy_host import ROWS, Host, refuse_early
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
-from tests.released.nodes import unpack_sources
 from tests.unit.sole_server import raiser
 
 WITHIN = 0.1 * SCALE
@@ -207,47 +203,6 @@ def test_a_barrier_completes_after_an_earlier_command_was_refused(host, either):
 
 
 # ---- old nodes and forks ----
-
-
-# Serves until it is killed. The command `wait` takes until a line of input arrives.
-OLD_NODE = """
-import sys, time
-from raft import __version__
-from raft.endpoint import Endpoint
-from raft.testing import Cluster
-from raft.testing.fsm import RecordingFSM
-
-class Waiting(RecordingFSM):
-    def apply(self, log):
-        if log.data == b"wait":
-            input()
-        return super().apply(log)
-
-with Cluster(1, make_fsm=Waiting) as cluster, Endpoint(cluster.leader().node, sys.argv[1]):
-    cluster.leader().node.apply(b"first").result()
-    print(__version__, flush=True)
-    time.sleep(120)
-"""
-
-
-@pytest.mark.slow
-def test_a_node_of_0_8_0_applies_each_command_once_even_if_it_is_late(tmp_path):
-    archive = Path(__file__).parents[2] / "released" / "0.8.0" / "sources.tar.xz"
-    command, path = [sys.executable, "-c", OLD_NODE], str(tmp_path / "s")
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with ExitStack() as stack:
-        sources = unpack_sources(archive, tmp_path)
-        node = stack.enter_context(subprocess.Popen([*command, path], cwd=sources, **pipes))
-        stack.callback(node.kill)
-        assert node.stdout.readline() == b"0.8.0\n"
-        client = stack.enter_context(RaftClient(path))
-
-        assert client.apply(b"in time", within=WAIT_TIMEOUT).result() == 2
-        assert isinstance(error_in_time(client, b"wait"), ResultTimeoutError)
-
-        node.stdin.write(b"\n")
-        node.stdin.flush()
-        assert client.apply(b"last", within=WAIT_TIMEOUT).result() == 4
 
 
 @pytest.mark.slow

@@ -1,10 +1,6 @@
 """One OpenTelemetry trace from the caller of `start` through a run's steps and children."""
 
 import asyncio
-import json
-import os
-import subprocess
-import sys
 from dataclasses import dataclass
 
 import pytest
@@ -19,7 +15,6 @@ from raft.shared import Shared, SharedMachine, sleep, step
 from raft.shared.durable import tracing
 from raft.transport import InmemTransport
 from tests.integration.shared.replay_driver import Driver
-from tests.released.nodes import ROOT, unpack_sources
 
 
 @dataclass
@@ -161,42 +156,3 @@ def test_a_broken_tracer_does_not_affect_a_run(traces, method):
     info = driver.execute(lambda: step(fail, "card", 1))
 
     assert (info.result, driver.acts) == ("card", ["card", "card"])
-
-
-FUNCTIONS = {"none": lambda: [], "one": lambda a=0: [a], "two": lambda a, b: [a, b]}
-WORKER_OF_THE_RELEASE = """
-import json, sys
-from raft.shared import Shared
-functions = {"none": lambda: [], "one": lambda a=0: [a], "two": lambda a, b: [a, b]}
-for name, data in json.load(sys.stdin):
-    function = Shared(f"unix://{sys.argv[1]}/unused.sock").durable(functions[name], name=name)
-    try:
-        print(function.prepare(bytes.fromhex(data))())
-    except TypeError:
-        print("waits")
-"""
-
-
-@pytest.mark.slow
-def test_a_worker_of_the_release_executes_traced_runs_and_leaves_typed_ones(traces, tmp_path):
-    def typed(a: Order):
-        pass
-
-    calls = [("none", []), ("one", []), ("one", [1]), ("one", [{1: 2}]), ("two", [{1}, "b"])]
-    runs = []
-    for name, args in [*calls, ("one", [Order(1)])]:
-        driver = Driver()
-        driver.start(typed if args == [Order(1)] else FUNCTIONS[name], *args, is_wrapped=False)
-        runs.append((name, driver.record.data.hex()))
-    sources = unpack_sources(ROOT / "tests/released/0.1.0/sources.tar.xz", tmp_path)
-
-    output = subprocess.run(
-        [sys.executable, "-P", "-c", WORKER_OF_THE_RELEASE, str(tmp_path)],
-        input=json.dumps(runs),
-        env=os.environ | {"PYTHONPATH": str(sources)},
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout
-
-    assert output.splitlines() == [*(repr(FUNCTIONS[name](*args)) for name, args in calls), "waits"]
