@@ -22,11 +22,11 @@ from raft._deadlines import OVERLOADED, ExpiringFuture
 from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse, Progress
 from raft.engine.backpressure import ByteBudget
 from raft.engine.core import Core
+from raft.engine.fsm.line import Line, Waiting
 from raft.engine.fsm.versions import LIBRARY_PREFIX, is_library_command
 from raft.engine.fsm.window import MIN_SIZE, WINDOW_SECONDS
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.forward_queue import Forwarded
-from raft.engine.roles.leadership.line import Line, Waiting
 from raft.errors import EnqueueTimeoutError, ProtocolError
 from raft.messages import RPC, ForwardRequest, ForwardResponse, Response
 from raft.runtime import Deadline
