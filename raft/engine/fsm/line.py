@@ -1,5 +1,7 @@
 """The order in which commands leave the leader's line. It needs no thread and no clock.
 
+Queries wait for a busy state machine in the same order (`query_line.py`).
+
 The oldest goes first, so callers finish in the order and at the times of an unlimited log. Commands
 of one host with similar timeouts form a *lane*, and two rules change the order:
 
