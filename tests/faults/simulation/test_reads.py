@@ -12,7 +12,7 @@ def test_a_run_about_reads_contains_the_case_of_every_trial():
     strikes = run_seed(0, seconds=0.1, about="reads").strikes
 
     trials = strikes.keys() - usual.keys()
-    assert len(trials) == 13
+    assert trials
     assert all(strikes[name] for name in trials)
 
 

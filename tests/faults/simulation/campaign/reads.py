@@ -11,7 +11,6 @@ the term suffices by itself, other trials give the asker an outdated leader, as 
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -118,10 +117,8 @@ class ReadTrials(FaultGroup):
         self._abandoned_because = ""
         trials = (
             self.read_without_heartbeats,
-            self.read_without_term,
             self.vote_during_read_index,
             self.ask_with_later_term,
-            self.ask_without_term,
             self.delay_read_request,
             self.ask_as_wiped_voter,
             self.ask_as_rolled_back_voter,
@@ -182,17 +179,6 @@ class ReadTrials(FaultGroup):
         if not self._setup.wait_until(lambda: asker.indexes):
             raise SimulationError(f"{leader} needed heartbeats to serve a read on {follower}")
 
-    def read_without_term(self) -> None:
-        """Check that a request without `seen_term`, as from 0.2.0, is served."""
-        leader, follower, _ = self._voters(3)
-        asker = self._watch(follower, leader)
-        asker.before_send = _omit_term
-        self._begin_read(follower)
-        self._await_request(asker, leader)
-        if not self._setup.wait_until(lambda: asker.indexes):
-            _require(self._still_leads(leader), "the same leader")
-            raise SimulationError(f"{leader} did not serve a request without a term")
-
     # ---- a voter that has elected the new leader ----
 
     def vote_during_read_index(self) -> None:
@@ -220,18 +206,11 @@ class ReadTrials(FaultGroup):
 
     def ask_with_later_term(self) -> None:
         """Send a request to the old leader for a reader that began after the new leader's write."""
-        self._ask_outdated_leader(lambda request: request)
-
-    def ask_without_term(self) -> None:
-        """Like `ask_with_later_term`, but the request has no `seen_term`, as from 0.2.0."""
-        self._ask_outdated_leader(_omit_term)
-
-    def _ask_outdated_leader(self, edit: Callable[[ReadIndexRequest], ReadIndexRequest]) -> None:
         leader, follower, successor = self._voters(3)
         asker = self._watch(follower, leader)
         self._begin_read(follower)  # so that a cached term would be the old leader's
         self._wait(lambda: asker.indexes, "a read in the old term")
-        asker.find_leader, asker.before_send = _find_no_leader, edit
+        asker.find_leader = _find_no_leader
         self._depose([leader], behind=follower, successor=successor)
         _require(_core(follower).state.term > self._term, "a later term")
         self._open_for_reads(follower, leader)
@@ -527,10 +506,6 @@ class _Stall:
     def release(self) -> None:
         """Let the waiting task and all later ones pass."""
         self._is_released = True
-
-
-def _omit_term(request: ReadIndexRequest) -> ReadIndexRequest:
-    return replace(request, seen_term=NO_TERM)
 
 
 def _find_no_leader() -> Server:

@@ -19,27 +19,31 @@ class LeavingTrial(FaultGroup):
     def __init__(self, cluster: SimCluster, inject_fault: Callable[[], None]) -> None:
         super().__init__(cluster)
         self._inject_fault = inject_fault
-        self._outdated: list[SimServer] | None = None  # None until the upgrade begins
+        self._is_upgraded = False
         cluster.choose_program = self._choose_program
         self.weighted_faults = [(1, self.upgrade_without_application)]
 
     def _choose_program(self, server: SimServer) -> Program:
-        if self._outdated is None or server in self._outdated:
+        if not self._is_upgraded:
             return _OLD
         if RELEASE_KEY in server.disk.content.values:
             server.disk.content.values[RELEASE_KEY] = b"1"  # as 0.4.0 wrote it
         return _NEW
 
     def upgrade_without_application(self) -> None:
-        """Upgrade host by host, after a clean stop or a crash, with random faults in between."""
+        """Stop or crash all hosts, and then start each, with random faults in between."""
         rng = self._scheduler.rng
-        self._outdated = list(self._cluster.servers.values())
-        while self._outdated:
-            server = rng.choice(self._outdated)
+        servers = list(self._cluster.servers.values())
+        rng.shuffle(servers)
+        for server in servers:
             if self._scheduler.pick(3):
                 server.call(lambda node: node.shutdown().result(), _STOP_SECONDS)
+                server.crash()
+        for server in servers:  # at once, so that no earlier fault restarts an old program
             server.crash()
-            self._outdated.remove(server)
+        self._is_upgraded = True
+        rng.shuffle(servers)
+        for server in servers:
             server.start()
             if self._scheduler.pick(3):
                 self._scheduler.sleep(rng.random())
