@@ -1,28 +1,34 @@
-"""The file `raft.applying`, which names the entry that was being applied when a process ended.
+"""The file `raft.applying`, which names the entries that were being applied when a process ended.
 
-A crash or a kill runs no handler, so the index must be in the file before `apply` is called. The
-file is mapped into memory, because a system call for each entry would slow every command. It is
-only a hint for operators, so it is never synced, and an error is ignored.
+A crash or a kill runs no handler, so the indexes must be in the file before `apply` is called. A
+system call for each entry would slow every command, so the file names a batch. The next start
+applies that batch one entry at a time, and another crash then names the entry.
+
+The file is only a hint for operators, so it is never synced, and an error is ignored. It must not
+be mapped into memory: a page fault waits for the disk while it holds the GIL, and raises SIGBUS if
+a copy-on-write file system is full.
 
 A process can end in an innocent entry, for example by a kill. So an entry is blamed only if the
-process ends there a second time.
+file names it alone twice in a row.
 """
 
-import mmap
 import os
 import shlex
 import struct
+import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from raft.status.findings import Finding, Kind
+from raft.util import system
 from raft.util.files import open_file, read_file
 
 _FILE_NAME = "raft.applying"
-# The entry being applied or 0, the last entry of its `apply_batch`, and the earlier `Unfinished`.
-_SLOTS = struct.Struct("5Q")
-CURRENT, BATCH_END, _EARLIER_FIRST = 0, 1, 2
+# The first and the last entry being applied, and the earlier `Unfinished`. The first is 0 between
+# batches, and the last may be 0 for a single entry.
+_RECORD = struct.Struct("5Q")
 
 
 class Unfinished(NamedTuple):
@@ -59,11 +65,10 @@ class Unfinished(NamedTuple):
 def read_unfinished(folder: Path) -> Unfinished | None:
     """Return the entries that the server in `folder` has begun to apply and never finished."""
     try:
-        slots = _SLOTS.unpack(read_file(folder / _FILE_NAME, _SLOTS.size))
+        current, batch_end, *rest = _RECORD.unpack(read_file(folder / _FILE_NAME, _RECORD.size))
     except OSError, struct.error:
         return None
-    current, batch_end = slots[CURRENT], slots[BATCH_END]
-    earlier = Unfinished(*slots[_EARLIER_FIRST:])
+    earlier = Unfinished(*rest)
     if not current:
         return earlier if earlier.first else None
     last = max(current, batch_end)
@@ -77,31 +82,47 @@ class ApplyMarker:
     def __init__(self, folder: Path | None = None) -> None:
         self.folder, self._has_file = folder or Path(), folder is not None
         self.unfinished = None if folder is None else read_unfinished(folder)
-        content = _SLOTS.pack(0, 0, *(self.unfinished or (0, 0, 0)))
-        # The caller assigns to `slots` itself, because a method call would cost more than that.
-        self.slots = memoryview(bytearray(content)).cast("Q")
+        # The entries that the FSM is working on, or 0. A caller that applies a batch entry by entry
+        # narrows them down, so that a hang is reported exactly. That does not reach the file.
+        self.first = self.last = 0
+        self._descriptor: int | None = None
+        self._close_file: Callable[[], object] = lambda: None
 
     def open(self) -> None:
         """Begin to write the file. A start that is refused before this leaves the folder alone."""
-        if self._has_file:
-            with suppress(OSError, ValueError):
-                mapped = _map_file(self.folder / _FILE_NAME, bytes(self.slots))
-                self.slots = memoryview(mapped).cast("Q")
+        if not self._has_file:
+            return
+        with suppress(OSError):
+            self._descriptor = open_file(self.folder / _FILE_NAME, os.O_WRONLY | os.O_CREAT)
+            # A node whose start fails never calls `close`.
+            finalizer = weakref.finalize(self, os.close, self._descriptor)
+            finalizer.atexit = False  # the FSM thread may still write
+            self._close_file = finalizer
+        self._write()
+
+    def begin_batch(self, first: int, last: int) -> None:
+        """Record that the entries from `first` to `last` are about to be applied."""
+        self.first, self.last = first, last
+        self._write()
+
+    def end_batch(self) -> None:
+        """Record that no entry is being applied, so that a later kill is not blamed on one."""
+        self.first = self.last = 0
+        self._write()
 
     def advance_to(self, index: int) -> None:
         """Forget the unfinished entries if the state at `index` includes them."""
         if self.unfinished is not None and index >= self.unfinished.last:
-            self.unfinished, self.slots[_EARLIER_FIRST] = None, 0
+            self.unfinished = None
+            self._write()
 
     def close(self) -> None:
-        """Unmap the file, by dropping the only reference to the mapping."""
-        self.slots = memoryview(bytearray(self.slots)).cast("Q")
+        """Stop writing the file."""
+        self._descriptor = None
+        self._close_file()
 
-
-def _map_file(path: Path, content: bytes) -> mmap.mmap:
-    file = open_file(path, os.O_RDWR | os.O_CREAT)
-    try:
-        os.write(file, content)  # a full disk must fail here, and not later with SIGBUS
-        return mmap.mmap(file, len(content))
-    finally:
-        os.close(file)
+    def _write(self) -> None:
+        if self._descriptor is not None:
+            record = _RECORD.pack(self.first, self.last, *(self.unfinished or (0, 0, 0)))
+            with suppress(OSError):  # on a full disk, for example; the next write tries again
+                system.pwrite(self._descriptor, record, 0)
