@@ -85,3 +85,17 @@ def test_within_must_be_a_positive_number(within, error):
 
 def test_a_short_timeout_keeps_most_of_its_time():
     assert [reply_margin(each) for each in (0.05, 10.0)] == pytest.approx([0.005, 0.1])
+
+
+@pytest.mark.parametrize("is_oldest_pending", [False, True])
+def test_completed_commands_leave_no_records_until_their_deadlines(timer, is_oldest_pending):
+    oldest = timer.add(3600.0)
+    futures = [timer.add(3600.0) for _ in range(100)]
+    for future in futures if is_oldest_pending else [oldest, *futures]:
+        future.respond(None)
+
+    timer.runtime.advance(2.0)
+
+    assert sum(map(weakref.getweakrefcount, futures)) == 0
+    timer.runtime.advance(3600.0)
+    assert (oldest.exception(0) is not None) == is_oldest_pending
