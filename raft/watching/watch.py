@@ -209,7 +209,7 @@ class Watch[T]:
         self, poller: Poller, waiter: Waiter, goal: _Goal, until: float
     ) -> Iterator[float | _Found[T]]:
         """Yield the steps of a wait. Return if it needs another poller or subject."""
-        first_poll, timeout = poller.confirm(), ConfirmTimeout(self._now())
+        first_poll, timeout = poller.confirm(waiter), ConfirmTimeout(self._now())
         found: _Found[T] | None = None
         gap: RaftError | None = None
         while poller is self._poller():

@@ -5,7 +5,7 @@ import pytest
 from raft.encoding.values import load_value
 from raft.errors import NotAppliedError, NotLeaderError
 from raft.testing.manual import ManualRuntime
-from raft.watching.poller import CONFIRM_INTERVAL, POLL_PREFIX, Poller, Source, Subject
+from raft.watching.poller import CONFIRM_INTERVAL, POLL_PREFIX, Poller, Source, Subject, Waiter
 
 FLAG = Subject(b"flag", None)
 
@@ -23,7 +23,7 @@ class Node:
         self.polls.append(future)
 
     def confirm(self):
-        number = self.poller.confirm()
+        number = self.poller.confirm(Waiter(FLAG, lambda: None))
         self.runtime.run()
         return number
 

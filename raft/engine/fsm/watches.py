@@ -22,7 +22,7 @@ from raft.errors import NotAppliedError, ProtocolError
 from raft.futures import Future
 from raft.runtime import Runtime
 from raft.status.findings import Finding, Kind
-from raft.watching.poller import APPLIED_INDEX, CONFIRM_TIMEOUT, POLL_PREFIX
+from raft.watching.poller import APPLIED_INDEX, CONFIRM_INTERVAL, CONFIRM_TIMEOUT, POLL_PREFIX
 
 MAX_QUESTIONS = 10_000  # each question keeps its result in memory, and each round visits all
 # Each budget gets this share of the FSM thread's time, so that watchers slow down, and not writers.
@@ -43,7 +43,9 @@ _MAX_UNEXPECTED_COST = 0.15  # more may be a pause of the process, which a budge
 _POLL_COST, _LISTING_COST = 0.0005, 0.00002
 _MAX_RESULT_AGE = 3.0  # a question then runs at the next poll, because it may read the time
 _USUAL_COMMIT_DELAY = 0.05  # on a follower. Rounds that take longer gain little from earlier news
-_RETENTION = 1.0  # of a result that no poll lists, so that the caller's next poll can reuse it
+# A result that no poll lists is kept for this long, so that the next full poll can reuse it.
+_RETENTION = CONFIRM_INTERVAL + 0.5
+_SWEEP_INTERVAL = 0.5  # between the searches for such results, each of which visits all questions
 
 
 class _Budget:
@@ -91,6 +93,7 @@ class Watches:
         self._round_cost = 0.0
         self._unpaid = 0.0  # for polls. Charging them on arrival could starve the rounds
         self._due_at = math.inf  # of the next round, if nothing is applied before
+        self._sweep_at = -math.inf
         advice = f"this node watches {MAX_QUESTIONS:,} distinct questions already. Combine some"
         self._refusal = b"refused", dump_answer(Raised(NotAppliedError(advice)))
 
@@ -155,7 +158,7 @@ class Watches:
         now = self._now()
         index = self._round_index = self._machine.position.index
         listed = self._forget_unlisted(now)
-        polls, self._due_at = self._polls.copy(), now + 2 * _RETENTION
+        polls, self._due_at = self._polls.copy(), now + _RETENTION + _SWEEP_INTERVAL
         is_confirming = any(poll.must_answer for poll in polls)
         for question, budget in self._assign_budgets(listed):
             is_old = question.index < index or question.ran_at < now - _MAX_RESULT_AGE
@@ -188,11 +191,13 @@ class Watches:
         listed: dict[_Question, bytes] = {}
         for poll in self._polls:
             listed |= poll.digests
-        self._questions = {
-            key: each
-            for key, each in self._questions.items()
-            if each in listed or each.listed_at > now - _RETENTION
-        }
+        if now >= self._sweep_at:
+            self._sweep_at = now + _SWEEP_INTERVAL
+            self._questions = {
+                key: each
+                for key, each in self._questions.items()
+                if each in listed or each.listed_at > now - _RETENTION
+            }
         return list(listed)
 
     def _assign_budgets(self, questions: list[_Question]) -> list[tuple[_Question, _Budget]]:
