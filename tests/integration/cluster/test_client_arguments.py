@@ -13,15 +13,10 @@ from raft.testing.fsm import RecordingFSM
 ID = UUID(int=1)
 
 
-class Echo(RecordingFSM):
-    def query(self, question):
-        return question
-
-
 @pytest.fixture
 def client():
     with FreshNode() as fresh, fresh.serving(), RaftClient() as client:
-        fresh.start(ExactlyOnce(Echo()))
+        fresh.start(ExactlyOnce(RecordingFSM()))
         yield client
 
 
@@ -34,6 +29,8 @@ def client():
         ("timeout", lambda client: client.apply(b"", timedelta(1))),
         ("timeout", lambda client: client.time_write("1")),
         ("question", lambda client: client.query({"id": ID})),
+        ("question", lambda client: client.query("text")),
+        ("question", lambda client: client.query(None)),
         ("server_id", lambda client: client.remove_server(ID)),
         ("server_id", lambda client: client.leadership_transfer(ID)),
         ("address", lambda client: client.add_voter("n2", ("localhost", 1))),
@@ -46,8 +43,3 @@ def client():
 def test_the_error_names_the_argument(client, name, use):
     with pytest.raises(TypeError, match=name):
         use(client)
-
-
-@pytest.mark.parametrize("question", ["text", None, {"id": 1}, bytearray(b"a")])
-def test_a_question_may_be_anything_that_reaches_the_node(client, question):
-    assert client.query(question) == question
