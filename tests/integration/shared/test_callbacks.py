@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import warnings
 from functools import partial, wraps
 
 import pytest
@@ -74,20 +73,15 @@ def test_an_async_on_lost_runs(shared):
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
 @pytest.mark.parametrize("on_lost", [lambda lock: None, threading.Event(), generator])
-def test_an_on_lost_that_cannot_run_is_reported_at_once(shared, kind, on_lost):
-    with pytest.warns(RuntimeWarning, match=f"on_lost of {kind}/a") as caught:
+def test_an_on_lost_that_cannot_run_is_refused(shared, kind, on_lost):
+    with pytest.raises(TypeError, match=f"on_lost of {kind}/a"):
         getattr(shared, kind)("a", 2 if kind == "semaphore" else 1, on_lost=on_lost)
-
-    assert caught[0].filename == __file__
 
 
 @pytest.mark.parametrize(
     "on_lost",
     [None, threading.Event().set, partial(print, 1), dict, wraps(lambda lock: None)(lambda: None)],
 )
-def test_a_usable_on_lost_is_not_reported(shared, on_lost):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        shared.lock("a", on_lost=on_lost)
-
-    assert not [each for each in caught if each.category is RuntimeWarning]
+def test_a_usable_on_lost_is_accepted(shared, on_lost):
+    with shared.lock("a", on_lost=on_lost) as lock:
+        assert lock.token > 0
