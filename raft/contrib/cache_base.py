@@ -373,14 +373,6 @@ def _clamp_ttl(ttl: float | None) -> float | None:
 # ---- value encoding ----
 
 
-class _UnstorableError(pickle.PicklingError, ValueError):
-    """A value cannot be stored in a form that would read back correctly.
-
-    Other cache backends raise `PicklingError` and earlier releases raised `ValueError`, so this
-    error is both.
-    """
-
-
 class _DefaultCodec:
     """The default codec, which stores plain data as CBOR and pickles everything else.
 
@@ -396,12 +388,12 @@ class _DefaultCodec:
                 load_value(data)  # refuses a huge number, which a pickle can hold
                 return data
         if type(value) is object:
-            raise _UnstorableError("cannot cache a bare object(): a copy would never equal it")
+            raise pickle.PicklingError("cannot cache a bare object(): a copy would never equal it")
         try:
             return _PICKLE_TAG + dump_value(pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
         except Exception as error:
             kind = type(value).__name__
-            raise _UnstorableError(f"this {kind} cannot be pickled: {error}") from error
+            raise pickle.PicklingError(f"this {kind} cannot be pickled: {error}") from error
 
     def load(self, data: bytes) -> Any:
         if data.startswith(_PICKLE_TAG):

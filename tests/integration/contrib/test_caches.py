@@ -65,7 +65,7 @@ def test_values_come_back_as_they_were(node: Raft) -> None:
     assert found[-3].tzinfo == ZoneInfo("Europe/Berlin")
 
 
-def test_plain_data_is_stored_as_such_for_early_clients(node: Raft) -> None:
+def test_plain_data_is_not_pickled(node: Raft) -> None:
     RaftCache(node).set_many({str(n): value for n, value in enumerate(PLAIN)})
 
     assert list(Shared(node).dict("cache").items().values()) == PLAIN
@@ -73,9 +73,8 @@ def test_plain_data_is_stored_as_such_for_early_clients(node: Raft) -> None:
 
 @pytest.mark.parametrize("value", [object(), lambda: None])
 def test_an_unserializable_value_is_rejected(value: object) -> None:
-    for kind in (ValueError, pickle.PickleError):  # of early releases, and of other caches
-        with pytest.raises(kind):
-            RaftCache("unix:///nowhere/raft.sock").set("a", value)
+    with pytest.raises(pickle.PicklingError):
+        RaftCache("unix:///nowhere/raft.sock").set("a", value)
 
 
 def test_bytes_that_somebody_typed_are_never_unpickled(node: Raft) -> None:
