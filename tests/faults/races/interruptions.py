@@ -502,7 +502,6 @@ def snapshots(kind: type[Any], make: Callable[[Path], Any]) -> Make:
             calls["keep_recovery_copy"] = lambda: store.keep_recovery_copy([])
             calls |= {"reap_snapshots": store.reap_snapshots, "lost": lambda: store.lost}
             calls |= {"check_room": lambda: store.check_room(1), "publish": lambda: take(store)}
-            calls |= {"scratch": lambda: store.scratch(1).close()}
             calls |= {"open_partially": lambda: store.open_partially(newest())[1].close()}
             calls |= {
                 "write_commit_record": lambda: store.write_commit_record(b"record"),
