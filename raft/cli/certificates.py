@@ -1,6 +1,6 @@
 """A private certificate authority (CA) for mutual TLS within one cluster.
 
-Run it as `raft certificates` or `python -m raft.cli.certificates`:
+This is the command `raft certificates`:
 
     raft certificates create ~/authority
     raft certificates issue ~/authority n1 n2 n3
@@ -22,12 +22,10 @@ from pathlib import Path
 from urllib.parse import quote
 
 from raft.cli.admin import CommandResult
-from raft.cli.certificate_arguments import add_actions
-from raft.cli.output import print_error
-from raft.errors import InvalidConfigError, RaftError
+from raft.errors import InvalidConfigError
 from raft.status.expiry import DAY, Expiry, Part
 from raft.transport.certificates import certificate_ids, server_uri
-from raft.types import ServerID, check_name, escape_unprintable
+from raft.types import ServerID, check_name
 from raft.util.files import make_directories, open_file, warn_if_insecure
 from raft.util.system import sync, sync_directory
 
@@ -291,24 +289,3 @@ def _list_certificates(authority: Authority) -> CommandResult:
         row = {"id": server_id, "serial": f"{number:x}", "ends_at": end.at, "ends_with": end.part}
         rows.append(row | {"revoked": number in revoked})
     return CommandResult("\n".join(lines), {"certificates": rows})
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run `python -m raft.cli.certificates` and return the exit status."""
-    parser = argparse.ArgumentParser(
-        prog="python -m raft.cli.certificates",
-        description="Create a private certificate authority (CA) and TLS certificates for servers.",
-    )
-    add_actions(parser)
-    try:
-        text = run(parser.parse_args(arguments)).text
-    except (RaftError, OSError, ValueError) as error:
-        print_error(str(error), as_json=False, prefix="failed")
-        return 1
-    if text:
-        print(escape_unprintable(text))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -10,7 +10,7 @@ import pytest
 
 from examples.ports import free_address
 from raft import RaftClient
-from raft.cli.certificates import main as certificates
+from raft.cli.main import main
 from raft.shared import Shared
 from tests.support.hosts import WAIT_TIMEOUT, Host, leader_of
 
@@ -96,9 +96,9 @@ def write(path, data):
 
 def test_an_authority_is_replaced_under_load(cluster, tmp_path, monkeypatch):
     def create(authority, days):
-        assert certificates(["create", str(authority), "--days", days]) == 0
-        assert certificates(["issue", str(authority), *NAMES, "web"]) == 0
-        assert certificates(["revoke", str(authority)]) == 0
+        assert main(["certificates", "create", str(authority), "--days", days]) == 0
+        assert main(["certificates", "issue", str(authority), *NAMES, "web"]) == 0
+        assert main(["certificates", "revoke", str(authority)]) == 0
 
     def trust(name, *authorities):
         for file in ("authority.crt", "revoked.crl"):

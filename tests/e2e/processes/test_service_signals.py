@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from examples.ports import free_address
-from raft.cli.certificates import main as certificates
+from raft.cli.main import main
 from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 from tests.support.hosts import WAIT_TIMEOUT, Host
@@ -43,8 +43,8 @@ Start = Callable[..., subprocess.Popen[bytes]]
 def start(tmp_path: Path) -> Iterator[Start]:
     """Return a function that starts the service, with more variables in its environment."""
     (tmp_path / "app.py").write_text(_APP)
-    assert certificates(["create", f"{tmp_path}/ca"]) == 0
-    assert certificates(["issue", f"{tmp_path}/ca", "n1"]) == 0
+    assert main(["certificates", "create", f"{tmp_path}/ca"]) == 0
+    assert main(["certificates", "issue", f"{tmp_path}/ca", "n1"]) == 0
     members, begun = f"n1={free_address()}", []
 
     def start(**more: str) -> subprocess.Popen[bytes]:
@@ -62,7 +62,7 @@ def test_a_reload_takes_new_certificates_and_goes_on(start: Start, tmp_path: Pat
     with RaftClient(f"unix://{tmp_path}/n1.sock") as client:
         wait_for(client.is_ready, WAIT_TIMEOUT, "a leader")
         before = float(client.stats()["certificate_days_left"])
-        assert certificates(["issue", f"{tmp_path}/ca", "n1", "--days", "30"]) == 0
+        assert main(["certificates", "issue", f"{tmp_path}/ca", "n1", "--days", "30"]) == 0
 
         process.send_signal(signal.SIGHUP)
 

@@ -10,7 +10,6 @@ from contextlib import closing
 import pytest
 from freezegun import freeze_time
 
-from raft.cli.certificates import main
 from raft.cli.main import main as raft
 from raft.errors import InvalidConfigError, TransportError
 from raft.testing.transport_contract import raised_by
@@ -22,8 +21,8 @@ from tests.unit.transport.tools import REQUEST, RESPONSE, WAIT_TIMEOUT
 def folder(tmp_path):
     """An authority with certificates for the servers `a` and `b`."""
     folder = tmp_path / "authority"
-    assert main(["create", str(folder)]) == 0
-    assert main(["issue", str(folder), "a", "b"]) == 0
+    assert raft(["certificates", "create", str(folder)]) == 0
+    assert raft(["certificates", "issue", str(folder), "a", "b"]) == 0
     return folder
 
 
@@ -77,7 +76,7 @@ def test_a_renewal_keeps_the_key_so_that_files_can_be_replaced_one_by_one(folder
     files = folder / "servers" / "a"
     key, certificate = (files / "server.key").read_bytes(), (files / "server.crt").read_bytes()
 
-    assert main(["issue", str(folder), "a", "--days", "30"]) == 0
+    assert raft(["certificates", "issue", str(folder), "a", "--days", "30"]) == 0
 
     assert (files / "server.key").read_bytes() == key
     assert (files / "server.crt").read_bytes() != certificate
@@ -86,42 +85,44 @@ def test_a_renewal_keeps_the_key_so_that_files_can_be_replaced_one_by_one(folder
 
 def test_the_list_counts_down_the_days_of_a_certificate(folder, capsys):
     with freeze_time() as clock:
-        assert main(["issue", str(folder), "c", "--days", "30"]) == 0
+        assert raft(["certificates", "issue", str(folder), "c", "--days", "30"]) == 0
         clock.tick(20.5 * 86400)
         capsys.readouterr()
-        assert main(["list", str(folder)]) == 0
+        assert raft(["certificates", "list", str(folder)]) == 0
 
     assert " 9 days left" in capsys.readouterr().out
 
 
 def test_issue_and_list_say_when_the_authority_ends_first(tmp_path, capsys):
     folder = str(tmp_path / "authority")
-    assert main(["create", folder, "--days", "20"]) == 0
+    assert raft(["certificates", "create", folder, "--days", "20"]) == 0
 
-    assert main(["issue", folder, "a", "--days", "5"]) == 0
+    assert raft(["certificates", "issue", folder, "a", "--days", "5"]) == 0
     assert "ends first" not in capsys.readouterr().out
-    assert main(["issue", folder, "b"]) == 0
+    assert raft(["certificates", "issue", folder, "b"]) == 0
     assert "the certificate authority ends first, on 20" in capsys.readouterr().out
 
-    assert main(["list", folder]) == 0
+    assert raft(["certificates", "list", folder]) == 0
     states = [line.split("  ")[2] for line in sorted(capsys.readouterr().out.splitlines())]
     assert states == ["5 days left", "20 days left (the certificate authority ends first)"]
 
 
 def test_a_revoked_server_is_refused_until_it_gets_a_new_key(folder, capsys):
     revoked = folder / "revoked.crl"
-    assert main(["issue", str(folder), "a"]) == 0  # the certificate of before counts, too
+    assert (
+        raft(["certificates", "issue", str(folder), "a"]) == 0
+    )  # the certificate of before counts, too
     lost = (folder / "servers" / "a" / "server.key").read_bytes()
 
-    assert main(["revoke", str(folder), "a"]) == 0
+    assert raft(["certificates", "revoke", str(folder), "a"]) == 0
     (folder / "servers" / "a" / "server.key").write_bytes(lost)  # whoever has stolen it
     assert isinstance(raised_by(lambda: ask(folder, revoked)), TransportError)
 
     (folder / "servers" / "a" / "server.key").unlink()
-    assert main(["issue", str(folder), "a"]) == 0
+    assert raft(["certificates", "issue", str(folder), "a"]) == 0
     assert ask(folder, revoked) == RESPONSE
     capsys.readouterr()
-    assert main(["list", str(folder)]) == 0
+    assert raft(["certificates", "list", str(folder)]) == 0
     assert sorted(
         line.split()[0] + line.split()[-1] for line in capsys.readouterr().out.split("\n") if line
     ) == ["aleft", "arevoked", "arevoked", "bleft"]
@@ -130,9 +131,13 @@ def test_a_revoked_server_is_refused_until_it_gets_a_new_key(folder, capsys):
 def test_one_authority_takes_the_place_of_another(folder, tmp_path):
     """While it does, all servers know both, with what both have revoked."""
     new = tmp_path / "new"
-    assert main(["create", str(new)]) == 0
-    assert main(["issue", str(new), "a", "b"]) == 0
-    assert main(["revoke", str(folder)]) == main(["revoke", str(new)]) == 0
+    assert raft(["certificates", "create", str(new)]) == 0
+    assert raft(["certificates", "issue", str(new), "a", "b"]) == 0
+    assert (
+        raft(["certificates", "revoke", str(folder)])
+        == raft(["certificates", "revoke", str(new)])
+        == 0
+    )
     for name in ("authority.crt", "revoked.crl"):
         (tmp_path / name).write_bytes((folder / name).read_bytes() + (new / name).read_bytes())
 
@@ -164,7 +169,7 @@ def test_a_strict_context_accepts_them(folder):
 def test_any_id_can_have_a_certificate(folder):
     """A long one, and one that could not be the name of a folder."""
     for server_id in ("10.0.0.1:7000", "rack 3/ü", "x" * 200, ".", ".."):
-        assert main(["issue", str(folder), server_id]) == 0
+        assert raft(["certificates", "issue", str(folder), server_id]) == 0
     assert sorted(path.name for path in folder.glob("*")) == [
         *("authority.crt", "authority.key", "issued", "servers")
     ]
@@ -184,7 +189,7 @@ def test_any_id_can_have_a_certificate(folder):
 def test_an_invalid_command_is_reported_and_changes_no_file(folder, capsys, arguments, told):
     before = {path: path.read_bytes() for path in folder.rglob("*.*")}
 
-    assert main([each.format(folder=folder) for each in arguments]) == 1
+    assert raft(["certificates", *(each.format(folder=folder) for each in arguments)]) == 1
 
     assert told in capsys.readouterr().err
     assert {path: path.read_bytes() for path in folder.rglob("*.*")} == before
@@ -195,7 +200,7 @@ def test_an_invalid_command_is_reported_and_changes_no_file(folder, capsys, argu
 def test_another_user_s_authority_signs_nothing(folder, capsys, name):
     os.chown(folder / name, 12345, -1)
 
-    assert main(["issue", str(folder), "n9"]) == 1
+    assert raft(["certificates", "issue", str(folder), "n9"]) == 1
     assert "belongs to user 12345" in capsys.readouterr().err
     assert not (folder / "servers" / "n9").exists()
 
@@ -203,12 +208,12 @@ def test_another_user_s_authority_signs_nothing(folder, capsys, name):
 @pytest.mark.slow
 def test_the_program_runs_and_says_what_it_lacks(tmp_path):
     (tmp_path / "cryptography.py").write_text("raise ImportError")
-    command = [sys.executable, "-m", "raft.cli.certificates", "--help"]
+    command = [sys.executable, "-m", "raft", "certificates", "create", str(tmp_path / "ca")]
 
-    with_it = subprocess.run(command, capture_output=True, text=True, check=True)
+    with_it = subprocess.run(command, capture_output=True, check=False)
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     without = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
 
-    assert "create" in with_it.stdout
+    assert (with_it.returncode, (tmp_path / "ca/authority.key").exists()) == (0, True)
     assert without.returncode == 1
     assert "pip install 'raft-threads[tls]'" in without.stderr
