@@ -5,11 +5,9 @@ arguments, after a marker, and is no part of their digest.
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Protocol
 
 from raft.encoding.values import dump_value, load_value
-from raft.errors import ProtocolError
 from raft.shared.durable.context import CurrentRun
 from raft.shared.fsm.commands import ReportRun
 
@@ -35,19 +33,9 @@ tracers: list[Tracer] = []
 """The tracer of this process, or nothing."""
 
 
-def with_trace_context(data: bytes, context: bytes, *, accepts_one_argument: bool) -> bytes:
-    """Add a trace context to encoded arguments, so that a worker of 0.1.0 still executes the run.
-
-    Such a worker ignores bytes after the encoded value, unless that has a number as a dict key or
-    set member. It ignores further fields only if the function could not take a due time. Where
-    neither works, return `data` unchanged.
-    """
+def with_trace_context(data: bytes, context: bytes) -> bytes:
+    """Add a trace context to encoded arguments, as the last of their extra fields."""
     if not context:
-        return data
-    with suppress(ProtocolError):
-        load_value(extended := data + _MARKER + context)
-        return extended
-    if accepts_one_argument:
         return data
     args, named, *rest = load_value(data)
     extra = rest[-1] if rest else {}
@@ -55,6 +43,9 @@ def with_trace_context(data: bytes, context: bytes, *, accepts_one_argument: boo
 
 
 def trace_context_of(data: bytes) -> bytes:
-    """Return the context that `with_trace_context` has added, or empty bytes."""
+    """Return the context that `with_trace_context` has added, or empty bytes.
+
+    In a run that was stored up to 0.9.0, the marker may follow the encoded value instead.
+    """
     _, marker, context = data.rpartition(_MARKER)
     return context if marker else b""
