@@ -42,7 +42,7 @@ _CHILDREN = """
     SELECT 1 FROM sqlite_master AS m, pragma_foreign_key_list(m.name) AS f
     WHERE m.type = 'table' AND m.sql LIKE '%references%' AND f."table" = ? COLLATE NOCASE
 """
-# Such a command must keep failing, because earlier releases roll it back.
+# Such a command must keep failing, because a stored log must replay with the same outcomes.
 _BAD_TEXT_ADVICE = (
     ". The text may have half an emoji from JSON. Read it with raftsqlite.reading() or `raft sql`,"
     " or select it with CAST(... AS BLOB)"
@@ -389,7 +389,7 @@ def _check_portable(statement: Statement, verb: str) -> None:
             "a command cannot use EXPLAIN, because its rows differ between servers. Run it with"
             " raftsqlite.reading() or `raft sql`"
         )
-    # Older servers may run on a Python that accepts this, and all must refuse it alike.
+    # Some versions of Python accept this, and the outcome must not depend on the version.
     has_list = any(isinstance(each, list) for each in statement.bindings)
     if has_list and _has_marks(statement.sql, *_NAME_MARKS):
         raise sqlite3.ProgrammingError("named placeholders need a dict. Use ? with a list")

@@ -376,7 +376,7 @@ def _clamp_ttl(ttl: float | None) -> float | None:
 class _DefaultCodec:
     """The default codec, which stores plain data as CBOR and pickles everything else.
 
-    Plain data is not pickled, so that the node can increment numbers and older clients can read it.
+    Plain data is not pickled, so that the node can increment numbers.
     """
 
     def dump(self, value: Any) -> bytes:
@@ -428,7 +428,7 @@ class _SerializerCodec:
         try:
             return self._serializer.loads(stored)
         except Exception:
-            # Unmarked bytes may be the output of another serializer, written by an earlier release.
+            # Unmarked bytes may be the output of another serializer, stored before marks existed.
             is_plain = (
                 not data.startswith((_SERIALIZER_TAG, _PICKLE_TAG)) and type(stored) is not bytes
             )
@@ -455,6 +455,6 @@ def _is_pickle(value: Any) -> bool:
     """Return True for bytes that look like a pickle.
 
     Such bytes must not be stored as plain data: a cache whose serializer is pickle would unpickle
-    them, and release 0.1.0 would report a miss.
+    them.
     """
     return type(value) is bytes and value[:1] == pickle.PROTO and value[-1:] == pickle.STOP

@@ -28,8 +28,8 @@ class UnreadableError(ValueError):
 def check_limits(value: object, encode: Callable[[object], object]) -> None:
     """Raise `UnreadableError` if `value` exceeds a limit, and `ValueError` if it is cyclic.
 
-    Any other defect of such a value takes precedence, so `encode` is tried on its leaves. Releases
-    up to 0.8.0 reported only those defects, and `SQLiteFSM` must still tell the two cases apart.
+    Any other defect of such a value takes precedence, so `encode` is tried on its leaves.
+    `SQLiteFSM` must tell the two cases apart, to replay a stored log with the same outcomes.
     """
     if type(value) in LEAF_TYPES or _is_shallow((value,), _QUICK_DEPTH):
         return

@@ -1,8 +1,8 @@
 """The frozen formats and names of `raft.shared` that every node needs.
 
 A node without the shared primitives has no `PartsFSM`, but it may still lead servers that have
-them, and it must be able to report which feature it is missing. These bytes appear in logs written
-by released versions, so they must never change.
+them, and it must be able to report which feature it is missing. These bytes appear in stored logs,
+so they must never change.
 """
 
 import re
@@ -11,10 +11,7 @@ SHARED_NAME = "raft.shared"
 """The name of the shared primitives in error messages and in `stats()["fsm_versions"]`."""
 
 VERSION_ENTRY_DATA = b"\x00raft.shared 1\n\x81gversion"
-"""The payload of a version upgrade entry: the version 1 prefix, then `["version"]` in CBOR.
-
-Release 0.0.3 treats it as an unknown command of the shared primitives, and halts.
-"""
+"""The payload of a version upgrade entry: the version 1 prefix, then `["version"]` in CBOR."""
 
 SIZES_QUERY = b"\x00raft.shared 1\n\x81esizes"
 """The query of `Shared.sizes`, which `raft status` sends without importing `raft.shared`."""

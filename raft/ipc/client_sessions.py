@@ -11,7 +11,7 @@ from collections import deque
 from typing import Protocol
 
 RESUME_SESSIONS = "resume_sessions"
-"""The request that lists a client's sessions on a new connection. Older nodes reject it."""
+"""The request that lists a client's sessions on a new connection."""
 
 _MAX_NAMES = 32  # the latest sessions that are remembered; all names must fit in one request
 

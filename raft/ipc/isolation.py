@@ -2,7 +2,7 @@
 
 While a test has a fresh node, they use that. Without one, a test that reaches a real node on
 purpose looks exactly like one that does so by accident. So a client refuses only in a project that
-has RAFT_APP or a `RaftClient()` without an address, which no program for 0.2.0 or earlier has.
+has RAFT_APP or a `RaftClient()` without an address.
 """
 
 import os
@@ -194,6 +194,6 @@ def _advice(runner: str, address: str) -> str:
 
 @cache
 def _print_notice(address: str) -> None:
-    # Not a warning, because that would fail a released project under `-W error`.
+    # Not a warning, which `-W error` would raise: such a project may mean the real node.
     text = f"raft: these tests use the real node at {address}. {_advice('django', address)}."
     print(text, file=sys.stderr)

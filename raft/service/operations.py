@@ -84,7 +84,7 @@ def format_local_time(at: float) -> str:
 def check_id_unused(client: RaftClient, server_id: str, address: str) -> None:
     """Raise `NotAppliedError` if a live server already uses this id at a different address.
 
-    A leader of 0.5.0 may reassign the id, and a later one waits if the new address is silent.
+    The leader checks this too, but it first waits if the new address is silent.
     """
     present = live_address(client, server_id)
     if present not in ("", address):
@@ -119,7 +119,7 @@ def wait_for(predicate: Callable[[], bool], seconds: float) -> bool:
 def check_majority(client: RaftClient, leaver: str) -> None:
     """Raise if the voters other than `leaver` could not form a quorum without it.
 
-    The leader checks this too, but one of 0.5.0 counts a voter whose disk has failed.
+    The leader checks this too, but this error tells the operator what to do.
     """
     peers = {peer.id: peer for peer in leader_peers(client)}
     check_remaining_quorum(client.get_configuration(), peers, leaver)

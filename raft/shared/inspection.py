@@ -43,7 +43,7 @@ class ScheduleInfo(NamedTuple):
     """The cron expression, or an interval such as `every 60 s`."""
     zone: str
     next_due: datetime | None
-    """In the schedule's zone. None if only a worker of 0.1.0 has reported the last due time."""
+    """In the schedule's zone. None until a worker has reported it."""
     status: str
     """`no worker`, `overdue`, `waits for the previous run`, or empty if all is well."""
 

@@ -34,7 +34,7 @@ SQLITE_MAGIC = b"SQLite format 3\0"
 _META_FILE, _STATE_FILE = "meta.json", "state.bin"
 _TEMP_FILE_GLOB = f"*.{'[0-9a-f]' * 16}.tmp"
 # Seconds without a write after which a temporary backup file counts as abandoned. The file lock
-# alone is not enough, because earlier releases do not take it.
+# alone is not enough, because some network file systems have no locks.
 _ABANDONED_AFTER_SECONDS = 600.0
 _MAX_SYMLINKS = 40  # maximum length of a symlink chain; the same limit as in Linux
 _ZIP_NAME_OFFSET = 30  # byte offset of the first member's name in a zip archive

@@ -3,7 +3,7 @@
 A checkpoint is the CRC of the first bytes of a snapshot. Each one covers at least twice as many
 bytes as the one before, so verification reads at most about twice as far as the caller does.
 
-`FileSnapshotStore` keeps them in a separate file, which hashicorp/raft and earlier releases ignore.
+`FileSnapshotStore` keeps them in a separate file, which hashicorp/raft ignores.
 The file only saves time: if it is missing or damaged, the whole snapshot is verified instead.
 """
 

@@ -3,8 +3,7 @@
     <base>/raft.committed                    the commit record
     <base>/lost-entries-<first>-<last>.jsonl   committed entries that a leader lacked
 
-They lie beside the `snapshots` directory, where an operator sees them and earlier releases do not
-look.
+They lie beside the `snapshots` directory, where an operator sees them.
 """
 
 import filecmp

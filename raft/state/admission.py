@@ -294,7 +294,7 @@ def _release_state(node: Any, deadline: Deadline) -> ReleaseState | None:
 
 
 def _query_release(node: Any, deadline: Deadline, is_consistent: bool) -> dict[str, Any] | None:
-    """Return the answer to `DESCRIBE`, or None from version 0.6.0 or a hand-written machine."""
+    """Return the answer to `DESCRIBE`, or None from a hand-written machine."""
     left = deadline.remaining()
     try:
         if isinstance(node, RaftClient):  # whose `query` a subclass or a test may have replaced

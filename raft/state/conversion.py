@@ -26,7 +26,7 @@ from raft.status.machine_status import MachineStatus
 from raft.types import sanitize_for_log
 from raft.util import system
 
-# Keys of the second line. No class can have these names, so 0.5.0 ignores them.
+# Keys of the second line. No class can have these names.
 TYPES, MIGRATIONS = ":types", ":migrations"
 _MISSING_FIELD_ADVICE = (
     ". If that is a discarded field, and the state is older than it, read it with getattr and a"
@@ -144,7 +144,7 @@ class Conversion:
     def _migrate_and_compare(self, lines: list[bytes]) -> list[bytes]:
         """Return the migrated lines. Migrate twice, unless the cluster is waiting for them."""
         is_in_order = self._pending == list(self._migrations)[-len(self._pending) :]
-        # Only new code is refused, because 0.6.0 has accepted any order and acknowledged writes.
+        # Only new code is refused, because a log of 0.6.0 may have writes after any order.
         if not (is_in_order or self._status.is_serving or self._status.has_run_migrations):
             raise ValueError(
                 f"the new migration {self._pending[0]} is above one that has run, so an older"

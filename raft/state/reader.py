@@ -270,7 +270,7 @@ class StateReader(Reader):
         return self._schema.field_values(draft)
 
     def _current_name(self, kind: type, stored: str) -> str | None:
-        """Follow several renames, for an old backup. Commands follow one, as in 0.5.0."""
+        """Follow several renames, for an old backup. Commands follow only one."""
         return self._schema.current_name(kind, self._schema.last_name(kind, stored))
 
     def _read_lines(self, lines: Iterable[bytes], draft: object) -> None:

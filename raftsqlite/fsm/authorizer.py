@@ -14,6 +14,7 @@ NO_TRANSACTIONS = (
     "a command cannot begin, commit or roll back a transaction, because it already runs in one."
     " Put all its statements into one command. To undo a part, use a savepoint or `db.atomic()`"
 )
+# Part of an error under rules 0. A stored log must replay with the same text.
 _UNTIL_UPGRADED = "until every voter runs a release after 0.2.0"
 
 _TEMPORARY = {

@@ -17,8 +17,8 @@ _log = get_logger(__name__)
 
 # The rows of `_raft_state`. Row 0 holds nothing: writing it resets `last_insert_rowid()`.
 POSITION, MIGRATIONS = 1, 2
-# Release 0.2.0 has none of these. A missing row means 0, but recursive triggers are on by default.
-RULES, RECURSIVE_TRIGGERS, MAX_STEPS, REHEARSAL = 3, 4, 5, 7  # release 0.3.0 also uses 6
+# A state of 0.2.0 lacks these. A missing row means 0, but recursive triggers are on by default.
+RULES, RECURSIVE_TRIGGERS, MAX_STEPS, REHEARSAL = 3, 4, 5, 7  # a state of 0.3.0 also has 6
 FINGERPRINTS = 100  # row 100 + n identifies migration n
 APPLICATION_ID = 8  # that of an imported file, which an export gives back
 # The last command that an entry has decided on, and the later ones that have already been aborted.

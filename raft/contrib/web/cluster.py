@@ -65,7 +65,6 @@ class PageStatus:
     other_servers: str
     """Sums up the non-voters that `servers` leaves out; empty if none."""
     can_change_members: bool
-    """Names the voters that must be upgraded before durable functions can run; empty if none."""
     read_seconds: float | None
     free_disk_bytes: int | None
     events: list[LeadershipEvent]

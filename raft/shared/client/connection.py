@@ -71,8 +71,7 @@ WATCH_TIMEOUT = 60.0  # maximum duration of one long poll for key changes, in se
 _ACQUIRE_RETRY_INTERVAL = 5.0
 # Seconds between cancellation checks while a thread is queued behind other waiters.
 _CANCEL_CHECK_INTERVAL = 0.5
-# Seconds to cache whether a legacy namespace is empty. A process that runs a release before 0.1.0
-# may still write to that namespace.
+# Seconds to cache whether a legacy namespace is empty. Its keys expire, and a restore may add some.
 _LEGACY_CHECK_TTL = 60.0
 # Once a connection has this many open watches, further watches cover a whole namespace instead of a
 # key prefix, so that more threads can share them.

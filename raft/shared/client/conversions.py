@@ -111,7 +111,7 @@ def string_value(name: str) -> str:
 
 
 def warn_if_stored_by_name(name: object) -> None:
-    """Warn of a string whose `str()` differs from its value, where 0.1.0 stored that `str()`."""
+    """Warn of a string whose `str()` differs from its value. Stored keys have that `str()`."""
     if type(name) is not str and isinstance(name, str) and str(name) != string_value(name):
         warn_of_conversion(
             f"{name!r} as an id or a name is stored as {str(name)!r}, and so differs from"

@@ -1,8 +1,8 @@
 """Client-side validation of keys, values and durations for the shared primitives.
 
 These checks ensure that every process can decode whatever reaches the log. They cannot run in the
-state machine: servers on earlier releases apply the same log without them, so the replicas would
-diverge.
+state machine: a stored log may have commands that fail them, and must replay with the same
+outcomes.
 """
 
 import hashlib

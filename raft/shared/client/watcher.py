@@ -96,7 +96,7 @@ class Watcher:
         return response
 
     def _matching(self, rows: list[Any]) -> list[Any]:
-        # Clients of earlier releases could store keys that are not strings. Skip those keys.
+        # Data from before 0.1.0 may have keys that are not strings. Skip those keys.
         return [row for row in rows if type(row[0]) is str and row[0].startswith(self._prefix)]
 
     def _decode(self, response: Any) -> Batch:

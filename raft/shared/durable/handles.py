@@ -245,7 +245,7 @@ class Run[T]:
     def __init__(
         self, parts: SharedConnection, number: int, *, function: str = "", id: str = ""
     ) -> None:
-        self._connection = parts  # the argument's name is released
+        self._connection = parts
         self.number = number
         # Known if the run was found by its id, which may outlive the run's record.
         self._function_name, self._id = function, id

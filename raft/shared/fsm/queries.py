@@ -415,8 +415,7 @@ def _without_payloads(run: RunRecord) -> list[Any]:
     )
 
 
-# Released clients send these wire names with positional arguments, so neither the names nor the
-# order of the arguments may change.
+# Clients send these wire names with positional arguments, so both are part of the protocol.
 KEY_QUERIES: dict[str, Callable[..., Any]] = {
     "get": KeyQueries.get,
     "list": KeyQueries.list_page,

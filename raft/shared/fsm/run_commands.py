@@ -3,9 +3,9 @@
 Times are integer nanoseconds on the log clock. Every constant in this module affects the outcome of
 commands. The constants are therefore part of the command set, and must never change.
 
-A version 3 command decides as it did in 0.1.0, except on state that only a version 4 command can
-create: a failed run that has a worker, `RunRecord.cancel_pending`, `RunStore.is_v4_enabled`, a
-`ScheduleRecord`, and a run with a key.
+So that stored logs replay alike, version 4 changes what a version 3 command decides only through
+state that a version 4 command has created: a failed run that has a worker,
+`RunRecord.cancel_pending`, `RunStore.is_v4_enabled`, a `ScheduleRecord`, and a run with a key.
 """
 
 from collections.abc import Mapping, Sequence
@@ -45,8 +45,7 @@ UNREACHABLE_MARKER = RUN_IDS_PREFIX
 CANCEL_STEP = "cancel requested"
 """The name of the step that marks where a run was cancelled with cleanup.
 
-No function has a step of this name, so a worker of 0.1.0 stops there and leaves the run to others.
-The step's result lists the signals that the run had at that time.
+No function has a step of this name. Its result lists the signals that the run had at that time.
 """
 CANCELLED_MESSAGE = "the run was cancelled"
 

@@ -65,7 +65,7 @@ def find_deadlock(
         else:
             number = 0 if current.due else awaited_run(current)
         if number == run.number:
-            # Without a key, this may be a command of version 3, with which 0.1.0 only waits.
+            # Without a key, a run in a log from before version 4 only waits.
             return _describe_deadlock(store, blocked) if blocked or store.is_v4_enabled else None
         if (following := store.runs.get(number)) is None or following.state in FINAL_STATES:
             break

@@ -13,7 +13,7 @@ FINAL_STATES = DONE, FAILED
 TURN_SIGNAL = "its turn"  # what a run awaits while another run has its key
 
 PUBLIC_FIELD_COUNT = 23
-"""The number of `RunRecord` fields that clients receive. Clients of 0.1.0 accept no other."""
+"""The number of `RunRecord` fields that clients receive."""
 
 _V4_ROW = 0  # the number of the snapshot row that says that version 4 is in use
 RUN_OVERHEAD_BYTES = 1000  # estimated bytes of memory per run, in addition to its data

@@ -169,7 +169,7 @@ class ChangeHistory:
         for part, change in takewhile(lambda at: at[1].version > before, reversed(self._changes)):
             if part.startswith("queue/") and change.value is None:
                 continue  # deleting a finished queue item frees nothing for waiting consumers
-            # Clients before 0.1.0 could send keys that are not strings.
+            # Logs from before 0.1.0 may have keys that are not strings.
             for prefix in _matching_prefixes(str(change.key), self._watchers.get(part, {})):
                 new.setdefault((part, prefix), []).append(change)
         for (part, prefix), changes in new.items():

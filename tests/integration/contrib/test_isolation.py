@@ -632,7 +632,7 @@ def test_django_refuses_the_real_node_without_the_runner(project):
     assert RUNNER.strip() in output
 
 
-def test_a_released_django_project_gets_one_notice(project):
+def test_a_django_project_without_raft_app_gets_one_notice(project):
     status, output = project.django("", is_fresh=False)
 
     assert (status, len(project.real.commands())) == (0, 4)

@@ -609,7 +609,7 @@ class Attempt(ExecutionContext):
 
     def _check_size(self) -> None:
         # Marks have an allowance of their own, so that they do not take room from the results.
-        # Its extra quarter covers the large changes and other marks that 0.2.0 did not write.
+        # Its extra quarter covers the large changes and the other optional marks.
         excess = self._claim.size - MAX_RUN_BYTES
         if excess > 0 and excess > min(self._history.mark_bytes(), MAX_RUN_BYTES * 5 // 4):
             raise self.refuse(_too_large())

@@ -1,7 +1,7 @@
 """The format of a step's record: its result or error, and a mark that says more about the call.
 
 A mark is a dict of plain data. It is the third element of an encoded result, or an extra attribute
-of an encoded error. Workers of 0.1.0 ignore it in both places.
+of an encoded error.
 
 A mark may hold:
 
@@ -64,7 +64,7 @@ def read_mark(packed: bytes) -> dict[str, Any]:
         return {}
     last = load_value(packed)[-1]
     mark = last if packed.startswith(_MARKED_RESULT) else last.get(MARK_ATTRIBUTE)
-    # A worker of 0.1.0 that encodes a replayed error again may have turned the mark into text.
+    # In an error that 0.1.0 has replayed and stored again, the mark may be text.
     return mark if isinstance(mark, dict) else {}
 
 
@@ -164,7 +164,7 @@ def _rebuild_error(
             return error
     except Exception as cause:  # noqa: BLE001 - new code may have changed a class in any way
         _log.warning("failed to rebuild a step's error exactly cause=%r", cause)
-    # Fall back to the fields that 0.1.0 reads, where any string may be the text of an object.
+    # Fall back to the error's plain fields, where any string may be the text of an object.
     plain: BaseException = decode_result(packed).error
     rebuilder = Rebuilder(Describer().pack(None), _ERROR_ADVICE)
     rebuilder.on_verdict = on_verdict

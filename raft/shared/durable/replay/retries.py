@@ -70,7 +70,7 @@ class FailedTry(NamedTuple):
         if not (run.error and run.result):
             return cls()
         fields = read_mark(run.result).get("try")
-        if fields is None:  # reported by a worker of 0.1.0
+        if fields is None:  # stored by 0.1.0
             return cls(len(run.steps), run.tries - 1)
         last = cls(*fields[: len(cls._fields)])
         return last if last.position == len(run.steps) else cls()

@@ -1,8 +1,8 @@
 """Gives an annotated result of plain data its enums and time zones back.
 
 CBOR stores a `StrEnum` as its string, and a datetime with a fixed offset. The result keeps that
-form, which earlier releases read. Its mark adds a note for each leaf: None, the names of an enum
-and its member, or the name of a zone and the `fold`. Everything else comes back as plain data does.
+form. Its mark adds a note for each leaf: None, the names of an enum and its member, or the name of
+a zone and the `fold`. Everything else comes back as plain data does.
 """
 
 import operator
@@ -95,7 +95,7 @@ def exact_form(packed: bytes) -> list[Any] | None:
 def with_exact_leaves(value: Any, packed: bytes, function: Any) -> Any:
     """Return `value`, which was decoded from `packed`, with its enums and time zones.
 
-    A leaf stays plain if this code lacks its member or its zone, as in earlier releases.
+    A leaf stays plain if this code lacks its member or its zone.
     """
     if (form := exact_form(packed)) is None:
         return value

@@ -34,8 +34,8 @@ from raft.shared.durable.values.models import MisfitError, is_model_class
 from raft.shared.durable.values.unflattening import Unflattener
 
 _TYPED_MARK = "typed"  # its value is the name of the function that has returned the result
-# The keyword that lists the positions and names of typed arguments. It is not a string, so a worker
-# of 0.1.0 fails to bind it, and leaves the run to a newer one.
+# The keyword that lists the positions and names of typed arguments. It is not a string, so it
+# cannot be the name of a parameter. Stored runs contain it.
 _TYPED_KEYWORD = b"typed"
 # The kind of the outermost node of a value that already differed from its annotation when it was
 # recorded, as with None in a field of type `str`. In any other value, that shows a change of code.

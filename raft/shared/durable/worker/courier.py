@@ -1,9 +1,9 @@
 """Sends a worker's steps and reports to the cluster, and claims its runs.
 
-With version 4, one thread sends all that has arrived since its last command as one `ExchangeWork`.
-Otherwise each run's thread sends its own commands, those of version 3. So does a worker's only run,
-which has nothing to share a write with, and saves thread switches. For the same reason, the polling
-thread claims the first run of an idle worker.
+One thread sends all that has arrived since its last command as one `ExchangeWork`. After a batch
+has failed, each run's thread sends its own commands. So does a worker's only run, which has nothing
+to share a write with, and saves thread switches. For the same reason, the polling thread claims the
+first run of an idle worker.
 """
 
 from collections import deque
@@ -58,7 +58,7 @@ class Courier:
         self, connection: SharedConnection, number: int, pool: RunPool, worker: AttemptOwner
     ):
         self._connection, self._number, self._pool, self._worker = connection, number, pool, worker
-        self.has_version_4 = False
+        self.may_batch = False
         self._outbox: deque[_Step | _Report] = deque()
         self._answered: deque[_Step] = deque()  # steps whose threads have not been woken yet
         self._expected = 0  # the length of the outbox at which waiting for more is pointless
@@ -99,7 +99,7 @@ class Courier:
             self._poll_wakeup.open()
 
     def _is_batching(self) -> bool:
-        return self.has_version_4 and self._pool.has_several_runs()
+        return self.may_batch and self._pool.has_several_runs()
 
     def _post(self, item: _Step | _Report) -> None:
         self._outbox.append(item)
@@ -136,7 +136,7 @@ class Courier:
             if has_room and not self._is_run_ready:
                 self._start_polling()
             self._wait_for_batch()
-            if self._outbox or (has_room and self._is_run_ready and self.has_version_4):
+            if self._outbox or (has_room and self._is_run_ready and self.may_batch):
                 self._exchange()
             elif has_room and self._is_run_ready:
                 self._is_run_ready = False
@@ -214,14 +214,14 @@ class Courier:
     def _send_separately(
         self, steps: list[_Step], reports: list[_Report], error: Exception
     ) -> None:
-        """Use version 3 until the next heartbeat, beginning with a batch that has failed."""
+        """Send single commands until the next heartbeat, beginning with a batch that has failed."""
         _log.info("worker falls back to one command for each step and report cause=%r", error)
-        self.has_version_4 = False
+        self.may_batch = False
         self._answer(steps)
         for report in reports:
             self._claim_one(report.command, [report.attempt])
 
-    # ---- version 3, on any of these threads ----
+    # ---- single commands, on any of these threads ----
 
     def _claim_one(self, report: ReportRun | None, reported: list[Attempt]) -> None:
         """Send a report until it is applied, and claim one run with it if a thread is free."""

@@ -129,7 +129,7 @@ class Worker:
     def __init__(
         self, parts: SharedConnection, threads: int, *, is_whole_process: bool = False
     ) -> None:
-        self._connection = parts  # the argument's name is released
+        self._connection = parts
         self._threads = check_count("threads", threads, 1)
         self.functions = functions_for_node(parts)
         if not self.functions:
@@ -296,7 +296,7 @@ class Worker:
         """Enable version 4, and let the courier send batches again after one has failed."""
         with suppress(RaftError, TimeoutError):  # single commands serve until the next heartbeat
             self._connection.require_version_4()
-            self._courier.has_version_4 = True
+            self._courier.may_batch = True
 
     def _wait_for_next_heartbeat(self) -> None:
         began = THREADS.elapsed()
