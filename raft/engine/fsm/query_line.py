@@ -58,19 +58,26 @@ class QueryLine:
 
         `may_start` is asked after that query has arrived.
         """
-        while True:
+        while self and may_start():
             with self._lock:
-                while self._arrivals:
-                    self._line.add(_LOCAL_HOST, self._arrivals.popleft())
-                now = self._now()
-                expired = self._line.take_expired(now)
-                needed = self._cost if expired or now < self._shedding_until else 0.0
-                query = self._line.take_next(now, needed) if may_start() else None
+                query, expired = self._take_next(may_start)
             for each in expired:
                 self._discard(each)
-            if query is None or not query.future.done():
+            if query is not None and not query.future.done():
                 return query
-            self._discard(query)
+            if query is not None:
+                self._discard(query)
+        return None
+
+    def _take_next(self, may_start: Callable[[], bool]) -> tuple[Query | None, list[Query]]:
+        now, arrivals, line = self._now(), self._arrivals, self._line
+        if arrivals and not line.count and self._shedding_until < now < arrivals[0].expires_at:
+            return arrivals.popleft().command, []  # the usual case needs no lanes
+        while arrivals:
+            line.add(_LOCAL_HOST, arrivals.popleft())
+        expired = line.take_expired(now)
+        needed = self._cost if expired or now < self._shedding_until else 0.0
+        return line.take_next(now, needed) if may_start() else None, expired
 
     def drain(self) -> list[Query]:
         """Remove and return all queries, oldest first. Thread-safe."""

@@ -94,9 +94,9 @@ BUGS = (
     bug(
         "oldest request goes first in an overload",
         "0.7.0: each query started just before its caller gave up",
-        "QueryLine.take",
-        "self._line.take_next(now, needed)",
-        "self._line.take_next(now, 0.0)",
+        "QueryLine._take_next",
+        "line.take_next(now, needed)",
+        "line.take_next(now, 0.0)",
         caught_by="tests/unit/engine/test_query_line.py::test_the_newest_requests_go_first_in_a_line_that_is_too_long",
     ),
     bug(
