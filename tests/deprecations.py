@@ -1,6 +1,6 @@
 """A pytest plugin that fails the run for our own deprecation warnings, and only lists the others.
 
-`make test-newest` loads it, because unlocked packages may use deprecated features themselves.
+`make test` installs the newest packages, which may use deprecated features themselves.
 The warnings are recorded instead of raised: in a node's thread, a handler could swallow the
 exception, and the test would pass.
 """

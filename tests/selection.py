@@ -1,11 +1,9 @@
-"""The pytest plugin that splits the suite into the tests of `make test` and `make test-slow`.
+"""The pytest plugin that sorts the tests into quick ones, slow ones, and those of the full tier.
 
-Plain pytest runs both sets. `--quick` leaves out the slow tests, and `-m slow` runs only those.
-The files in `medium.txt` count as slow, unless `--medium` is given. `--sample` is for `.ci/run`.
+Plain pytest runs them all. `make test` passes `--quick`, `make test-slow` selects
+`-m "slow and not full"`, and `make check-full` selects `-m full`.
 """
 
-import math
-import random
 import re
 from collections.abc import Iterator
 from functools import cache
@@ -14,18 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.amounts import commit_number
-
 _TESTS = Path(__file__).parent
 _SLOW_FOLDERS = (_TESTS / "e2e", _TESTS / "faults")
 # Seconds. The limit is for hangs, and a test that computes may get a fraction of a slow core.
 _SLOW_TIMEOUT = 240
-_MEDIUM_FILES = {
-    _TESTS / line
-    for line in (_TESTS / "medium.txt").read_text().splitlines()
-    if line and not line.startswith("#")
-}
-_SAMPLED_SHARE = 1 / 4
 _HAS_LEFT_OUT = pytest.StashKey[bool]()
 
 
@@ -35,23 +25,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="leave out the tests marked slow, except in files that the command line names",
     )
-    parser.addoption(
-        "--medium", action="store_true", help="do not count the files in tests/medium.txt as slow"
-    )
-    parser.addoption(
-        "--sample",
-        choices=["cases", "files"],
-        help="let the commit id choose a quarter of the cases of each test that is marked"
-        " `sampled`, or a quarter of the tests of each file",
-    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Save `--quick` the import of files without a quick test. Named files do not get here.
-
-    `--medium` is for other versions and systems, where every file should at least be imported.
-    """
-    if not config.getoption("quick") or config.getoption("medium"):
+    """Save `--quick` the import of files without a quick test. Named files do not get here."""
+    if not config.getoption("quick"):
         return None
     # To find a named file, pytest also lists its siblings, which nobody has asked for.
     is_wanted = not _named_paths(config).isdisjoint(collection_path.parents)
@@ -67,11 +45,9 @@ def _named_paths(config: pytest.Config) -> set[Path]:
 
 def _has_only_slow_tests(path: Path) -> bool:
     source = path.read_text(encoding="utf-8")
-    return (
-        path in _MEDIUM_FILES
-        or (_is_in_slow_folder(path) and "mark.quick" not in source)
-        or re.search(r"^pytestmark = \[?pytest\.mark\.slow\b", source, re.MULTILINE) is not None
-    )
+    return (_is_in_slow_folder(path) and "mark.quick" not in source) or re.search(
+        r"^pytestmark = \[?pytest\.mark\.(slow|full)\b", source, re.MULTILINE
+    ) is not None
 
 
 @cache
@@ -83,36 +59,31 @@ def _is_in_slow_folder(path: Path) -> bool:
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> Iterator[None]:
-    """Mark the slow tests before `-m` selects, and apply the options afterwards."""
+    """Complete the marks before `-m` selects, and apply `--quick` afterwards."""
     for item in items:
-        if _is_in_slow_folder(item.path) and not item.get_closest_marker("quick"):
+        is_in_slow_folder = _is_in_slow_folder(item.path) and not item.get_closest_marker("quick")
+        if is_in_slow_folder or item.get_closest_marker("full"):
             item.add_marker(pytest.mark.slow)
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(_SLOW_TIMEOUT))
-        if item.path in _MEDIUM_FILES and not config.getoption("medium"):
-            item.add_marker(pytest.mark.slow)  # it keeps the time limit of a quick test
+    _unmark_kept_cases(items)
     yield
     if config.getoption("quick"):
         _leave_out_slow_tests(config, items)
-    if config.getoption("sample"):
-        _keep_sample(config, items)
 
 
-def _keep_sample(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep a share of each group, and at least one test. All workers of xdist choose alike."""
-    groups: dict[str, list[pytest.Item]] = {}
+def _unmark_kept_cases(items: list[pytest.Item]) -> None:
+    """Take `full(keep=n)` off n cases of its test, evenly spaced from the first to the last."""
+    tests: dict[str, list[pytest.Item]] = {}
     for item in items:
-        if config.getoption("sample") == "files":
-            groups.setdefault(item.nodeid.partition("::")[0], []).append(item)
-        elif item.get_closest_marker("sampled"):
-            groups.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    commit = commit_number()
-    left_out: set[pytest.Item] = set()
-    for name, group in groups.items():
-        size = math.ceil(len(group) * _SAMPLED_SHARE)
-        left_out |= set(group) - set(random.Random(f"{commit} {name}").sample(group, size))
-    items[:] = [item for item in items if item not in left_out]
-    config.hook.pytest_deselected(items=list(left_out))
+        marks = list(item.iter_markers("full"))
+        if len(marks) == 1 and "keep" in marks[0].kwargs:  # a case may have a mark of its own
+            tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    for cases in tests.values():
+        mark = cases[0].get_closest_marker("full")
+        count = min(mark.kwargs["keep"], len(cases))
+        for number in range(count):
+            cases[number * (len(cases) - 1) // max(count - 1, 1)].own_markers.remove(mark)
 
 
 def _leave_out_slow_tests(config: pytest.Config, items: list[pytest.Item]) -> None:

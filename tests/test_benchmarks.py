@@ -21,6 +21,8 @@ from benchmarks.systems import NAMES, select
 from benchmarks.web.settings import Load, Settings
 from benchmarks.web.summary import Report, summarize
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).parents[1]
 QUIET = {"other_cores": 0}
 DROP_THE_WRITES_OF_LOADS = """
@@ -54,7 +56,6 @@ def bench(name, *arguments):
     return subprocess.run(["timeout", "100", *command], cwd=ROOT, capture_output=True, text=True)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
 def test_the_web_benchmark_measures_this_library_and_fails_a_checkout_that_loses_writes(
@@ -129,7 +130,6 @@ def test_an_invalid_load_of_the_web_benchmark_is_rejected(text):
         Load.parse(text)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
 def test_the_pause_benchmark_measures_this_library_and_fails_a_checkout_that_loses_writes(tmp_path):
@@ -185,7 +185,6 @@ def test_the_pause_summary_counts_long_rounds_and_compares_moving_with_staying()
     assert re.search(r"raft / one address +0.020", summary)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(sys.platform != "linux", reason="the deployment script needs GNU tools")
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
@@ -197,7 +196,6 @@ def test_the_routine_benchmark_runs_each_event_without_a_failed_request_or_a_los
     assert re.search(r"\| commit-view \| .+ \| [1-9]\d* \| 0 \| 0 \| 0 \| 0 \|", done.stdout)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
 def test_bench_watch_reports_each_target_for_this_library_and_the_control(tmp_path):
@@ -211,13 +209,11 @@ def test_bench_watch_reports_each_target_for_this_library_and_the_control(tmp_pa
     assert re.search(r"50 watches: client .* threads; node .* threads", done.stdout)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
 @pytest.mark.parametrize(
     ("machine", "kind"), [("sleep", "calls"), ("compute", "queries"), ("sqlite", "calls")]
 )
-@pytest.mark.sampled
 def test_the_overload_benchmark_reports_a_peak_that_fits_into_the_timeout(machine, kind):
     sizes = ["--factors=2", "--seconds=0.5", "--capacity-seconds=0.2", "--timeout=10"]
 

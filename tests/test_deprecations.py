@@ -1,4 +1,4 @@
-"""`make test-newest` fails for our own deprecation warnings, but not for third-party ones."""
+"""A run fails for our own deprecation warnings, but not for third-party ones."""
 
 import subprocess
 import sys
@@ -44,11 +44,11 @@ def test_third_party():
 
 
 def run(folder: Path, test: str, processes: int) -> subprocess.CompletedProcess[str]:
-    """Run one of `TESTS` with the plugin and this project's settings."""
+    """Run one of `TESTS` with this project's settings."""
     (folder / "site-packages").mkdir()
     (folder / "site-packages/package.py").write_text(PACKAGE)
     (folder / "test_sample.py").write_text(TESTS)
-    command = [sys.executable, "-m", "pytest", "-p", "tests.deprecations", "-p", "no:cacheprovider"]
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
     command += ["-c", "pyproject.toml", f"--rootdir={folder}", f"--confcutdir={folder}"]
     command += [f"--numprocesses={processes}", f"{folder}/test_sample.py::{test}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)

@@ -9,6 +9,8 @@ import pytest
 
 from tests.go_names import ROOT, exported_names, snake_case
 
+pytestmark = pytest.mark.slow
+
 TEXT = "".join(
     (ROOT / page).read_text() for page in ("docs/porting.md", "docs/go-names.md", "INTERNALS.md")
 )

@@ -12,7 +12,8 @@ import pytest
 
 from tests.manual.links import dead_links
 
-pytestmark = pytest.mark.timeout(120)  # reading all sources takes long on a busy machine
+# Reading all sources takes long on a busy machine.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 ROOT = Path(__file__).resolve().parent.parent
 MOST_EXCUSED = 59

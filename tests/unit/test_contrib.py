@@ -114,7 +114,6 @@ def manage(*arguments: str, **environment: str) -> str:
         (["raft", "--help"], "unix:///nowhere/raft.sock", "show whether the cluster"),
     ],
 )
-@pytest.mark.sampled
 def test_django_looks_before_it_starts(arguments: list[str], address: str, text: str) -> None:
     assert text in manage(*arguments, RAFT_SOCKET=address)
 

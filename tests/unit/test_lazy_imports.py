@@ -8,6 +8,8 @@ import pytest
 
 import raft
 
+pytestmark = pytest.mark.fresh
+
 
 @pytest.mark.slow
 def test_a_script_can_use_a_submodule_that_nothing_has_imported():

@@ -63,7 +63,6 @@ def systemd() -> list[dict[str, str]]:
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("deployment", [compose, kubernetes, systemd])
-@pytest.mark.sampled
 def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path, monkeypatch):
     (secret := tmp_path / "secret").write_text("s" * 32)
     nodes = deployment()

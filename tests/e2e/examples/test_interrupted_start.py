@@ -11,6 +11,8 @@ import pytest
 
 from examples.kv.tour import Process
 
+pytestmark = pytest.mark.fresh
+
 
 def test_an_interrupt_leaves_no_process_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -76,7 +76,7 @@ def site(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("site", SERVERS, indirect=True)
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_page_stays_live_through_restarts_and_an_outage(site):
     site.expect_live()
 

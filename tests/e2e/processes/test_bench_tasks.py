@@ -11,6 +11,8 @@ from benchmarks.tasks.producer import check_results
 from benchmarks.tasks.settings import BenchmarkError
 from benchmarks.tasks.summary import summarize
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -409,7 +409,7 @@ def site(request):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_following_the_manual_loses_no_write_without_a_warning(site):
     for step in (
         install,

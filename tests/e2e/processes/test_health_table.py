@@ -462,7 +462,6 @@ def eventually(host, check, *arguments):
 @needs_promtool
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("incident", TABLE)
-@pytest.mark.sampled
 def test_tools_agree(incident, hosts, capsys, tmp_path):
     row = TABLE[incident]
     row.cause(*hosts)

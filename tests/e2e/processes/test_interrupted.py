@@ -10,6 +10,8 @@ import pytest
 
 from raft.testing.cluster import wait_for
 
+pytestmark = pytest.mark.fresh
+
 ROOT = Path(__file__).parents[3]
 WAIT_TIMEOUT = 50.0  # seconds
 

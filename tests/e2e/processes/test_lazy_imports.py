@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.fresh
+
 PRELUDE = """
 import os, signal, sys, threading
 import raft

@@ -18,7 +18,7 @@ from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
 from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"), pytest.mark.fresh]
 
 RAFT_LOCK = [sys.executable, "-m", "raft", "lock", "report"]
 # A shell whose child prints its pid. A stubborn child ignores SIGTERM.

@@ -126,7 +126,7 @@ def test_the_test_of_the_view_passes(project):
     assert project.success in project.run(*project.test)
 
 
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_cluster_grows_loses_its_majority_and_recovers_with_its_sales(project):
     n1, n2, n3 = map(project.start, ["n1", "n2", "n3"])
     assert [project.sell_on(host) for host in (n1, n2, n3)] == [1, 2, 3]
@@ -150,7 +150,7 @@ def test_a_cluster_grows_loses_its_majority_and_recovers_with_its_sales(project)
     assert project.sell_on(n2) == 7
 
 
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_the_repair_command_begins_an_empty_cluster(project):
     host = project.start("n1")
     host.stop()

@@ -44,7 +44,6 @@ def services(tmp_path: Path, unit_release: str) -> Iterator[dict[str, Host]]:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.sampled
 def test_every_command_counts_once_while_all_servers_restart(
     services: dict[str, Host], unit_release: str
 ) -> None:
@@ -97,7 +96,6 @@ def test_every_command_counts_once_while_all_servers_restart(
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.sampled
 def test_an_operator_sees_and_changes_the_cluster(services: dict[str, Host]) -> None:
     with RaftClient(services["n1"].address) as client:
         client.call(b"1", WAIT_TIMEOUT)
@@ -118,9 +116,7 @@ def test_an_operator_sees_and_changes_the_cluster(services: dict[str, Host]) -> 
     assert services[third].command("status", "--help").startswith("usage: raft status")
 
 
-@pytest.mark.quick
 @pytest.mark.timeout(120)
-@pytest.mark.sampled
 def test_a_backup_brings_back_the_state(services: dict[str, Host]) -> None:
     service = services["n1"]
     with RaftClient(service.address) as client:

@@ -55,7 +55,6 @@ def hosts(guide: str, tmp_path: Path) -> Iterator[list[str]]:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.sampled
 def test_three_hosts_sell_together(hosts: list[str]) -> None:
     assert [sell(host) for host in hosts] == [1, 2, 3]
     assert [sell(host, "a click") for host in hosts] == [4, 4, 4]
@@ -78,7 +77,6 @@ for task in ("a task", "a task", "another task"):
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.sampled
 def test_a_celery_task_that_runs_twice_counts_once(hosts: list[str], tmp_path: Path) -> None:
     assert sell(hosts[0]) == 1
     (tmp_path / "queue").mkdir()

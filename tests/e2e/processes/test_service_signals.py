@@ -14,6 +14,8 @@ from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 from tests.support.hosts import WAIT_TIMEOUT, Host
 
+pytestmark = pytest.mark.fresh
+
 _APP = """
 import os
 import time

@@ -166,7 +166,7 @@ def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(hosts,
 
 
 @pytest.mark.parametrize("cure", ["budget", "abort"])
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_cluster_that_0_2_0_left_in_an_endless_query_is_freed(hosts, cure):
     n1, n2, n3 = hosts
     assert write(n1, "insert into t values (1, 1)", "before") == "done"

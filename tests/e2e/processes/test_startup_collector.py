@@ -11,7 +11,7 @@ import pytest
 from raft import RaftClient
 from raft.testing.cluster import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh]
 
 ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(Path(__file__).parents[3])}
 APPLICATION = """

@@ -15,7 +15,7 @@ from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for
 from tests.support.hosts import ROOT, WAIT_TIMEOUT
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.timeout(90), pytest.mark.fresh]
 
 UNSHARE = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child"]
 HANG = "import pathlib, time; pathlib.Path('begun').touch(); time.sleep(600)"

@@ -91,7 +91,7 @@ def test_a_script_bootstraps_a_command_adds_a_voter_and_both_frameworks_write(ho
 
 
 @both_frameworks
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_cluster_grows_reloads_and_restarts_with_every_write(hosts, framework):
     first, second = hosts
     (second.folder / "gunicorn.conf.py").write_text(VERBOSE_LOGGING)
@@ -194,7 +194,7 @@ def test_uwsgi_replaces_its_worker_and_ends_when_told_to(hosts):
 
 
 @pytest.mark.parametrize("port", ["", "RAFT_LISTEN", "RAFT_HEALTH"])
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_gunicorn_survives_a_reload_during_a_request_that_outlasts_the_new_worker(hosts, port):
     host, _ = hosts
     if port:  # which the new worker meets before the folder

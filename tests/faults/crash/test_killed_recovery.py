@@ -49,7 +49,7 @@ def check_sales(folder):
 @pytest.mark.skipif(not shutil.which("strace") and "CI" not in os.environ, reason="needs strace")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("segment_log", [False, True])
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_killed_recovery_leaves_the_old_folder_or_the_new_one(tmp_path, segment_log):
     original, folder = tmp_path / "original", tmp_path / "n1"
     with start(original, segment_log=segment_log) as node:

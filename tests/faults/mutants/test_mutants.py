@@ -4,10 +4,14 @@ import ast
 from itertools import product
 from unittest.mock import Mock
 
+import pytest
+
 from tests.faults.mutants import switches
 from tests.faults.mutants.mutants import mutants_of
 from tests.faults.mutants.run import drawn, find_survivors
 from tests.patching import ROOT, Workshop
+
+pytestmark = pytest.mark.full
 
 SOURCE = '''"""Größe."""
 class Log:

@@ -44,7 +44,7 @@ def test_the_load_holds_when_threads_switch_often(run_load):
 
 
 @pytest.mark.parametrize("name", PLANTS)
-@pytest.mark.sampled
+@pytest.mark.full
 def test_the_load_catches_a_planted_race(run_load, name):
     run = run_load("--locks", "--switch-interval=1e-5", "--rounds=20", f"--plant={name}")
 

@@ -69,7 +69,7 @@ def snapshot_index(world):
 
 @with_and_without_sessions
 @pytest.mark.parametrize("share", [0.5, 2.0], ids=["half the capacity", "overload"])
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_host_with_a_long_replay_gets_one_snapshot_and_serves_soon(setup, share, installed):
     def program(world):
         offer(world, share, 20.0)

@@ -16,6 +16,8 @@ from tests.faults.simulation.campaign import scenario
 from tests.faults.simulation.campaign.scenario import Scenario, SeedFailedError, run_seed
 from tests.faults.simulation.command_line import output, simulate
 
+pytestmark = pytest.mark.fresh
+
 
 def averages(text):
     last = text.strip().splitlines()[-1]

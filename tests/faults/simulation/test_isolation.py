@@ -16,6 +16,8 @@ from tests.faults.simulation.campaign.scenario import replay_command, run_seed
 from tests.faults.simulation.command_line import output, simulate
 from tests.faults.simulation.worlds import in_quick_cluster
 
+pytestmark = pytest.mark.fresh
+
 
 @pytest.mark.timeout(180)
 def test_seeds_pass_and_give_the_same_traces_under_two_hash_seeds():

@@ -12,8 +12,6 @@ from tests.faults.simulation.campaign.operations import Operations
 from tests.faults.simulation.campaign.scenario import Scenario
 from tests.faults.simulation.worlds import in_led_cluster, in_quick_cluster, quick
 
-pytestmark = pytest.mark.quick
-
 
 def trials(cluster):
     return LivenessTrials(cluster, Operations(cluster), lambda: None)

@@ -60,7 +60,7 @@ def expect_no_failure(load, *outcomes):
 @with_and_without_sessions
 @pytest.mark.parametrize("factor", GOODPUT)
 @simulated
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_burst_of_calls_keeps_the_cluster_useful(scheduler, factor, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         expect_useful_burst(load, Stream(load.hosts, 1 / COST, COST), factor)
@@ -82,7 +82,7 @@ def test_callers_that_retry_twice_keep_the_cluster_useful(scheduler, factor, is_
 
 @pytest.mark.parametrize(("factor", "is_exactly_once"), [(2, True), (10, False)])
 @simulated
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_long_burst_with_the_default_timeout_keeps_the_cluster_useful(
     scheduler, factor, is_exactly_once
 ):
@@ -132,7 +132,7 @@ def test_a_slow_leader_appends_a_command_about_once(scheduler, is_exactly_once):
 @with_and_without_sessions
 @pytest.mark.parametrize(("busy", "quiet"), [(0, 1), (1, 0), (1, 2)])
 @simulated
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_busy_host_does_not_starve_a_quiet_one(scheduler, busy, quiet, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         flood = Stream([load.hosts[busy]], 10 / COST, COST)
@@ -146,7 +146,7 @@ def test_a_busy_host_does_not_starve_a_quiet_one(scheduler, busy, quiet, is_exac
 @on_leader_and_follower
 @pytest.mark.parametrize("factor", [1.8, 3])
 @simulated
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_slower_host_refuses_its_calls_and_holds_up_no_other(scheduler, place, factor):
     with three_servers(scheduler, is_exactly_once=True) as load:
         calls, slow = Stream(load.hosts, 1 / COST, COST), load.hosts[place]
@@ -269,7 +269,7 @@ def test_pools_of_workers_that_wait_for_most_of_their_timeout_succeed(scheduler,
 
 @uneven_pools
 @simulated
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_such_pools_succeed_again_after_an_overload(scheduler, workers):
     with three_servers(scheduler, is_exactly_once=True) as load:
         load.offer(2 * POOL_TIMEOUT, Stream(load.hosts, 4 / POOL_COST, POOL_COST, POOL_TIMEOUT))

@@ -40,7 +40,7 @@ def run_clients(world):
 
 
 @pytest.mark.parametrize("seed", range(8))
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_a_client_reads_its_own_writes_although_a_peer_has_answered_them(seed):
     world, counts = World(seed), []
     world.cluster.oracle.is_exactly_once = True

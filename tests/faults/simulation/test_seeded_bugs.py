@@ -10,7 +10,7 @@ from tests.faults.simulation.bugs.catalogue import BUGS, SIMULATED, TOPICS
 from tests.faults.simulation.campaign.nemesis import Topic
 from tests.patching import ROOT, Change, WrongCheckError
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.full
 
 SOURCE = """
 class Log:

@@ -5,8 +5,6 @@ import pytest
 from raft.errors import OutcomeUnknownError
 from tests.faults.simulation.worlds import in_led_cluster
 
-pytestmark = pytest.mark.quick
-
 
 def configure(config):
     config.heartbeat_timeout = config.election_timeout = 0.4

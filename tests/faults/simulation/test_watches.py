@@ -72,6 +72,6 @@ def test_a_watch_does_not_fall_back_with_a_failed_restore():
 
 
 @pytest.mark.parametrize("seed", [2, 7, 11])
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_watches_keep_their_guarantees_amid_other_topics(seed):
     assert run_seed(seed, ["watches"]).strikes["watch_results"] > 100

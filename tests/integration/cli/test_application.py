@@ -14,7 +14,7 @@ from raft.shared import Shared
 from raftsqlite import reading
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.usefixtures("project")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,8 @@ from raft.metrics import InmemSink
 from raft.testing.cluster import wait_for
 from tests.integration.cli.hosts import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 HOUR = 3600
 
@@ -70,7 +72,6 @@ def test_a_backup_on_a_lagging_follower_has_every_write_and_counts_everywhere(
     wait_for(lambda: None not in map(age, hosts.nodes.values()), WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
 def test_a_backup_without_a_majority_warns_and_does_not_count(hosts, caplog):
     hosts.form()
     hosts.stop("n2", "n3")
@@ -101,7 +102,6 @@ def test_a_backup_that_the_client_cannot_finish_does_not_count(hosts):
     assert "last backup: never" in hosts.succeed("n1", "raft status")
 
 
-@pytest.mark.slow
 def test_the_age_survives_restarts_and_reaches_a_server_that_was_down(hosts):
     hosts.form()
     hosts.stop("n3")
@@ -163,7 +163,6 @@ def test_doctor_complains_once_when_the_last_backup_exceeds_the_limit(hosts):
     hosts.succeed(name, "raft doctor")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("unit_release")
 def test_the_recipe_fetches_a_backup_from_a_host_that_is_up_and_keeps_48(hosts):
     hosts.form(1)

@@ -16,6 +16,8 @@ from raft.testing.transport_contract import raised_by
 from raft.transport import MutualTLS, TLSTransport
 from tests.unit.transport.tools import REQUEST, RESPONSE, WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def folder(tmp_path):
@@ -48,7 +50,6 @@ def test_servers_with_its_certificates_talk(folder):
     assert ask(folder) == RESPONSE
 
 
-@pytest.mark.slow
 def test_it_is_a_command_of_raft_with_answers_for_scripts(tmp_path, capsys):
     folder = tmp_path / "authority"
 
@@ -205,7 +206,6 @@ def test_another_user_s_authority_signs_nothing(folder, capsys, name):
     assert not (folder / "servers" / "n9").exists()
 
 
-@pytest.mark.slow
 def test_the_program_runs_and_says_what_it_lacks(tmp_path):
     (tmp_path / "cryptography.py").write_text("raise ImportError")
     command = [sys.executable, "-m", "raft", "certificates", "create", str(tmp_path / "ca")]

@@ -16,7 +16,7 @@ from raft.logs import flush
 from raft.service.config_variable import read_config
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.usefixtures("project")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 DOCS = Path(__file__).parents[3] / "docs"
 SEAT = f"{__name__}:Seat"

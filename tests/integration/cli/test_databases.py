@@ -21,6 +21,8 @@ from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteFSM, reading
 from raftsqlite.plain_files import Settings, make_state
 
+pytestmark = pytest.mark.slow
+
 RELEASED = Path(__file__).parents[2] / "released/0.2.0"
 MIGRATIONS = ["create table notes (text); insert into notes (rowid, text) values (5, 'first')"]
 
@@ -184,7 +186,6 @@ def test_an_import_whose_migrations_fail_has_no_effect(hosts, start):
     assert node.call(b"select * from kept") == []
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("unit_release")
 def test_all_servers_run_the_migrations_that_an_imported_database_lacks(hosts, start):
     start([*MIGRATIONS, "alter table notes add column is_done default 0"], count=3)
@@ -311,7 +312,6 @@ def test_an_import_waits_for_the_remaining_migrations(hosts, start):
     assert (version("n1"), "migrations that ran: 1" in output) == (2, True)
 
 
-@pytest.mark.slow
 def test_an_import_says_that_its_migrations_wait_for_a_voter(hosts, start):
     start([*MIGRATIONS, "select 1"], count=3)
     create(APP)

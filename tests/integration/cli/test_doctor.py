@@ -247,7 +247,6 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("harm", HARMS, ids=lambda harm: harm.__name__)
-@pytest.mark.sampled
 def test_no_host_says_that_nothing_is_wrong(
     hosts: Hosts, harm: Callable[[Hosts], str], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -13,6 +13,8 @@ from raft.cli.wrapping import wrap_markdown
 from raft.errors import RaftError
 from tests.manual.tables import sources
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 WIDTH = 80
 

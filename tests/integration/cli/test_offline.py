@@ -30,6 +30,8 @@ from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 from tests.unit.raftsqlite.spoil import spoil
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT = 20.0  # seconds
 QUICK = Config("any", heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 APP = """
@@ -89,7 +91,6 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.slow
 @in_segments
 def test_inspect_shows_what_a_stopped_server_has_and_changes_nothing(
     stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
@@ -159,7 +160,6 @@ def test_a_foreign_folder_forges_no_lines(
     assert r"cluster: x\x1b[2J\nall is well" in capsys.readouterr().out.splitlines()
 
 
-@pytest.mark.slow
 def test_inspect_names_what_is_damaged(stopped: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (state,) = (stopped / "n1" / "snapshots").glob("*/state.bin")
     state.write_bytes(b"?" * state.stat().st_size)
@@ -206,7 +206,6 @@ def test_inspect_refuses_the_folder_of_a_node_that_runs(
     assert "has no raft.db: specify the data directory" in wrong
 
 
-@pytest.mark.slow
 @in_segments
 def test_a_survivor_goes_on_alone_and_takes_the_others_in_again(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
@@ -236,7 +235,6 @@ def test_a_survivor_goes_on_alone_and_takes_the_others_in_again(
         assert new.call(b"d", WAIT_TIMEOUT) == 6
 
 
-@pytest.mark.slow
 def test_nothing_is_recovered_beside_a_majority_that_lives(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -250,7 +248,6 @@ def test_nothing_is_recovered_beside_a_majority_that_lives(
     assert contents(stopped / "n1") == before
 
 
-@pytest.mark.slow
 def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -285,7 +282,6 @@ def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
             assert "gone on" not in " ".join(old.explain())
 
 
-@pytest.mark.slow
 def test_a_voter_that_knows_no_other_member_of_today_is_sent_to_one(
     stopped: Path, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,7 +302,6 @@ def have_leader_do(change: Callable[[Raft], IndexFuture], *nodes: Raft) -> bool:
     return bool(leaders) and change(leaders[0]).exception(WAIT_TIMEOUT) is None
 
 
-@pytest.mark.slow
 def test_nothing_is_recovered_beside_a_server_that_was(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -321,7 +316,6 @@ def test_nothing_is_recovered_beside_a_server_that_was(
     assert f"n2 at {members['n2']} belongs to another cluster" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_nothing_is_recovered_while_a_server_knows_a_leader(
     app: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -334,7 +328,6 @@ def test_nothing_is_recovered_while_a_server_knows_a_leader(
     assert "n2 reports that the cluster has a leader" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
     tmp_path: Path, members: dict[str, str]
 ) -> None:
@@ -350,7 +343,6 @@ def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
         assert "raft move" not in " ".join(node.explain())
 
 
-@pytest.mark.slow
 def test_servers_that_lost_their_data_are_no_majority(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -403,7 +395,6 @@ def test_recover_is_for_a_service_that_was_stopped(
     assert ". Stop this service first. In a container, see" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_recover_needs_a_server_with_data(
     app: str, stopped: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -433,7 +424,6 @@ main.main(sys.argv[1:])
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["inspect", "n1"], ["serve", "app", "--socket=unix:///s"]])
 def test_the_log_of_a_command_does_not_control_the_terminal(arguments: list[str]) -> None:
     command = [sys.executable, "-c", LOGGING, *arguments]
@@ -443,7 +433,6 @@ def test_the_log_of_a_command_does_not_control_the_terminal(arguments: list[str]
     assert r"cause=x\x1b[2J" in said
 
 
-@pytest.mark.slow
 def test_a_service_logs_json_if_that_is_wanted() -> None:
     command = [sys.executable, "-c", LOGGING, "serve", "app", "--socket=unix:///s", "--json"]
 

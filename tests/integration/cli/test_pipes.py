@@ -18,6 +18,8 @@ from raft.endpoint import Endpoint
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 Inherit = Callable[[int], str]
 
@@ -51,7 +53,6 @@ def is_whole(data: bytes) -> bool:
         return data.startswith(b"PK") and meta.size > 0 and data[-22:].startswith(b"PK\5\6")
 
 
-@pytest.mark.slow
 def test_a_backup_goes_through_the_pipes_of_a_shell(cluster: Cluster) -> None:
     def shell(line: str) -> str:
         line = line.replace("raft ", f"'{sys.executable}' -m raft ")

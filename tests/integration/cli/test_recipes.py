@@ -144,7 +144,7 @@ def test_an_operation_id_counts_once_across_snapshots_and_restarts(site):
     site.assert_rows("first", "order")
 
 
-@pytest.mark.sampled
+@pytest.mark.full(keep=2)
 def test_nodes_that_a_command_has_halted_get_past_it(site):
     hosts = site.hosts
     with pytest.raises(RaftError):
@@ -163,7 +163,7 @@ def test_nodes_that_a_command_has_halted_get_past_it(site):
     site.assert_rows("first", "second")
 
 
-@pytest.mark.sampled
+@pytest.mark.full(keep=2)
 def test_states_that_differ_are_repaired_with_a_backup_of_the_right_one(site):
     hosts = site.hosts
     site.add("differ")

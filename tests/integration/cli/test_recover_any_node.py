@@ -15,6 +15,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 from concurrent.futures import ThreadPoolExecutor
 from raft import *

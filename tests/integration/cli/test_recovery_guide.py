@@ -195,7 +195,7 @@ def test_the_script_refuses_to_recover_without_the_application(site, hosts):
     ("kind", "way", "releases"),
     [("own", "script", ""), ("own", "command", "ba"), ("sqlite", "script", "bc")],
 )
-@pytest.mark.sampled
+@pytest.mark.full(keep=4)
 def test_each_release_in_the_log_of_a_standby_replays_its_own_commands(site, way, releases):
     site.switch_without_n1(releases)
 

@@ -10,6 +10,8 @@ import pytest
 from raft import ExactlyOnce
 from raftsqlite import SQLiteFSM, reading
 
+pytestmark = pytest.mark.slow
+
 USERS = "create table users (mail); insert into users values ('a'), ('a')"
 UNIQUE = "create unique index one_mail on users (mail)"
 APP = f"""
@@ -84,7 +86,6 @@ def test_a_backup_or_a_plain_file_needs_no_node(hosts, deploy):
     assert "not a SQLiteFSM" in hosts.run("n1", "raft rehearse --from old.raft")[1]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("unit_release")
 def test_doctor_names_a_failed_migration_once_on_every_host(hosts, deploy):
     deploy(USERS, count=3)

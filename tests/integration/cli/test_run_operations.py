@@ -23,6 +23,8 @@ from tests.integration.cli import single_node
 from tests.integration.cli.single_node import WAIT_TIMEOUT
 from tests.integration.cluster.page_forms import buttons, operator, press, read
 
+pytestmark = pytest.mark.slow
+
 node, address, raft = single_node.node, single_node.address, single_node.raft
 
 NEXT_YEAR = datetime.now(ZoneInfo("Asia/Tokyo")).year + 1
@@ -79,7 +81,6 @@ def suspended(run):
 # ---- schedules ----
 
 
-@pytest.mark.slow
 def test_a_schedule_is_shown_with_its_zone_and_next_due_time(worker, raft, visitor):
     row = f"new year @yearly Asia/Tokyo {NEXT_YEAR}-01-01 00:00:00 JST"
 
@@ -96,7 +97,6 @@ def test_a_schedule_is_shown_with_its_zone_and_next_due_time(worker, raft, visit
     ]
 
 
-@pytest.mark.slow
 def test_doctor_names_a_schedule_without_a_worker_until_it_is_removed(worker, shared, raft):
     remove = "runs", "new year", "--remove-schedule"
     assert "new year" not in raft("doctor")[1]
@@ -120,7 +120,6 @@ def test_doctor_names_an_overdue_schedule_whose_function_has_workers(worker, sha
     assert f"It was due at {NEXT_YEAR}-01-01 00:00:00 JST" in finding.summary
 
 
-@pytest.mark.slow
 def test_the_page_offers_to_remove_only_a_schedule_without_a_worker(worker, shared, visitor):
     assert "Remove!" not in buttons(visitor.get("/").text)
     stop(worker, shared)
@@ -150,7 +149,6 @@ def test_the_metrics_report_a_schedule_without_a_worker(worker, shared, node):
     assert age_after(400 * 86400) > 30 * 86400 * 1000
 
 
-@pytest.mark.slow
 def test_a_node_without_the_queries_shows_no_schedules(worker, shared, raft, visitor, monkeypatch):
     stop(worker, shared)
     for name in ("schedules", "mismatches", "lines"):
@@ -162,7 +160,6 @@ def test_a_node_without_the_queries_shows_no_schedules(worker, shared, raft, vis
 # ---- runs ----
 
 
-@pytest.mark.slow
 def test_doctor_names_a_run_that_waits_for_other_code(shared, raft):
     run = shared.durable(lambda order: 1, name="sell").start(17)
     shared.durable(lambda: 2, name="sell")
@@ -173,7 +170,6 @@ def test_doctor_names_a_run_that_waits_for_other_code(shared, raft):
         assert "sell" not in raft("doctor")[1]
 
 
-@pytest.mark.slow
 def test_a_run_that_waits_for_its_key_names_the_run_that_has_it(shared, node, raft, visitor):
     sell = shared.durable(lambda order: 1, name="sell")
     first, second = sell.using(key="ada").start_many([(1,), (2,)])
@@ -204,7 +200,6 @@ def test_doctor_does_not_name_runs_that_sleep_or_wait_for_a_retry(shared):
     assert list(diagnose_functions(shared._parts, time.time())) == []
 
 
-@pytest.mark.slow
 def test_a_failed_run_names_its_failing_step(shared, raft, visitor):
     sell = shared.durable(lambda: [step(str), step(int, "x")], name="sell", tries=1)
     with shared.work(1), pytest.raises(RunFailedError):
@@ -245,7 +240,6 @@ def test_an_operator_deletes_the_listed_runs(shared, raft):
     assert [run.number for run in shared.runs()] == [ready.number]
 
 
-@pytest.mark.slow
 def test_the_page_deletes_a_run(shared, visitor):
     run = shared.durable(lambda: 1, name="sell").start()
     run.cancel()
@@ -255,7 +249,6 @@ def test_the_page_deletes_a_run(shared, visitor):
         run.look()
 
 
-@pytest.mark.slow
 def test_an_operator_sends_messages(shared, raft, visitor):
     chat = shared.durable(lambda: [receive("the user"), receive("the user")], name="chat")
     with shared.work(1):
@@ -296,7 +289,6 @@ def test_the_status_names_an_answer_sent_in_place_of_a_message(shared):
         assert "has an answer of that name, which only wait_for() reads" in run.look().why
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["command", "page"])
 def test_an_operator_cancels_a_run_with_cleanup(shared, raft, visitor, way):
     released = []
@@ -320,7 +312,6 @@ def test_an_operator_cancels_a_run_with_cleanup(shared, raft, visitor, way):
     assert released == ["seat"]
 
 
-@pytest.mark.slow
 def test_the_page_names_the_zone_of_a_time(shared, visitor):
     run = shared.durable(lambda: 1, name="sell").start()
     zone = re.escape(run.look().started.astimezone().tzname())

@@ -21,6 +21,8 @@ from raft.status.findings import Finding, Kind
 from raft.testing.cluster import Cluster
 from tests.integration.cli.hosts import Hosts, Ledger
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[..., tuple[int, str, str]]
 
 
@@ -42,7 +44,6 @@ def run(address: str, capfd: pytest.CaptureFixture[str]) -> Run:
     return run
 
 
-@pytest.mark.slow
 def test_an_operator_sees_who_has_a_lock_and_frees_it(run: Run, address: str) -> None:
     shared = Shared(address)
     shared.dict("flags").set("dark\n", True)
@@ -110,7 +111,6 @@ def test_all_values_of_a_dict_can_be_shown_as_json(run: Run, address: str) -> No
     assert json.loads(run("shared", "dict/empty", "--json")[1]) == {}
 
 
-@pytest.mark.slow
 def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: str) -> None:
     program = "import os, sys; print(int(os.environ['RAFT_LOCK_TOKEN']) > 0); sys.exit(3)"
 
@@ -123,7 +123,6 @@ def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: st
     assert run("lock", "report", "--places", "2", "--", "sh", "-c", "kill -TERM $$")[0] == 143
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "printed"),
     [
@@ -161,7 +160,6 @@ def test_bad_lock_arguments_are_refused_in_one_line(
     assert named in line
 
 
-@pytest.mark.slow
 def test_a_file_that_is_not_executable_differs_from_a_missing_one(run: Run, tmp_path: Path) -> None:
     (tmp_path / "script").write_text("true")
 
@@ -187,7 +185,6 @@ def test_stored_control_characters_are_escaped(run: Run, address: str, command: 
     assert "\nall is well" not in text
 
 
-@pytest.mark.slow
 def test_no_answer_or_error_of_a_node_controls_the_terminal(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,7 +206,6 @@ def test_a_job_of_8be7f14_has_no_due_time(run: Run, address: str) -> None:
     assert json.loads(run("shared", "--json")[1])["jobs"]["clean"]["due"] is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ttl", [None, 600.0])
 def test_freeing_a_queue_requeues_its_leased_items_out_of_their_owners_reach(
     run: Run, address: str, ttl: float | None
@@ -231,7 +227,6 @@ def test_freeing_a_queue_requeues_its_leased_items_out_of_their_owners_reach(
     assert len(mails) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("failing", "left"), [(Enqueue, 1), (DeleteKeys, 2)])
 def test_a_failure_while_freeing_a_queue_loses_no_item(
     run: Run, address: str, monkeypatch: pytest.MonkeyPatch, failing: type, left: int
@@ -251,7 +246,6 @@ def test_a_failure_while_freeing_a_queue_loses_no_item(
     assert len(shared.queue("mails")) == left
 
 
-@pytest.mark.slow
 def test_a_missing_quorum_is_named(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft.cli.shared._LEADER_TIMEOUT", 0.0)
     hosts.make_fsm = lambda: SharedMachine(Ledger())

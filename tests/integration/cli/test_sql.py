@@ -18,6 +18,8 @@ from raft.sessions import ExactlyOnce
 from raftsqlite import SQLiteFSM, execute_sql, sql_machine
 from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
+pytestmark = pytest.mark.slow
+
 ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n) select {} from n"
 
 
@@ -210,7 +212,6 @@ def test_rows_are_streamed_until_a_signal_ends_the_query(table, run, monkeypatch
     assert "\n4999\n" in run(f"'{ENDLESS.format('i')}'", 1)
 
 
-@pytest.mark.slow
 def test_a_signal_ends_a_query_that_returns_no_row(table, run, monkeypatch):
     def start_queries(connection, statements, original=command._start_queries):
         # Unlike a function in Python, this one returns before the signal's handler runs.
@@ -247,7 +248,6 @@ def test_a_node_without_a_database_says_so(start, run):
     assert "reports no SQLite database" in run("'select 1'", 1)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("unit_release")
 def test_followers_write_and_read_and_a_lone_host_reads_stale_data(hosts, start, run):
     start(count=3)

@@ -131,7 +131,7 @@ def test_edited_code_under_the_old_name_keeps_the_acknowledged_writes(hosts):
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("broken", ["a", "b"], ids=["first release", "later release"])
 @pytest.mark.parametrize("is_fix_running", [False, True])
-@pytest.mark.sampled
+@pytest.mark.full(keep=2)
 def test_the_steps_of_the_manual_get_forgotten_data_back(hosts, count, broken, is_fix_running):
     form(hosts, count)
     deploy(hosts, broken, Forgetful)

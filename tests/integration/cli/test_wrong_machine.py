@@ -20,6 +20,8 @@ from raftsqlite import SQLiteStore
 from tests.integration.cli.hosts import awaits_opening_snapshot
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path("data/n1")
 
 
@@ -127,7 +129,6 @@ def test_an_older_folder_starts_with_a_warning_and_takes_no_snapshot(caplog):
     assert sold("shop:with_locks") == 50
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["", "shop:with_locks"])
 def test_a_client_that_exits_does_not_put_the_shared_parts_into_use(name):
     program = "import raft; raft.RaftClient('raft.sock').call(b'50')"

@@ -30,6 +30,8 @@ from raft.shared.durable.call_lists import check_id
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 
 class Tickets:
     def __init__(self):

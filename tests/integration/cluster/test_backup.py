@@ -17,6 +17,8 @@ from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.backups import take_snapshot
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_backup_can_be_restored_in_another_cluster(tmp_path: Path) -> None:
     path = tmp_path / "monday.raft"
@@ -106,7 +108,6 @@ def test_a_backup_that_was_cut_off_is_refused(backup: Path, rest: int) -> None:
         raise AssertionError("it was opened")
 
 
-@pytest.mark.slow
 def test_metadata_that_unpack_to_gigabytes_take_no_memory(backup: Path) -> None:
     with (
         zipfile.ZipFile(backup, "w", zipfile.ZIP_DEFLATED) as archive,

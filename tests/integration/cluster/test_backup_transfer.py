@@ -15,6 +15,8 @@ from raft.ipc import backup_client, backup_transfer
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:

@@ -10,6 +10,8 @@ from raft.contrib.django import call_on_commit
 from raft.contrib.testing import FreshNode
 from raft.testing.fsm import RecordingFSM
 
+pytestmark = pytest.mark.slow
+
 ID = UUID(int=1)
 
 

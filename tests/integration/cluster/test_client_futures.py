@@ -24,6 +24,8 @@ from raft.testing import Cluster
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 
 class Shop(RecordingFSM):
     def __init__(self):
@@ -111,7 +113,6 @@ def test_errors_arrive_in_the_future(either):
         either.apply("text")
 
 
-@pytest.mark.slow
 def test_commands_keep_their_order_when_the_queue_is_full(either, leader):
     commands = [b"%04d" % number for number in range(100)]
 
@@ -173,7 +174,6 @@ def test_a_follower_rejects_writes_and_serves_read_barriers(cluster, leader, add
         assert isinstance(client.barrier().exception(WAIT_TIMEOUT), NotLeaderError)
 
 
-@pytest.mark.slow
 def test_a_future_keeps_its_client_connected(client, leader, address):
     future = RaftClient(address).apply(b"wait")
     gc.collect()
@@ -182,7 +182,6 @@ def test_a_future_keeps_its_client_connected(client, leader, address):
     assert future.result(WAIT_TIMEOUT) == 1
 
 
-@pytest.mark.slow
 def test_the_outcome_is_unknown_if_the_connection_ends(leader, address, monkeypatch):
     monkeypatch.setattr("raft.endpoint.APPLY_DRAIN_TIMEOUT", 0)
     with RaftClient(address) as client:
@@ -213,7 +212,6 @@ def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch)
             future.result()
 
 
-@pytest.mark.slow
 def test_apply_does_not_block_a_thread_on_a_node_that_reads_nothing(client, monkeypatch):
     client.barrier().result(WAIT_TIMEOUT)
     resume = threading.Event()

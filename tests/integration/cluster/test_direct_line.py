@@ -21,6 +21,8 @@ from raft.testing.fsm import RecordingFSM
 from tests.faults.races.interruptions import interrupt, raise_interrupted
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 
 class Machine(RecordingFSM):
     """Blocks in the command b"wait" until `released` is set."""
@@ -127,7 +129,6 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller_and_costs_only_the
     assert host.machine.commands() == [b"first", b"wait", b"first"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action", ["raise", "call", "close"])
 def test_a_signal_handler_may_run_at_any_point_of_a_call_on_the_line(host, action):
     def check_point(point):

@@ -22,6 +22,8 @@ from raft.testing.cluster import SCALE, Cluster
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, hand_over, setting
 
+pytestmark = pytest.mark.slow
+
 
 class DigestFSM(RecordingFSM):
     """Tells its commands; one that is told to drift adds what it should not."""
@@ -72,7 +74,6 @@ def test_the_one_that_differs_is_named(caplog: pytest.LogCaptureFixture) -> None
     assert f"the state machine of {odd.id} differs from the others" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_dataclass_is_compared_only_with_servers_of_its_version() -> None:
     """A version that adds a field has another digest, although the data is the same."""
 
@@ -123,7 +124,6 @@ def test_a_restart_mends_no_state() -> None:
         assert f"The state of {odd.id} differs from that of the others" in said
 
 
-@pytest.mark.slow
 def test_comparison_reports_an_unreachable_replica_and_both_sides_of_a_tie(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -139,7 +139,6 @@ def test_comparison_reports_an_unreachable_replica_and_both_sides_of_a_tie(
     assert caplog.text.count("Find out whose state is right") == 2
 
 
-@pytest.mark.slow
 def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     address = f"unix://{tmp_path}/raft.sock"
     with Cluster(3, make_fsm=DigestFSM) as cluster, Endpoint(cluster.leader().node, address):
@@ -153,7 +152,6 @@ def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture
         assert json.loads(capsys.readouterr().out)["different"] == [odd.id]
 
 
-@pytest.mark.slow
 def test_a_comparison_waits_for_a_slow_digest_but_not_for_a_server_that_is_down(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,7 +227,6 @@ def test_a_state_machine_without_digest_and_query_of_ours_is_not_asked(make_fsm:
             node.query(b"", WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
 def test_a_digest_that_is_a_text_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     class TextFSM(RecordingFSM):
         def digest(self) -> str:
@@ -245,7 +242,6 @@ def test_a_digest_that_is_a_text_is_reported_once(caplog: pytest.LogCaptureFixtu
     assert caplog.text.count("`digest` returned str, not bytes") == 1
 
 
-@pytest.mark.slow
 def test_a_digest_error_marks_only_that_server_as_silent(caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> bytes:
         raise ValueError("no digest today")

@@ -57,6 +57,8 @@ from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.transport.certificates import Authority
 
+pytestmark = pytest.mark.slow
+
 
 class ShopError(Exception):
     """An error of an application."""
@@ -111,7 +113,6 @@ def client(follower: Member, address: str) -> Iterator[RaftClient]:
         yield client
 
 
-@pytest.mark.slow
 def test_commands_and_questions_are_answered(client: RaftClient) -> None:
     assert [client.call(b"a", WAIT_TIMEOUT), client.call(b"a", WAIT_TIMEOUT)] == [1, 2]
     assert client.query(b"a", WAIT_TIMEOUT) == 2
@@ -177,7 +178,6 @@ def is_interrupted(client: RaftClient, at: int) -> bool:
     return False
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_connected", [False, True])
 def test_a_signal_handler_that_raises_spoils_no_later_call(
     cluster: Cluster, address: str, is_connected: bool
@@ -194,7 +194,6 @@ def test_a_signal_handler_that_raises_spoils_no_later_call(
                 return
 
 
-@pytest.mark.slow
 def test_a_call_that_an_exception_has_ended_is_withdrawn(
     client: RaftClient, cluster: Cluster, follower: Member
 ) -> None:
@@ -219,7 +218,6 @@ def test_a_call_that_an_exception_has_ended_is_withdrawn(
     assert follower.fsm.fsm.commands() == [b"first", b"last"]
 
 
-@pytest.mark.slow
 def test_a_client_works_without_poll(client: RaftClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """eventlet takes it away."""
     monkeypatch.delattr(select, "poll")
@@ -227,7 +225,6 @@ def test_a_client_works_without_poll(client: RaftClient, monkeypatch: pytest.Mon
     assert [client.call(b"a", WAIT_TIMEOUT) for _ in range(3)] == [1, 2, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("most", [2, raft.ipc.connection.MAX_IN_FLIGHT_REQUESTS])
 def test_many_threads_share_a_client(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch, most: int
@@ -272,7 +269,6 @@ def test_a_call_that_takes_too_long_is_in_doubt(client: RaftClient) -> None:
         call()
 
 
-@pytest.mark.slow
 def test_commands_count_once_while_leadership_moves(cluster: Cluster, address: str) -> None:
     """The node takes them itself while it leads, and sends them to others while it does not."""
     member = cluster.leader()
@@ -339,7 +335,6 @@ def test_readers_wait_for_those_who_were_answered_with_them(cluster: Cluster) ->
     assert batch.send() is None
 
 
-@pytest.mark.slow
 def test_members_are_changed_on_the_leader(cluster: Cluster, address: str) -> None:
     leader, new = cluster.leader(), cluster.add()
     with Endpoint(leader.node, address), RaftClient(address) as client:
@@ -416,7 +411,6 @@ def call_a_process_that_ends(
         return call.exception(WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("abrupt_close")
 def test_a_command_stays_in_doubt_when_the_process_does_not_come_back(
     follower: Member, address: str
@@ -458,7 +452,6 @@ print(client.call(b"parent"), flush=True)
 """
 
 
-@pytest.mark.slow
 def test_a_forked_child_connects_by_itself(client: RaftClient, address: str) -> None:
     run = [sys.executable, "-W", "ignore", "-c", _CHILD, address]
 
@@ -488,7 +481,6 @@ def test_a_file_that_a_process_left_behind_is_replaced(follower: Member, address
     assert not os.path.exists(path)
 
 
-@pytest.mark.slow
 def test_a_file_that_was_removed_is_made_anew(
     follower: Member,
     address: str,
@@ -509,7 +501,6 @@ def test_a_file_that_was_removed_is_made_anew(
     assert not os.path.exists(path)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 def test_a_dead_file_of_another_user_is_replaced() -> None:
     """Somebody has tried the service as root first."""
@@ -635,7 +626,6 @@ def test_a_request_that_is_too_large_is_refused_and_not_kept(
     assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
-@pytest.mark.slow
 def test_requests_that_would_fill_the_memory_are_refused_at_once(
     cluster: Cluster, client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -696,7 +686,6 @@ def test_a_client_that_reads_late_holds_nobody_up(client: RaftClient, address: s
         assert answer_to(slow, dump_value(["query", b"a", WAIT_TIMEOUT, False]), 2) == LARGE
 
 
-@pytest.mark.slow
 def test_a_client_that_does_not_read_on_is_let_go(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -772,7 +761,6 @@ def test_an_endpoint_outlives_a_lack_of_threads(
     assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
-@pytest.mark.slow
 def test_a_client_over_the_connection_limit_times_out(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -798,7 +786,6 @@ def test_clients_that_nobody_has_closed_give_their_places_back(
     assert answers == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.slow
 def test_an_endpoint_that_hangs_up_is_not_asked_for_ever(address: str) -> None:
     """It lets everybody in, and answers nobody."""
     listening = socket.socket(socket.AF_UNIX)
@@ -828,7 +815,6 @@ def test_an_endpoint_that_hangs_up_is_not_asked_for_ever(address: str) -> None:
     assert count < 50
 
 
-@pytest.mark.slow
 def test_a_process_that_says_nothing_holds_no_caller(address: str) -> None:
     """It hangs: the system accepts connections for it."""
     errors: list[BaseException] = []
@@ -921,7 +907,6 @@ def test_a_port_is_for_those_who_know_the_secret(follower: Member, port: str) ->
             stranger.call(b"a", 0.1)
 
 
-@pytest.mark.slow
 def test_a_port_is_for_the_ids_that_are_named(
     follower: Member, port: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -942,7 +927,6 @@ def test_a_port_is_for_the_ids_that_are_named(
     assert follower.fsm.fsm.commands() == [b"a"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_large_requests_and_answers_pass_a_port(
     follower: Member, port: str, tmp_path: Path, has_tls: bool
@@ -960,7 +944,6 @@ def test_large_requests_and_answers_pass_a_port(
             assert all(answer == LARGE for answer in answers)
 
 
-@pytest.mark.slow
 def test_a_crowd_of_handshakes_evicts_none_if_descriptors_are_plenty(
     follower: Member, port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -995,7 +978,6 @@ def test_strangers_at_a_port_give_way(
         assert client.call(b"a", WAIT_TIMEOUT) == 1
 
 
-@pytest.mark.slow
 def test_connections_that_are_reset_hold_nobody_up(
     follower: Member, port: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -1009,7 +991,6 @@ def test_connections_that_are_reset_hold_nobody_up(
     assert "endpoint cannot take a connection" not in caplog.text
 
 
-@pytest.mark.slow
 def test_new_certificates_count_at_once(follower: Member, port: str, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     first, second = Authority(tmp_path), Authority(tmp_path / "new")
@@ -1028,7 +1009,6 @@ def test_new_certificates_count_at_once(follower: Member, port: str, tmp_path: P
         assert client.call(b"c", WAIT_TIMEOUT) == 2
 
 
-@pytest.mark.slow
 def test_a_connection_that_is_begun_with_old_certificates_is_not_used(
     port: str, tmp_path: Path
 ) -> None:
@@ -1080,7 +1060,6 @@ def test_a_port_without_a_proof_is_refused(
             make(port, **options)
 
 
-@pytest.mark.slow
 def test_a_new_connection_uses_renewed_files_unless_they_are_invalid(
     follower: Member, port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1108,7 +1087,6 @@ def test_a_new_connection_uses_renewed_files_unless_they_are_invalid(
         assert call_node_that_admits("explicit") == 3
 
 
-@pytest.mark.slow
 def test_a_new_connection_uses_a_changed_secret_unless_it_is_invalid(
     follower: Member, port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1131,7 +1109,6 @@ def test_a_new_connection_uses_a_changed_secret_unless_it_is_invalid(
         assert call_node_with(b"new" * 11) == 3
 
 
-@pytest.mark.slow
 def test_doctor_and_backups_reach_a_full_node(
     client: RaftClient,
     address: str,
@@ -1149,7 +1126,6 @@ def test_doctor_and_backups_reach_a_full_node(
     assert main(["backup", str(tmp_path / "copy"), "--socket", address]) == 0
 
 
-@pytest.mark.slow
 def test_the_reserved_connections_are_limited_and_given_back(
     client: RaftClient, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

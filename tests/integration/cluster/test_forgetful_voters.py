@@ -21,8 +21,9 @@ from tests.integration.cluster.helpers import (
 )
 from tests.integration.cluster.wiping import has_vote, wipe
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_an_acknowledged_write_is_not_lost_by_a_voter_that_forgot_it() -> None:
     """Five reports of 2026: a volume is lost, the pod restarts empty, and the third server wins."""
     with Cluster(3) as cluster:
@@ -50,7 +51,6 @@ def test_an_acknowledged_write_is_not_lost_by_a_voter_that_forgot_it() -> None:
         assert b"acknowledged" in cluster.assert_same_state()
 
 
-@pytest.mark.slow
 @pytest.mark.real_time
 def test_a_leader_does_not_commit_or_read_by_a_voter_that_forgot(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -120,7 +120,6 @@ def test_of_two_servers_either_may_come_back_empty() -> None:
         assert len(cluster.assert_same_state()) == 4
 
 
-@pytest.mark.slow
 def test_a_leader_that_forgot_is_known_to_a_server_that_was_added_while_it_led() -> None:
     """That server has heard nobody else, and would win by the vote of the one that comes back."""
     with Cluster(2) as cluster:

@@ -29,6 +29,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import NetworkTransport, SocketStream, TCPStreamLayer, TCPTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def start():

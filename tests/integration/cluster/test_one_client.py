@@ -39,6 +39,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Receipt:
@@ -250,7 +252,6 @@ def test_a_result_that_cannot_be_sent_is_a_500_that_names_its_class(client, send
     assert (answer.status, "Receipt" in answer.text) == (500, True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", ["raft", "raftsqlite"])
 def test_the_package_exports_the_parts_of_a_service(first):
     names = "open_node, RaftClient, ExactlyOnce, TCPTransport, FileSnapshotStore"

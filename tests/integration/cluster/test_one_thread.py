@@ -18,6 +18,8 @@ from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = Configuration([Server("n1", "n1:1")])
 
 
@@ -235,7 +237,6 @@ def buy():
 """
 
 
-@pytest.mark.slow
 def test_restore_can_use_the_module_that_opens_the_node_while_it_is_imported(tmp_path):
     (tmp_path / "shop.py").write_text(SHOP)
     command = [sys.executable, "-c", "import shop; shop.buy()"]

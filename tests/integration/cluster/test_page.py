@@ -34,6 +34,8 @@ from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in, press
 from tests.integration.cluster.shop import sell, shop
 
+pytestmark = pytest.mark.slow
+
 
 def wait_longer(config: Config) -> None:
     """Let no election come of a browser that takes all processors for a while."""
@@ -64,7 +66,6 @@ def visitor(client: RaftClient) -> FlaskClient:
     return make_page(client, token=TOKEN).test_client()
 
 
-@pytest.mark.slow
 def test_an_operator_sees_the_cluster_and_changes_it(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:
@@ -84,7 +85,6 @@ def test_an_operator_sees_the_cluster_and_changes_it(
     assert "This attempt had no effect: " in press(visitor, "remove", id="n9")
 
 
-@pytest.mark.slow
 def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: Path) -> None:
     leader, (follower, other) = cluster.leader(), cluster.followers()
     address = f"unix://{tmp_path}/raft.sock"
@@ -105,7 +105,6 @@ def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: 
         assert "Promote" not in visitor.get("/").text
 
 
-@pytest.mark.slow
 def test_a_host_that_cannot_ask_the_leader_offers_no_change(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -158,7 +157,6 @@ def test_the_form_adds_a_non_voter_but_does_not_pretend_to_demote(visitor, clust
     assert f"This attempt had no effect: {voter.id} is already a voter" in page
 
 
-@pytest.mark.slow
 def test_a_server_without_a_vote_gets_one(
     visitor: FlaskClient, cluster: Cluster, client: RaftClient
 ) -> None:
@@ -190,7 +188,6 @@ def test_a_server_that_the_majority_needs_cannot_be_removed(
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("token", "origin", "who"),
     [
@@ -230,7 +227,6 @@ def assert_refused(
     assert caplog.text.count(f"rejected {who} path=/do/{next(iter(ACTIONS))} ") == 1
 
 
-@pytest.mark.slow
 def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:
@@ -248,7 +244,6 @@ def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
     assert (snapshot(form[1]), snapshot("another"), snapshot("")) == (303, 403, 403)
 
 
-@pytest.mark.slow
 def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:
     assert "is the leader" in log_in(visitor)
 
@@ -257,7 +252,6 @@ def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:
     assert visitor.get("/").status_code == 401
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("logins", [0, 1])
 def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: int) -> None:
     thief, colleague = visitor.application.test_client(), visitor.application.test_client()
@@ -276,7 +270,6 @@ def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: 
     assert "is the leader" in log_in(visitor)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("said", [b"", b"GET /readyz HT"], ids=["silent", "half a request"])
 def test_idle_connections_keep_nobody_from_the_page(
     client: RaftClient, tmp_path: Path, said: bytes
@@ -322,7 +315,6 @@ def test_strangers_get_nothing_to_guess_by_and_send_nothing_large(visitor: Flask
     assert large.status_code == 413
 
 
-@pytest.mark.slow
 def test_a_new_token_ends_all_visits(
     client: RaftClient, visitor: FlaskClient, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -345,7 +337,6 @@ def test_a_stranger_writes_no_lines_into_the_log(
     assert "path=/x\\noperator requested" in caplog.text
 
 
-@pytest.mark.slow
 def test_strangers_see_whether_the_node_can_serve_and_no_more(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:
@@ -403,7 +394,6 @@ def open_page(client: RaftClient, browser: Browser) -> Iterator[Browser]:
         yield browser
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_browser_runs_the_page_and_nothing_that_a_name_brings(
     client: RaftClient, open_page: Browser
@@ -420,7 +410,6 @@ def test_a_browser_runs_the_page_and_nothing_that_a_name_brings(
     assert open_page.run("window.taken") is None
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_script_that_gets_into_the_page_does_not_run(
     client: RaftClient, browser: Browser
@@ -442,7 +431,6 @@ def test_a_script_that_gets_into_the_page_does_not_run(
         browser.wait_for("window.taken == 2")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_an_operator_needs_no_mouse(client: RaftClient, cluster: Cluster, browser: Browser) -> None:
     leader, (other, lost) = cluster.leader(), cluster.followers()
@@ -474,7 +462,6 @@ def test_an_operator_needs_no_mouse(client: RaftClient, cluster: Cluster, browse
         assert cluster.leader() is other
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_screen_reader_hears_once_what_is_wrong(
     client: RaftClient, cluster: Cluster, open_page: Browser
@@ -503,7 +490,6 @@ def test_a_screen_reader_hears_once_what_is_wrong(
     assert open_page.run("find('old').checkVisibility() && find('live').inert")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_the_page_fits_every_window(
     client: RaftClient, open_page: Browser, monkeypatch: pytest.MonkeyPatch
@@ -536,7 +522,6 @@ def test_the_page_fits_every_window(
         assert open_page.run("document.activeElement.href") == focused
 
 
-@pytest.mark.slow
 def test_the_page_warns_if_the_leader_runs_another_class(tmp_path: Path) -> None:
     classes = (type(f"Shop{number}", (RecordingFSM,), {}) for number in range(9))
     address = f"unix://{tmp_path}/raft.sock"

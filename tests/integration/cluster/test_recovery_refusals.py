@@ -10,6 +10,8 @@ from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
 from tests.integration.cli.hosts import QUICK, WAIT_TIMEOUT, Ledger
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = {"n1": "db1:7000"}
 
 

@@ -477,7 +477,6 @@ def test_the_old_release_reopens_if_its_snapshot_fails_and_tries_again():
 
 
 @pytest.mark.parametrize("shows_progress", [True, False])
-@pytest.mark.sampled
 def test_a_slow_switch_is_given_up_only_without_progress(shows_progress, caplog):
     restores = []
 

@@ -20,6 +20,8 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, Cluster, fast_config, wait_for
 from raft.transport import InmemTransport
 
+pytestmark = pytest.mark.slow
+
 WAIT = 10 * SCALE
 ALONE = raft.Configuration([raft.Server("n1", "n1:1")])
 
@@ -149,7 +151,6 @@ def test_a_snapshot_that_ends_with_entries_of_the_node_causes_no_restore(host):
     assert host.account.calls == ["close"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_lost_or_older_file_is_brought_up_to_date(host, snapshot, is_lost):
@@ -333,7 +334,6 @@ def test_a_migration_that_fails_halts_the_node_until_it_is_fixed():
     assert host.balance() == 300
 
 
-@pytest.mark.slow
 def test_a_leader_applies_no_entry_before_its_own_disk_has_it():
     class SlowStore(InmemStore):
         may_write = threading.Event()

@@ -16,6 +16,8 @@ from raft.transport.network import NetworkTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.transport.certificates import Authority
 
+pytestmark = pytest.mark.slow
+
 
 class Trio:
     """Three voters; `n3` has whatever certificate a test gives it."""

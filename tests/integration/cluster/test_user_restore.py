@@ -25,6 +25,8 @@ from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.backups import snapshot_of_five, take_snapshot, wait_for_settled
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, compact, setting
 
+pytestmark = pytest.mark.slow
+
 ROOM = 1 << 24  # for commands that come while a snapshot is copied
 
 
@@ -52,7 +54,6 @@ def apply_range(leader: Member, first: int, last: int) -> None:
         future.result(WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fresh", [False, True])
 @pytest.mark.parametrize("monotonic", [False, True])
 @pytest.mark.parametrize("offset", [0, 1, 2, 100, 1000, 10 * ROOM])
@@ -305,7 +306,6 @@ def test_a_snapshot_that_may_be_stored_is_taken_back_or_its_outcome_unknown(
         assert cluster.leader().node.apply(b"x").result(WAIT_TIMEOUT) == 6
 
 
-@pytest.mark.slow
 def test_writes_after_a_failed_restore_rollback_survive_a_restart() -> None:
     """A later term proves that it never happened. In the same one it would take the log's place."""
     with Cluster(0, bootstrap=False) as cluster:
@@ -333,7 +333,6 @@ def test_only_a_leader_restores() -> None:
             follower.node.restore(meta, io.BytesIO(data), WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
 @pytest.mark.real_time
 def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
     """Covers user restore: what only the old leader has stored is removed there, too."""
@@ -357,7 +356,6 @@ def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
         wait_for_settled(cluster)
 
 
-@pytest.mark.slow
 @pytest.mark.real_time
 def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
     """Covers a user restore on an isolated leader: the others' next snapshot replaces it."""
@@ -387,7 +385,6 @@ def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
         wait_for_settled(cluster)
 
 
-@pytest.mark.slow
 def test_a_restore_survives_its_leader_once_a_majority_has_it() -> None:
     with snapshot_of_five() as (cluster, leader, meta, data):
         apply_count(leader, 5)

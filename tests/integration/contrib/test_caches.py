@@ -19,6 +19,8 @@ from raft.contrib.cachelib import RaftCache
 from raft.shared import Shared
 from raft.shared.fsm import machine as shared_machine
 
+pytestmark = pytest.mark.slow
+
 
 class Size(IntEnum):
     SMALL = 1
@@ -178,7 +180,6 @@ def test_a_silent_cache_may_count_as_empty(
     assert caplog.text.count("cache unavailable, treating it as empty") == 1
 
 
-@pytest.mark.slow
 def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = RaftCache(address)
     cache.set("a", 1)

@@ -20,6 +20,8 @@ from raft import Raft
 from raft.contrib.django.cache import RaftCache
 from raft.shared import Shared
 
+pytestmark = pytest.mark.slow
+
 settings.configure()  # else it raises in tests that look at all objects of the process
 
 
@@ -210,7 +212,6 @@ call_command("check")
 """
 
 
-@pytest.mark.slow
 def test_django_names_caches_that_share_a_place() -> None:
     done = subprocess.run([sys.executable, "-c", _CHECK], capture_output=True, text=True)
 

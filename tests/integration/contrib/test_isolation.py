@@ -517,7 +517,7 @@ class Second(First):
         ("pytest -p pytest_django.plugin tests.py", "Shop", "fork"),
     ],
 )
-@pytest.mark.sampled
+@pytest.mark.full(keep=3)
 def test_each_test_starts_with_the_data_of_its_class(project, command, name, start_method):
     settings = f"""{SETTINGS}{RUNNER}
 INSTALLED_APPS += ["django.contrib.contenttypes"]

@@ -62,7 +62,6 @@ def programs_of(page: str) -> dict[str, str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("page", "count"), [("testing", 4), ("testing-shared", 11)])
-@pytest.mark.sampled
 def test_each_test_of_the_guide_has_a_fresh_node(tmp_path: Path, page: str, count: int) -> None:
     more = programs_of("servers") if page == "testing" else {"test_more.py": MORE}
     if page == "testing-shared":

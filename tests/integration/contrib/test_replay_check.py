@@ -26,6 +26,8 @@ from raft.state import StateMachine, command, query
 from raft.testing.determinism import NotDeterministicError
 from raftsqlite import SQLiteFSM
 
+pytestmark = pytest.mark.slow
+
 SENT = []
 
 
@@ -297,7 +299,6 @@ def database(value):
     return lambda folder: SQLiteFSM(folder, apply, migrations=["create table posts (a, b, c)"])
 
 
-@pytest.mark.slow
 def test_a_database_is_compared_by_its_digest():
     with checked(database(int)) as node:
         node.call(b"a")

@@ -9,6 +9,8 @@ from raft.shared import Shared, SharedMachine, sleep, step, wait_for
 from raft.testing import check_replay, skip_time
 from raft.testing.fsm import BatchingRecordingFSM
 
+pytestmark = pytest.mark.slow
+
 DAY = 86400
 
 
@@ -85,7 +87,6 @@ def test_a_missing_worker_is_named_and_nothing_is_skipped_later(shared):
     assert run.look().why == "sleeps"
 
 
-@pytest.mark.slow
 def test_an_ordinary_node_cannot_skip_time(tmp_path):
     with open_dev_node(tmp_path, SharedMachine()) as node:
         node.wait_for_leader(20)

@@ -24,7 +24,10 @@ from tests.integration.shared.waiters import long_polls, threads, waiting_polls
 WAIT_TIMEOUT = 20.0  # seconds
 FOREVER = 3600.0  # seconds; a timeout that expires only when a test advances the loop's clock
 
-pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning"),
+]
 
 
 @pytest.fixture
@@ -201,7 +204,6 @@ def assert_no_leases(shared):
     assert leases(shared) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])  # the semaphore takes two leases
 def test_no_lock_stays_behind(shared, interrupt_everywhere, kind):
     async def scenario():
@@ -211,7 +213,6 @@ def test_no_lock_stays_behind(shared, interrupt_everywhere, kind):
     interrupt_everywhere(scenario, partial(assert_no_leases, shared))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["done", "error", "failed removal"])
 def test_an_item_is_finished_or_back(shared, interrupt_everywhere, monkeypatch, ending):
     mails, finished = shared.queue("mails"), []
@@ -363,7 +364,6 @@ WAITS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action", [cancel, close])
 @pytest.mark.parametrize("wait", WAITS)
 def test_an_endless_wait_ends_its_thread_and_leaves_the_node(either_shared, machine, wait, action):

@@ -30,6 +30,8 @@ from raft.testing.cluster import wait_for as until
 from tests.integration.shared.versions import TIMEOUT
 from tests.integration.shared.waiters import long_polls, threads
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def machine():
@@ -141,7 +143,6 @@ def test_errors_are_those_of_the_blocking_methods(double):
     complete(main())
 
 
-@pytest.mark.slow
 def test_a_thousand_waits_share_one_thread_and_one_long_poll(shared, double, machine):
     async def main():
         runs = await double.aio.start_many([(n,) for n in range(1000)])

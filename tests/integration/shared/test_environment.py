@@ -22,6 +22,8 @@ from raft.shared import make_node
 from raft.testing.cluster import wait_for
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT = 20.0  # seconds
 
 
@@ -110,7 +112,6 @@ def test_a_server_listens_elsewhere_than_it_is_dialed(n2: dict[str, str], addres
         assert node._core.header.address == address
 
 
-@pytest.mark.slow
 def test_metrics_are_served(n2: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     servers, at = [], free_address()
     monkeypatch.setattr(

@@ -16,6 +16,8 @@ from raft.shared.durable.results import pack_data, unpack_result
 from raft.testing import check_replay
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 BERLIN = ZoneInfo("Europe/Berlin")
 REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=BERLIN)
 

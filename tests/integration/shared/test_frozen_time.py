@@ -12,6 +12,8 @@ from raft.shared import Shared, SharedMachine, sleep, step
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT = 20.0  # seconds
 DAY = 86400
 
@@ -72,7 +74,6 @@ def test_freezegun_can_be_told_to_leave_the_library_alone(cluster):
         assert cluster.leader().node.call(b"", WAIT_TIMEOUT) < nanoseconds("2039-01-01")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", ["2001-01-01", "2040-01-01"])
 def test_a_ttl_expires_when_the_clock_passes_it_and_not_before(shared, cluster, start):
     offers = shared.dict("offers")
@@ -111,7 +112,6 @@ def test_the_end_of_a_freeze_in_the_past_expires_nothing(alone):
     assert offers.items() == {"before": 1, "during": 2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("year", [2001, 2040])
 def test_time_that_the_clock_passes_twice_counts_once(alone, year):
     offers = alone.dict("offers")

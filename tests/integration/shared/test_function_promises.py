@@ -21,6 +21,8 @@ from raft.shared import RunFailedError, changed, receive, sleep, step, step_key,
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 PAGES = "docs/functions.md", "docs/replay-rules.md", "docs/django-tasks.md"
 
@@ -39,7 +41,6 @@ PROMISES = {
 }
 
 
-@pytest.mark.slow
 def test_each_never_and_once_of_the_page_names_a_test():
     page = " ".join(word for name in PAGES for word in (ROOT / name).read_text().split())
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))

@@ -17,6 +17,8 @@ from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow
 from raft.shared.jobs import _periods_since
 from raft.testing.cluster import Cluster, wait_for
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT = 20.0  # seconds
 
 
@@ -35,7 +37,6 @@ def shared() -> Iterator[Shared]:
 # ---- queues ----
 
 
-@pytest.mark.slow
 def test_each_item_is_for_one_taker_and_in_order(shared: Shared) -> None:
     mails = shared.queue("mails")
     for number in range(30):
@@ -228,7 +229,6 @@ def test_one_process_has_the_loop_and_another_takes_over(shared: Shared) -> None
         assert runner.stop(WAIT_TIMEOUT)  # type: ignore[attr-defined]
 
 
-@pytest.mark.slow
 def test_each_due_time_is_begun_once(shared: Shared, clock) -> None:
     begun: list[int] = []
 
@@ -351,7 +351,6 @@ def test_querying_the_last_run_does_not_acquire_the_job_lock(shared: Shared) -> 
     assert runner.stop(WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
 def test_a_runner_ends_when_its_connection_is_closed(tmp_path) -> None:
     address = f"unix://{tmp_path}/s"
     with Cluster(1, make_fsm=SharedMachine) as cluster, Endpoint(cluster.leader().node, address):

@@ -13,6 +13,8 @@ from raft.shared.durable.values import arguments
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 
 def make_rows(count):
     return [{"id": n, "email": f"user{n}@example.org"} for n in range(count)]

@@ -12,6 +12,8 @@ from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine, lo
 from raft.shared.client.lease import HeldLease
 from raft.testing.cluster import Cluster, wait_for
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT = 20.0  # seconds
 
 

@@ -15,7 +15,7 @@ from raft.ipc import departures
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster, wait_for
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs a pidfd")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs a pidfd")]
 
 WAIT_TIMEOUT = 20.0  # seconds
 # Executes each line of its input, and answers with an empty line.
@@ -75,7 +75,6 @@ def holding(site):
     return site
 
 
-@pytest.mark.slow
 def test_threads_that_send_their_first_commands_at_once_open_one_session(site):
     before, barrier = len(site.member.fsm._sessions), threading.Barrier(8)
     with RaftClient(site.address) as client, ThreadPoolExecutor(8) as pool:
@@ -86,7 +85,6 @@ def test_threads_that_send_their_first_commands_at_once_open_one_session(site):
     assert len(site.member.fsm._sessions) == before + 1
 
 
-@pytest.mark.slow
 def test_a_lease_from_an_earlier_session_is_released(holding):
     """A 0.1.0 client also has several sessions on one connection if its threads race."""
     holding.member.fsm._sessions.clear()  # as after an hour without a command
@@ -95,7 +93,6 @@ def test_a_lease_from_an_earlier_session_is_released(holding):
     holding.assert_kill_releases_the_item()
 
 
-@pytest.mark.slow
 def test_an_idle_holder_reconnects_so_that_a_restarted_node_sees_its_exit(holding):
     holding.endpoint.close()
     holding.open_endpoint()
@@ -116,7 +113,6 @@ def test_an_exit_long_after_the_client_was_closed_is_reported(holding, monkeypat
     holding.assert_kill_releases_the_item()
 
 
-@pytest.mark.slow
 def test_an_exit_is_seen_although_a_child_keeps_the_socket_open(holding):
     """A fork from C code, as in uWSGI, skips the hook that closes the socket."""
     holding.execute("ctypes.PyDLL(None).fork() or (os.read(0, 1), os._exit(0))")
@@ -124,7 +120,6 @@ def test_an_exit_is_seen_although_a_child_keeps_the_socket_open(holding):
     holding.assert_kill_releases_the_item()
 
 
-@pytest.mark.slow
 def test_the_exit_of_a_forked_child_releases_only_its_own_leases(holding):
     holding.mails.put("b")
     holding.execute(f"pid = os.fork(); pid or (exec({TAKE!r}), os._exit(0)); os.waitpid(pid, 0)")
@@ -133,7 +128,6 @@ def test_the_exit_of_a_forked_child_releases_only_its_own_leases(holding):
     holding.assert_kill_releases_the_item()
 
 
-@pytest.mark.slow
 def test_a_child_that_gets_no_session_does_not_use_that_of_its_parent(holding, monkeypatch):
     """Its commands would have the same sequence numbers as the parent's, and count as repeats."""
 
@@ -147,7 +141,6 @@ def test_a_child_that_gets_no_session_does_not_use_that_of_its_parent(holding, m
     assert Shared(holding.member.node).counter("calls").get() == 2
 
 
-@pytest.mark.slow
 def test_a_release_that_fails_is_retried(holding, monkeypatch):
     node, failures = holding.member.node, [EnqueueTimeoutError("no leader")]
     call = node.call

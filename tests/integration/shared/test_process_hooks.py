@@ -11,6 +11,8 @@ import pytest
 from raft.shared import StepError, step, step_key
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.fresh
+
 
 def run_python(program):
     done = subprocess.run(

@@ -43,6 +43,8 @@ from raft.shared.durable.replay.records import (
 from raft.shared.durable.results import pack_error, pack_result, unpack_result
 from raft.shared.durable.values.arguments import StepArguments
 
+pytestmark = pytest.mark.slow
+
 # Like the result of `ngettext_lazy`, but without the settings that a translation needs.
 PLURAL = lazy_number(lambda number: "%(n)d %(unit)s" + "s" * (number > 1), str, number="n")
 
@@ -546,7 +548,6 @@ def test_data_that_is_assigned_to_another_object_is_reported_as_lost(cls, value)
     assert not StepArguments(None, [cls()], {}).reapply(arguments.changes())
 
 
-@pytest.mark.slow
 def test_a_change_that_is_too_large_is_reported_as_lost():
     _, again, is_complete = replay_changes(lambda: [[]], lambda rows: rows.extend(range(200_000)))
 

@@ -16,6 +16,8 @@ from raft.shared.durable.worker.workers import Worker
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 log = logging.getLogger("shop")
 CHILD = object.__new__(Function)  # only its class matters
 TENANT = contextvars.ContextVar("tenant")

@@ -17,6 +17,8 @@ from raft.shared import sleep, step
 from raft.testing import check_replay
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 QUEUES = {"mail": []}
 SERVICE = types.SimpleNamespace(outbox=[])
 PACKAGE = types.ModuleType("package")
@@ -493,7 +495,6 @@ def test_a_replay_notices_that_a_method_belongs_to_another_dataclass(stop_after,
     assert finding in driver.kinds()
 
 
-@pytest.mark.slow
 def test_a_url_identifies_its_call_and_is_replayed_in_an_argument():
     orders = itertools.chain(["ab"], itertools.repeat("ba"))
 
@@ -510,7 +511,6 @@ def test_a_url_identifies_its_call_and_is_replayed_in_an_argument():
     assert Driver().execute(function).result == ["/a/moved", "/b/moved"]
 
 
-@pytest.mark.slow
 def test_a_url_that_its_text_does_not_rebuild_is_reported_as_lost():
     link = create_model("Link", url=HttpUrl, __config__={"url_preserve_empty_path": True})
     driver = Driver()
@@ -547,7 +547,6 @@ def replay_stored_payment(monkeypatch, extra="ignore", **new_fields):
     return driver.finish()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
@@ -561,19 +560,16 @@ def test_a_stored_object_has_the_fields_of_the_new_code(monkeypatch, caplog, fie
     assert caplog.text == ""
 
 
-@pytest.mark.slow
 def test_a_stored_object_that_lacks_a_required_field_stops_the_run(monkeypatch):
     assert "StepError" in replay_stored_payment(monkeypatch, state=str, currency=str).why
 
 
-@pytest.mark.slow
 def test_a_stored_object_whose_field_has_another_type_logs_a_warning(monkeypatch, caplog):
     replay_stored_payment(monkeypatch, state=enum.StrEnum("State", "paid"))
 
     assert "class=Payment field=state" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_stored_extra_that_has_become_a_field_stops_the_run(monkeypatch):
     info = replay_stored_payment(monkeypatch, extra="allow", state=str, discount=(int, 0))
 

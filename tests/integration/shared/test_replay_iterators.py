@@ -13,6 +13,8 @@ from raft.shared import sleep, step
 from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 
 def take_two(items):
     return list(itertools.islice(items, 2))

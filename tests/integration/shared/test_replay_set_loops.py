@@ -12,6 +12,8 @@ from raft.testing import ReplayError, check_replay
 from tests.integration.shared.replay_driver import Driver
 from tests.integration.shared.set_order import Name
 
+pytestmark = pytest.mark.slow
+
 NAMES = [Name(each) for each in "abcd"]
 mailed = []
 

@@ -24,6 +24,8 @@ from raft.types import Log, LogType
 from tests.faults.simulation.worlds import simulate_eventfully
 from tests.integration.shared.tables import MOSTS, SECOND, TTL, Machine, make_table, packed
 
+pytestmark = pytest.mark.slow
+
 
 def restored(table):
     other = make_table()
@@ -285,7 +287,6 @@ def any_command(chance):
     return b"draw %d" % chance.getrandbits(40)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_replicas_agree_through_crashes_and_snapshots():
     seeds = int(os.environ.get("RAFT_TEST_SEEDS", "1"))

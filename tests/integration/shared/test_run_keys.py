@@ -29,6 +29,8 @@ from tests.integration.shared.tables import (
     restored,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class KeyMachine(MachineV4):
     def queue(
@@ -399,7 +401,6 @@ def check_turns(before, store):
                 assert all(n > run.number for n in queued if n in before and before[n].is_queued)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RAFT_TEST_SEEDS", "4"))))
 def test_runs_take_turns_in_random_histories_also_on_a_server_that_restores(seed, machine):
     chance, store, reached = random.Random(seed), machine.table.runs.store, Counter()

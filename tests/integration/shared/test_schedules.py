@@ -19,6 +19,8 @@ from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT = 20.0  # seconds
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -217,7 +219,6 @@ def test_a_run_begins_only_after_the_previous_one_has_ended(shared, monkeypatch)
     assert stored(shared)
 
 
-@pytest.mark.slow
 def test_a_worker_without_the_schedule_removes_it_so_nothing_is_made_up(shared):
     hours = queue.Queue()
 
@@ -258,7 +259,6 @@ def test_a_keyword_only_parameter_called_due_gets_the_due_time():
     assert function.prepare(dump_value([[], {}, 60]))() == datetime.fromtimestamp(60, UTC)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("cron", ["*/30 * * * *", "*/30 * * * sun", "30 */2 * * *", "30 2 * * *"])
 @pytest.mark.parametrize("day", ["2040-03-25", "2040-10-28"])

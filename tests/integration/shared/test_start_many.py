@@ -22,6 +22,8 @@ from tests.integration.shared.replay_driver import Driver
 from tests.integration.shared.tables import MachineV4
 from tests.integration.shared.versions import TIMEOUT, active_version
 
+pytestmark = pytest.mark.slow
+
 ROW = "", b"", b"", ""
 
 
@@ -341,7 +343,6 @@ def start_parent(driver, children):
     finish_children(driver)
 
 
-@pytest.mark.slow
 def test_a_parent_keeps_the_results_of_more_children_than_it_may_have_messages(driver):
     start_parent(driver, 1200)
     assert driver.run.send("note", "hello")
@@ -350,7 +351,6 @@ def test_a_parent_keeps_the_results_of_more_children_than_it_may_have_messages(d
     assert store.bytes == sum(run.estimated_size() for run in store.runs.values())
 
 
-@pytest.mark.slow
 def test_a_parent_that_cannot_keep_further_results_logs_a_warning(driver, monkeypatch, caplog):
     monkeypatch.setattr("raft.shared.fsm.run_commands._MAX_SIGNALS", 1100)
     monkeypatch.setattr("raft.shared.durable.handles.MAX_RESULTS", 1100)

@@ -12,6 +12,8 @@ from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from raft.testing.cluster import Cluster
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def driver():

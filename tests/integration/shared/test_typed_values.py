@@ -26,6 +26,8 @@ from raft.shared.durable.values.models import Model
 from raft.testing import check_replay
 from tests.integration.shared.replay_driver import Driver
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from fractions import Fraction
 
@@ -592,7 +594,6 @@ def test_the_set_fields_of_a_model_have_a_fixed_order():
     assert start(main, user).finish().result == [[*"abcdef", "name", "seen"], 8]
 
 
-@pytest.mark.slow
 def test_a_step_may_set_a_field_of_a_model_whose_field_names_have_another_order(monkeypatch):
     def main():
         step(setattr, login := Login(), "token", "t")

@@ -23,6 +23,8 @@ from raft.testing.cluster import wait_for as until
 from tests.integration.cluster.programs import cluster_of
 from tests.integration.shared.versions import TIMEOUT, active_version
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def shared():

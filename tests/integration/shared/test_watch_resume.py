@@ -13,6 +13,8 @@ from raft.shared.fsm import watches
 from raft.shared.fsm.watches import Horizon
 from raft.testing.cluster import Cluster, wait_for
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT = 20.0  # seconds
 HISTORY = 4  # the number of changes that the node retains, and also of older deletions
 
@@ -193,7 +195,6 @@ def apply(mirror, changes):
     return mirror
 
 
-@pytest.mark.slow
 def test_a_mirror_that_resumes_after_random_gaps_equals_the_dict(node, shared, flags):
     chance, mirror, since, expirations = random.Random(1), {}, 0, 0
     actions = [

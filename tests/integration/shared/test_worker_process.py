@@ -23,6 +23,8 @@ from raft.shared.fsm.run_store import RunRecord
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT = 20.0  # seconds
 
 

@@ -14,7 +14,7 @@ from tests.integration.values.visitor import STORES
 
 ROOT = Path(__file__).parents[3]
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 def visit(*arguments):
@@ -32,14 +32,12 @@ def visit(*arguments):
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.sampled
 def test_a_value_is_refused_or_survives_a_query_a_restart_and_a_backup(store):
     assert visit(store, os.environ.get("RAFT_TEST_SEED", "0")) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the memory limit")
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_an_oversized_value_is_refused_quickly_and_all_nodes_live(store):
     assert visit(store, "oversized") == 0

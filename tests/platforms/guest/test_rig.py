@@ -7,6 +7,8 @@ import pytest
 from tests.platforms.guest import run
 from tests.platforms.guest.ledger import Ledger, check_state
 
+pytestmark = pytest.mark.full
+
 SALE = {"number": 0, "order": "a", "price": 1}
 
 

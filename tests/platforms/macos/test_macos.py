@@ -12,7 +12,7 @@ import pytest
 from raftsqlite.fsm.handles import Handle
 from tests.platforms.macos.run import macos_variables
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 CHECKOUT = Path(__file__).parents[3]
 

@@ -20,6 +20,8 @@ from raft.types import ChangeKind, ServerSuffrage
 from tests.unit.engine.cores import explain
 from tests.unit.roles.fixtures import TERM, THREE, LeaderHarness
 
+pytestmark = pytest.mark.slow
+
 ADD, ADD_NONVOTER = ChangeKind.ADD_VOTER, ChangeKind.ADD_NONVOTER
 TIMEOUTS = {"heartbeat_timeout": 0.2, "election_timeout": 0.2, "leader_lease_timeout": 0.2}
 

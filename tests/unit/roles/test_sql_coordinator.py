@@ -21,6 +21,8 @@ from raft.types import Log
 from tests.unit.roles.fake_sql import PASSED, Machine, appended, upgraded
 from tests.unit.roles.mixed_versions import THREE, Led, probe, program
 
+pytestmark = pytest.mark.slow
+
 
 def lead(*headers, own=0, is_new=False, **fields):
     node = ScriptedNode(configuration=THREE, fsm=ExactlyOnce(Machine(own, **fields)))

@@ -23,6 +23,8 @@ from tests.amounts import amount
 from tests.unit.state.graphs import plant, restored
 from tests.unit.state.versions import Host, Node, load
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(amount(12, full=300))
 # For each annotation: the expressions that present an integer, and that get it back.
 TYPES = {
@@ -287,7 +289,6 @@ BUGS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_that_property_catches_a_planted_bug(bug, monkeypatch):
     plant(monkeypatch, *BUGS[bug])

@@ -145,9 +145,8 @@ def no_imports_or_constructors():
     assert not calls & {"_find_and_load", "<module>", "__post_init__", "grow"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(amount(3, full=50)))
-@pytest.mark.sampled
+@pytest.mark.full(keep=1)
 def test_damaged_input_runs_nothing_and_is_loaded_whole_or_not_at_all(seed):
     chance, refused, attempts = random.Random(seed), 0, 1000
     for _ in range(attempts):

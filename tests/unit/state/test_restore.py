@@ -13,6 +13,8 @@ from tests.amounts import amount
 from tests.unit.state.graphs import CONSTANTS, Graph, Link, entry, insert, plant, restored, survey
 from tests.unit.state.versions import load
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(amount(25, full=500))
 
 

@@ -26,6 +26,8 @@ from raft.shared import (
 )
 from raft.testing import ReplayError, check_replay
 
+pytestmark = pytest.mark.slow
+
 YEAR = 365 * 86400
 
 
@@ -381,7 +383,6 @@ def read_rows(count):
     return [{"id": n, "email": f"user{n}@example.org"} for n in range(count)]
 
 
-@pytest.mark.slow
 def test_a_loop_over_500_rows_is_traced_without_copying_them_at_each_line():
     def group():
         by_id, seen, text = collections.defaultdict(list), set(), ""
@@ -398,7 +399,6 @@ def test_a_loop_over_500_rows_is_traced_without_copying_them_at_each_line():
         tracemalloc.stop()
 
 
-@pytest.mark.slow
 def test_a_long_loop_gets_few_replays_which_still_find_a_difference_in_its_middle():
     executions = []
 

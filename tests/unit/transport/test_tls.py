@@ -49,6 +49,8 @@ from tests.unit.transport.tools import (
     transport_threads,
 )
 
+pytestmark = pytest.mark.slow
+
 URI, DNS = x509.UniformResourceIdentifier, x509.DNSName
 
 
@@ -774,7 +776,6 @@ def test_a_certificate_is_warned_of_two_weeks_ahead(make, authority, caplog, day
     assert ("certificate expires soon" in caplog.text) == (days == 10)
 
 
-@pytest.mark.slow
 def test_a_certificate_is_warned_of_though_nobody_connects(make, caplog, monkeypatch):
     a = make("a")
     a.consumer()
@@ -800,7 +801,6 @@ def test_a_reload_of_what_nobody_would_accept_changes_nothing(make, authority, s
     assert call(a, b) == RESPONSE
 
 
-@pytest.mark.slow
 def test_opening_and_closing_leaves_nothing_behind(authority):
     contexts = {each: authority.contexts(each) for each in "ab"}
 
@@ -828,7 +828,6 @@ def test_opening_and_closing_leaves_nothing_behind(authority):
 RECIPE = Path(__file__).parents[3] / "examples/deploy/openssl-certificates"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="the recipe is for openssl")
 def test_certificates_made_by_the_recipe_are_good(make, inbox, tmp_path):
     subprocess.run(["sh", RECIPE], cwd=tmp_path, check=True, capture_output=True)

@@ -4,6 +4,8 @@ import pytest
 
 from tests.faults.simulation.programs.generator import draw_program, run_trial
 
+pytestmark = pytest.mark.full
+
 HARD_SEEDS = [
     pytest.param(133, id="quick_burst_between_two_slow_commands"),
     pytest.param(419, id="batches_with_overhead_after_a_slow_command"),
@@ -14,7 +16,6 @@ HARD_SEEDS = [
 
 
 @pytest.mark.parametrize("seed", [*range(20), *HARD_SEEDS])
-@pytest.mark.sampled
 def test_a_program_that_works_without_pacing_fails_no_call(seed):
     trial = run_trial(seed)
 

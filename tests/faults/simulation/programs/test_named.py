@@ -28,6 +28,8 @@ from tests.faults.simulation.programs.world import (
     run_program,
 )
 
+pytestmark = pytest.mark.full
+
 FOLLOWERS = (FOLLOWER, OTHER_FOLLOWER)
 COST = 0.1  # seconds, so 20 commands fit into a timeout
 TIMEOUT = 2.0
@@ -220,7 +222,6 @@ APPLY_POOLS = {  # threads, the timeout of each wait for the result, and the way
 
 @pytest.mark.parametrize("name", APPLY_POOLS)
 @in_world
-@pytest.mark.sampled
 def test_a_pool_that_uses_apply_succeeds(world, name):
     expect_no_failure(world, *start_pools(world, [(LEADER, *APPLY_POOLS[name])]))
 
@@ -235,7 +236,6 @@ def test_a_pool_that_uses_apply_succeeds(world, name):
     ],
 )
 @in_world
-@pytest.mark.sampled
 def test_a_pool_that_uses_apply_and_pools_of_calls_succeed_together(world, send, threads):
     pools = [
         (place, count, POOL_TIMEOUT, send if place == LEADER else call)
@@ -383,7 +383,6 @@ OVERLOADS = {  # the program, its cluster, and the calls that succeed on 0.8.0
 
 
 @pytest.mark.parametrize("name", OVERLOADS)
-@pytest.mark.sampled
 def test_an_overload_completes_nearly_as_many_calls_as_on_0_8_0(name):
     program, setup, baseline = OVERLOADS[name]
 

@@ -12,6 +12,8 @@ from raftsqlite import SQLiteFSM, apply_sql
 from raftsqlite.fsm import budget
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, insert
 
+pytestmark = pytest.mark.slow
+
 ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n) "
 MAX_STEPS = 200_000
 

@@ -14,6 +14,8 @@ from raft.errors import EnqueueTimeoutError, InvalidConfigError
 from raftsqlite import SQLResult, execute_sql
 from tests.unit.raftsqlite.fsm.remote import RemoteCluster
 
+pytestmark = pytest.mark.slow
+
 INSERT = "insert into t (v) values (?)"
 ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n) select {} from n"
 

@@ -11,6 +11,8 @@ from raft.errors import FSMHaltError
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, comparable, insert
 from tests.unit.raftsqlite.fsm.schemas import FAMILY, NOTES
 
+pytestmark = pytest.mark.slow
+
 
 def script(text):
     return lambda db: db.executescript(text).fetchall()

@@ -11,6 +11,8 @@ from raftsqlite.fsm.space import convert_state
 from raftsqlite.plain_files import Settings, make_state
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, comparable, insert, persist
 
+pytestmark = pytest.mark.slow
+
 SMALL = 500_000
 FILL = (
     "with recursive n(i) as (select 1 union all select i + 1 from n where i < 300)"

@@ -10,6 +10,8 @@ import sqlite_utils
 from raft import FSMHaltError
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, insert
 
+pytestmark = pytest.mark.slow
+
 MAX = "9223372036854775807"
 AT = datetime(2001, 9, 9, 3, 46, 40, 250000, timezone(timedelta(hours=2)))
 
