@@ -3,12 +3,13 @@
 import gc
 import os
 import signal
+import sys
 import tempfile
 import threading
 import time
 import weakref
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -28,6 +29,8 @@ from raft.futures import STANDALONE, Future
 from raft.runtime import THREADS
 from raft.transport.network import NetworkTransport
 from raft.util import system
+from tests.amounts import amount
+from tests.support.forks import ForkServer
 
 _GRACE = 5.0  # seconds to wait for threads to exit and for log records to be flushed
 _POLL = 0.01
@@ -128,6 +131,31 @@ def private_temp_root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None
         yield
 
 
+@pytest.fixture(scope="session")
+def fork_server(request: pytest.FixtureRequest) -> Iterator[ForkServer | None]:
+    """Start the fork server, unless this run needs fresh interpreters or has only quick tests."""
+    is_wanted = any(_may_fork(item) for item in request.session.items)
+    if sys.platform != "linux" or not is_wanted or amount(False, full=True):
+        yield None
+        return
+    with closing(ForkServer()) as server:
+        yield server
+
+
+def _may_fork(item: pytest.Item) -> bool:
+    marks = {mark.name for mark in item.iter_markers()}
+    return "slow" in marks and "fresh" not in marks
+
+
+@pytest.fixture(autouse=True)
+def forks_python(request: pytest.FixtureRequest, fork_server: ForkServer | None) -> Iterator[None]:
+    """Let the fork server start the Python programs of a slow test, unless it is marked `fresh`."""
+    with pytest.MonkeyPatch.context() as patch:
+        if fork_server and _may_fork(request.node):
+            fork_server.install(patch)
+        yield
+
+
 class WrittenLog(pytest.LogCaptureFixture):
     """A `caplog` fixture that flushes the library's queued log records before each access."""
 
@@ -152,9 +180,11 @@ def runtime() -> Any:
     return ManualRuntime()
 
 
-@pytest.fixture(params=["", "0a1b2c3d4e5f"], ids=["plain", "unit"])
+@pytest.fixture(
+    params=[pytest.param("", marks=pytest.mark.full), "0a1b2c3d4e5f"], ids=["plain", "unit"]
+)
 def unit_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Run a test without RAFT_RELEASE, and with it, as under the unit of docs/install.md.
+    """Run a test with RAFT_RELEASE, as docs/install.md sets it, and in the full tier without it.
 
     Every test that follows advice or a procedure of the manual uses this fixture. It returns the
     variable's value. Child processes inherit the variable, and the fixture `hosts` follows it.
