@@ -1,7 +1,8 @@
 """Measure the time and memory of a dataclass's snapshot, digest and restore, by its size.
 
-The state is that of `make bench-deployments ARGS=--state=dataclass`. The sizes take turns, each in
-a new process. Memory is the growth of that process's peak, with a restore over the live state.
+The state is that of `make bench NAME=deployments ARGS=--state=dataclass`. The sizes take turns,
+each in a new process. Memory is the growth of that process's peak, with a restore over the live
+state.
 """
 
 import argparse

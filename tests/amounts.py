@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 def amount[T](default: T, *, full: T) -> T:
-    """Return `full` if RAFT_TEST_FULL is set, as by `.ci/run --full`, and otherwise `default`."""
+    """Return `full` if RAFT_TEST_FULL is set, as by `make check-full`, and otherwise `default`."""
     return full if os.environ.get("RAFT_TEST_FULL") else default
 
 

@@ -1,4 +1,4 @@
-"""Fail if the last `coverage run` is below the coverage thresholds (last step of `make coverage`).
+"""Fail if the last `coverage run` is below the coverage thresholds.
 
 coverage.py has one threshold for lines and branches combined. This script checks them separately.
 """

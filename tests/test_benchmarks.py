@@ -1,4 +1,4 @@
-"""Test how `make bench` selects systems, and test other benchmarks without their peers."""
+"""Test how the benchmark `apply` selects systems, and test the others without their peers."""
 
 import json
 import os

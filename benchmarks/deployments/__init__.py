@@ -1,1 +1,1 @@
-"""`make bench-deployments`: what web clients notice of rolling deployments with RAFT_RELEASE."""
+"""What web clients notice of rolling deployments with RAFT_RELEASE."""

@@ -1,1 +1,1 @@
-"""`make bench-pauses`: the longest pause of a client when a server fails, compared with etcd."""
+"""The longest pause of a client when a server fails, compared with etcd."""

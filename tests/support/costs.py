@@ -20,7 +20,7 @@ _process_time, _monotonic = time.process_time, time.monotonic  # tests replace t
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--costs", type=Path, metavar="FILE", help="write each test's seconds to a CSV file"
+        "--costs", type=Path, help="write the seconds of each test to a CSV file: --costs=FILE"
     )
 
 

@@ -1,7 +1,8 @@
 """Test examples/containers and the systemd unit of docs/install.md without a container engine.
 
 Nodes are started with the commands and environment variables from those files. Only addresses and
-paths are replaced with local ones. `make guest` runs the same files under systemd and Docker.
+paths are replaced with local ones. `make faults NAME=guest` runs the same files under systemd and
+Docker.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Simulate a power failure at every point of the stores' workloads (`make crash-images`).
+"""Simulate a power failure at every point of the stores' workloads.
 
 Each scenario in `workload` runs once under strace. Its writes and syncs are then replayed on the
 model in `disk`. At each point, crash images (states that a crash could leave) are sampled: only the
@@ -210,7 +210,9 @@ def scratch_parent() -> Path | None:
 
 def main() -> int:
     """Check all scenarios and print what was found."""
-    parser = argparse.ArgumentParser(prog="make crash-images", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=crash-images", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--images", type=int, default=20_000, help="different ones, in all")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--without", choices=SYNCS, help="leave out syncs of this kind: must fail")

@@ -1,4 +1,4 @@
-"""Test a sample of simulated power failures. `make crash-images` tests every crash point."""
+"""Test a few simulated power failures. `make faults NAME=crash-images` tests many more."""
 
 import itertools
 import os

@@ -1,4 +1,4 @@
-"""Fuzz the listeners. `make fuzz INPUTS=n` sends n inputs for each protocol.
+"""Fuzz the listeners. `make faults NAME=fuzz ARGS="--inputs n"` sends n inputs for each protocol.
 
 No input may kill a thread or the node, leak a connection, use disproportionate memory, or prevent a
 well-behaved peer from being served. Inputs run in batches of 100, each with its own seed and a
@@ -171,7 +171,9 @@ def in_child[T](work: Callable[[], T]) -> T:
 
 def main() -> int:
     """Run as the command line says."""
-    parser = argparse.ArgumentParser(prog="make fuzz", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=fuzz", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--inputs", type=int, default=100_000, help="for each protocol")
     parser.add_argument("--protocol", nargs="+", default=[*NODES, *STREAMS])
     parser.add_argument("--seed", type=int, default=0)

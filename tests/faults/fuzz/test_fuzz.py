@@ -1,4 +1,4 @@
-"""Run a short version of `make fuzz`, and flood a live test cluster with connections."""
+"""Run the fuzzer briefly, and flood a live test cluster with connections."""
 
 import gc
 import logging

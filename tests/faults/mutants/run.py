@@ -1,4 +1,4 @@
-"""Run mutation tests on the consensus code (`make mutants`).
+"""Run mutation tests on the consensus code (`make faults NAME=mutants`).
 
 Mutants are generated from all modules of the engine and the roles, and sampled with a seed. They go
 into a temporary copy of the tree. Each faces the unit tests that reach it until one fails, first
@@ -95,7 +95,9 @@ def drawn(seed: int, count: int, *only: str) -> list[Mutant]:
 
 def main() -> int:
     """Run the check, print what survived and the score."""
-    parser = argparse.ArgumentParser(prog="make mutants", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=mutants", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("only", nargs="*", help="part of a file's or function's name")
     parser.add_argument("--seed", type=int, default=0, help="draws the mutants (0)")
     parser.add_argument("--count", type=int, default=200, help="how many (200)")

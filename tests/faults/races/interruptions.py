@@ -1,9 +1,9 @@
 """Interrupt every public call with signal handlers that raise an exception or call the node.
 
-`make interrupts` repeats each call of `Raft`, `RaftClient` and the stores, and interrupts it at a
-different point each time: first with an exception, as from Ctrl-C or a timeout, and then with a
-reentrant call. The points are those where Python runs signal handlers: on function entry, and after
-a call to a C function. Afterwards, the object must still work.
+`make faults NAME=interrupts` repeats each call of `Raft`, `RaftClient` and the stores, and
+interrupts it at a different point each time: first with an exception, as from Ctrl-C or a timeout,
+and then with a reentrant call. The points are those where Python runs signal handlers: on function
+entry, and after a call to a C function. Afterwards, the object must still work.
 
 `--share` tests a random fraction of the points, and `--only` selects calls by name.
 
@@ -550,7 +550,9 @@ def walk_all(share: float, seed: int = 0, only: str = "") -> Found:
 
 def main() -> int:
     """Walk as the command line says."""
-    parser = argparse.ArgumentParser(prog="make interrupts", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=interrupts", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--share", type=float, default=1.0, help="of the points, by chance")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--only", default="", help="calls whose class or name has this in it")

@@ -1,9 +1,9 @@
 """Race every public call against node starts, leadership transfers and shutdowns.
 
-`make races COUNT=n` runs n rounds. Each round starts three nodes on real threads. Several threads
-call them, from before the first election until after shutdown, while leadership is transferred and
-nodes are restarted. A blocking call must return within one second of its deadline, every future
-must be complete once its node has shut down, and no thread may leak.
+`make faults NAME=races ARGS="--count n"` runs n rounds. Each round starts three nodes on real
+threads. Several threads call them, from before the first election until after shutdown, while
+leadership is transferred and nodes are restarted. A blocking call must return within one second of
+its deadline, every future must be complete once its node has shut down, and no thread may leak.
 
 Exit status: 0 on success, 1 if a check failed.
 """
@@ -218,7 +218,9 @@ def race(count: int, first_seed: int = 0) -> Counter[str]:
 
 def main() -> int:
     """Race as the command line says."""
-    parser = argparse.ArgumentParser(prog="make races", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=races", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--count", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=0, help="the first")
     options = parser.parse_args()

@@ -1,11 +1,11 @@
 """Check that repeated interpreter stalls under load do not cause elections.
 
-`make stalls MINUTES=n` runs two clusters with clients, each of three processes with durable stores
-and default timeouts. The stalls hold the GIL, as a busy C extension would. In the first cluster,
-every process stalls for 200 ms at a time, for half of the run. In the second, processes stall for
-600 ms every five seconds, which exceeds the leader lease. There the followers take turns, because a
-leader must step down if its whole quorum stalls for a full lease. Failed pre-votes are allowed, and
-are counted.
+`make faults NAME=stalls ARGS="--minutes n"` runs two clusters with clients, each of three processes
+with durable stores and default timeouts. The stalls hold the GIL, as a busy C extension would. In
+the first cluster, every process stalls for 200 ms at a time, for half of the run. In the second,
+processes stall for 600 ms every five seconds, which exceeds the leader lease. There the followers
+take turns, because a leader must step down if its whole quorum stalls for a full lease. Failed
+pre-votes are allowed, and are counted.
 
 Exit status: 0 if neither cluster held an election, 1 if one did, 2 if the check could not be run.
 """
@@ -111,7 +111,9 @@ def _story(server: ServerProcess) -> str:
 
 def main() -> int:
     """Run both patterns side by side."""
-    parser = argparse.ArgumentParser(prog="make stalls", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=stalls", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--minutes", type=float, default=1.0)
     seconds = parser.parse_args().minutes * 60
     patterns = [Pattern(0.2, 0.2), Pattern(0.6, 4.4, followers_take_turns=True)]

@@ -1,4 +1,4 @@
-"""Run a sample of `make interrupts`, which interrupts public calls with signal handlers."""
+"""Interrupt public calls with signal handlers, at some of their points."""
 
 import subprocess
 import sys

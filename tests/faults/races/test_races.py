@@ -1,4 +1,4 @@
-"""Run a short version of `make races`. The full run is needed to find rare races."""
+"""Run a short version of `make faults NAME=races`. The full run is needed to find rare races."""
 
 import pytest
 

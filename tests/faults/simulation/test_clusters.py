@@ -24,7 +24,9 @@ def averages(text):
     return {name: float(value) for name, value in re.findall(r"(\w+)=([\d.]+)", last)}
 
 
-@pytest.mark.timeout(180)  # a quarter of a minute on two quiet cores; `make simulate` runs more
+@pytest.mark.timeout(
+    180
+)  # a quarter of a minute on two quiet cores; `make faults NAME=simulate` runs more
 def test_seeds_in_two_processes_hold_every_invariant():
     count, seconds = amount((4, 32), full=(8, scenario.DEFAULT_FAULT_SECONDS))
     code, text = output(simulate("--count", count, "--seconds", seconds, "--jobs", 2))

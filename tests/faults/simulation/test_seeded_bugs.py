@@ -1,4 +1,4 @@
-"""Test that every seeded bug applies to the sources. `make bugs` checks that each is detected."""
+"""Test that every seeded bug applies to the sources. `make faults NAME=bugs` injects them."""
 
 import sys
 from typing import get_args

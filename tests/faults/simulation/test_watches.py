@@ -1,4 +1,4 @@
-"""Run watchers under one fault at a time, and under all. `make bugs` shows that these can fail."""
+"""Run watchers under one fault at a time, and under all. Seeded bugs show that these can fail."""
 
 import pytest
 
@@ -30,7 +30,9 @@ def run_with_only(fault, seed, times=3):
         with fewer_heartbeats():
             return run_scenario(Scenario(seed, []), "this test").strikes
     except SeedFailedError as error:
-        pytest.fail(f"seed {seed}: {error.__cause__}")  # `make bugs` prints only the first line
+        pytest.fail(
+            f"seed {seed}: {error.__cause__}"
+        )  # `make faults NAME=bugs` prints only the first line
 
 
 def test_a_watch_that_is_cut_off_raises_and_then_resumes():

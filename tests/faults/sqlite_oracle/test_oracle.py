@@ -1,4 +1,4 @@
-"""Compare `SQLiteFSM` with plain SQLite. `make sqlite-oracle` repeats this on other versions."""
+"""Compare `SQLiteFSM` with plain SQLite. `.ci/sqlite-oracle` repeats this on other versions."""
 
 import re
 import sqlite3
@@ -35,7 +35,7 @@ def test_an_application_behaves_as_on_plain_sqlite(tmp_path, name, seed):
 def test_the_corpus_is_valid_sql(name):
     """A typing error would fail alike on both sides, and so test nothing."""
     if name == "recent" and sqlite3.sqlite_version_info < (3, 53):
-        pytest.skip("this SQLite is too old: see `make sqlite-oracle`")
+        pytest.skip("this SQLite is too old: see `make check-full PART=oracles`")
     parameters = choose_parameters(Random(0))
     with closing(Reference()) as reference:
         for script, commands in read_stages(name):

@@ -1,4 +1,4 @@
-"""The state machine of `make torture ARGS=--sqlite`: a bank on `SQLiteFSM`, in a server's process.
+"""The state machine of torture with `--sqlite`: a bank on `SQLiteFSM`, in a server's process.
 
 The machine logs the beginning and end of each snapshot and restore, so that the test can count the
 kills that hit one. If the nemesis has set a trap, the process kills itself during the next one.

@@ -1,4 +1,4 @@
-"""The nemesis of `make torture ARGS=--sqlite`, which adds faults of the state machine's files."""
+"""The nemesis of torture with `--sqlite`, which adds faults of the state machine's files."""
 
 import shutil
 import time

@@ -1,4 +1,4 @@
-"""The nemesis and the checks of `make torture ARGS=--releases`."""
+"""The nemesis and the checks of `make faults NAME=torture ARGS=--releases`."""
 
 import re
 from collections.abc import Callable

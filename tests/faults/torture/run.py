@@ -1,11 +1,11 @@
 """Run the torture test: inject faults into real processes, and check the clients' history.
 
-`make torture MINUTES=n` runs three servers for half of the time and five for the other half. Each
-server is a process with SQLite on disk, and each directed link goes through a proxy. Clients send
-requests while a nemesis injects faults. At the end, all faults are repaired and every key is read
-once more. All servers must then be voters of one cluster with equal state, and the history must be
-linearizable. Requests that were rejected as certainly not applied are left out of the history, so
-if one did take effect, it shows up as a read of a value that was never written.
+`make faults NAME=torture ARGS="--minutes n"` runs three servers for half of the time and five for
+the other half. Each server is a process with SQLite on disk, and each directed link goes through a
+proxy. Clients send requests while a nemesis injects faults. At the end, all faults are repaired and
+every key is read once more. All servers must then be voters of one cluster with equal state, and
+the history must be linearizable. Requests that were rejected as certainly not applied are left out
+of the history, so if one did take effect, it shows up as a read of a value that was never written.
 
 - `--members` replaces the nemesis with an operator that changes the cluster as users do.
 - `--shared` makes the clients use a shared dict, and adds workers that take locks and queue items.
@@ -337,7 +337,9 @@ def torture_bank(rounds: list[Round], folder: Path) -> int:
 
 def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     """Return the settings of the command line."""
-    parser = argparse.ArgumentParser(prog="make torture", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=torture", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--minutes", type=float, default=4.0)
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
     parser.add_argument("--servers", type=int, nargs="+", help="the size of each round's cluster")

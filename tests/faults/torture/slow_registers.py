@@ -1,4 +1,4 @@
-"""The dataclass of `make torture ARGS=--snapshots`, and the bugs that can be planted under it."""
+"""The dataclass of torture with `--snapshots`, and the bugs that can be planted under it."""
 
 import logging
 import re

@@ -1,4 +1,4 @@
-"""The clients, the nemesis and the checks of `make torture ARGS=--snapshots`."""
+"""The clients, the nemesis and the checks of `make faults NAME=torture ARGS=--snapshots`."""
 
 import threading
 import time

@@ -1,4 +1,4 @@
-"""The clients of `make torture ARGS=--sqlite`, and the checks of what they saw."""
+"""The clients of `make faults NAME=torture ARGS=--sqlite`, and the checks of what they saw."""
 
 import random
 import threading

@@ -1,4 +1,4 @@
-"""Test the checks of `make torture ARGS=--snapshots` without a cluster."""
+"""Test the checks of `make faults NAME=torture ARGS=--snapshots` without a cluster."""
 
 from types import SimpleNamespace
 

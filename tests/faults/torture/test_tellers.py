@@ -1,4 +1,4 @@
-"""Test the checks of `make torture ARGS=--sqlite`."""
+"""Test the checks of `make faults NAME=torture ARGS=--sqlite`."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The watchers of `make torture ARGS=--snapshots`, their checks, and the faults aimed at them.
+"""The watchers of torture with `--snapshots`, their checks, and the faults aimed at them.
 
 They follow a counter that only grows. Even a restore raises it, because the backups are taken with
 high values before the watchers start. So any lower result has gone back in time.

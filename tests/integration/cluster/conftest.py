@@ -37,7 +37,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a test in virtual time, where a busy machine cannot cause an election.
 
     A test must pass with every RAFT_TEST_SEED. Virtual time hides data races between threads, so
-    `.ci/run --full` uses real threads.
+    `make check-full` uses real threads.
     """
     is_listed = pyfuncitem.path.stem.removeprefix("test_") in _VIRTUAL_TIME
     if not is_listed or pyfuncitem.get_closest_marker("real_time") or os.getenv("RAFT_TEST_FULL"):

@@ -1,4 +1,4 @@
-"""Run the manual's systemd units and the compose file in a virtual machine: `make guest`.
+"""Run the manual's systemd units and the compose file in a virtual machine.
 
 Each half gets a new guest, and goes through a deployment, a reboot and a power cut while a client
 writes. The manual and the example files come from the working tree, and the wheel from the last
@@ -35,7 +35,7 @@ def check_requirements() -> None:
     if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
         sys.exit("the guest can be built only on Linux for x86-64")
     if os.geteuid() != 0:
-        sys.exit("building the guest's file system needs root: run `sudo make guest`")
+        sys.exit("building the guest's file system needs root: run `sudo make faults NAME=guest`")
     missing = [package for tool, package in _PACKAGES_OF_TOOLS.items() if not shutil.which(tool)]
     if missing:
         sys.exit(f"the guest needs more tools: run `apt-get install {' '.join(missing)}`")

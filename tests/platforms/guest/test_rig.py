@@ -1,4 +1,4 @@
-"""Test the checks of `make guest`, without a guest."""
+"""Test the checks of `make faults NAME=guest`, without a guest."""
 
 import json
 

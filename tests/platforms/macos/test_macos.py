@@ -1,4 +1,4 @@
-"""A few seconds under the model of macOS. `make macos` runs much more."""
+"""A few seconds under the model of macOS. `make check-full PART=macos` runs much more."""
 
 import os
 import subprocess

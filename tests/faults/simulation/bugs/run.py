@@ -139,7 +139,9 @@ class BugCheck:
 
 def main() -> int:
     """Check all bugs, or some, and print the table."""
-    parser = argparse.ArgumentParser(prog="make bugs", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=bugs", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("only", nargs="*", default=[""], help="parts of the names of the bugs")
     parser.add_argument(
         "--from-zero", action="store_true", help="only report which bugs the simulation finds"
