@@ -1,1 +1,0 @@
-"""Texts, names and pickles that released versions depend on."""
