@@ -168,8 +168,8 @@ def _repeat_run(client: RaftClient, form: Form) -> str:
 def _run_from_form(client: RaftClient, form: Form) -> Run[object]:
     """Return a handle for the run named in the form, or raise `RunNotFoundError`.
 
-    The run is looked up locally first. If some servers are too old for durable functions, a command
-    would block waiting for their upgrade instead of failing.
+    The run is looked up locally first. If some servers lack `raft.shared`, a command would wait for
+    them instead of failing.
     """
     record = read_run(LocalReader(client), _parse_int_field(form, "id"))
     return Run(SharedConnection(client, _COMMAND_TIMEOUT), record.number)
