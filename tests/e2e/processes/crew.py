@@ -6,9 +6,6 @@ The workers append events to a shared file, one JSON value per line, with monoto
 import json
 import os
 import shutil
-import signal
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.shared import Shared
-from tests.support.hosts import WAIT_TIMEOUT, Host, start_hosts
+from tests.support.hosts import WAIT_TIMEOUT, Host, Process, start_hosts, wait_for
 
 Note = dict[str, Any]
 
@@ -29,29 +26,12 @@ def say(kind: str, **note: Any) -> None:
         notes.write(json.dumps(note) + "\n")
 
 
-class Process:
-    """A program of a host, which can be started again."""
+class Program(Process):
+    """A further program of a host, with that host's variables."""
 
     def __init__(self, host: Host, arguments: Sequence[str], **more: str) -> None:
-        """Start Python with some arguments; `more` are variables of its environment."""
-        self.host, self.more = host, more
-        self._command = [sys.executable, *arguments]
-        self.start()
-
-    def start(self) -> None:
-        """Start the process."""
-        with self.host.log.with_suffix(".more.log").open("ab") as log:
-            self.process = subprocess.Popen(
-                self._command,
-                cwd=self.host.folder,
-                env=self.host.environment | self.more,
-                stderr=log,
-            )
-
-    def kill(self, number: int = signal.SIGKILL) -> None:
-        """End the process."""
-        self.process.send_signal(number)
-        self.process.wait(WAIT_TIMEOUT)
+        self.host = host
+        super().__init__(host.folder, f"{host.name}.more", arguments, host.environment | more)
 
 
 class Crew:
@@ -61,12 +41,12 @@ class Crew:
         self.folder = folder
         (folder / "notes").touch()
         self.hosts = start_hosts(folder)
-        self.processes: list[Process] = []
+        self.processes: list[Program] = []
 
-    def add_workers(self, module: str, each: int = 1, **more: str) -> list[Process]:
+    def add_workers(self, module: str, each: int = 1, **more: str) -> list[Program]:
         """Start `raft work` on all hosts, and wait until the cluster knows the workers."""
         command = ["-m", "raft", "work", module]
-        new = [Process(host, command, **more) for host in self.hosts for _ in range(each)]
+        new = [Program(host, command, **more) for host in self.hosts for _ in range(each)]
         self.processes += new
         self.wait_for_workers(len(new))
         return new
@@ -79,23 +59,15 @@ class Crew:
         """Wait until each host knows of just so many workers."""
         for host in self.hosts:
             ask = self.shared(host)._parts.query_runs
-            # `until` has returned before `ask` changes.
-            until(lambda: {f["workers"] for f in ask("functions").values()} == {count})  # noqa: B023
+            wait_for(
+                lambda ask=ask: {f["workers"] for f in ask("functions").values()} == {count},
+                f"{count} workers",
+            )
 
     def notes(self, kind: str) -> list[Note]:
         """Return the notes of a kind, in their order."""
         lines = (self.folder / "notes").read_text().split("\n")[:-1]
         return [note for note in map(json.loads, lines) if note["kind"] == kind]
-
-
-def until(find: Callable[[], Any], seconds: float = WAIT_TIMEOUT) -> Any:
-    """Return what is found, as soon as it is."""
-    end = time.monotonic() + seconds
-    while not (found := find()):
-        if time.monotonic() > end:
-            raise TimeoutError(f"{find} has found nothing in {seconds:g} s")
-        time.sleep(0.02)
-    return found
 
 
 @contextmanager

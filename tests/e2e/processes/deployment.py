@@ -9,7 +9,6 @@ steps.
 """
 
 import os
-import signal
 import sys
 import threading
 import time
@@ -17,7 +16,8 @@ from collections import Counter, defaultdict
 from itertools import count
 
 from raft.shared import Shared, sleep, step, step_key
-from tests.e2e.processes.crew import Crew, check, say, until
+from tests.e2e.processes.crew import Crew, check, say
+from tests.support.hosts import wait_for
 
 CODES = {"old": ["charge", "pack", "send"], "new": ["charge", "reserve", "pack", "ship"]}
 shared = Shared()
@@ -64,8 +64,8 @@ def run(crew: Crew) -> list[str]:
     try:
         for worker in workers:
             time.sleep(4.0)
-            worker.kill(signal.SIGTERM)
-            worker.more["CODE"] = "new"
+            worker.stop()
+            worker.environment["CODE"] = "new"
             worker.start()
             crew.wait_for_workers(len(workers))
     finally:
@@ -82,7 +82,7 @@ def run(crew: Crew) -> list[str]:
                 taken_back.add(number)
         return all(info.state == "failed" for _, info in going)
 
-    until(have_ended, 120.0)
+    wait_for(have_ended, "the end of all runs", 120.0)
     notes, wrong, codes = defaultdict(list), [], Counter[str]()
     for note in crew.notes("step"):
         notes[note["order"]].append(note)

@@ -25,7 +25,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from raft.shared import Shared, step
-from tests.e2e.processes.crew import Crew, check, say, until
+from tests.e2e.processes.crew import Crew, check, say
+from tests.support.hosts import wait_for
 
 LIMIT = 3.0  # seconds
 LOCKS = [f"lock {number}" for number in range(4)]
@@ -74,7 +75,7 @@ def start(stack: ExitStack, target: Callable[[str, Path], None], *arguments: obj
 
 def time_of(crew: Crew, kind: str, process: BaseProcess) -> float:
     """Wait for a process's note, and return its time."""
-    return until(lambda: [n["at"] for n in crew.notes(kind) if n["pid"] == process.pid])[0]
+    return wait_for(lambda: [n["at"] for n in crew.notes(kind) if n["pid"] == process.pid], kind)[0]
 
 
 def kill_workers(crew: Crew, stack: ExitStack) -> Iterator[float]:

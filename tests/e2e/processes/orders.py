@@ -13,7 +13,6 @@ import argparse
 import json
 import os
 import random
-import signal
 import sys
 import time
 import urllib.request
@@ -30,7 +29,8 @@ from flask import Flask
 from examples.ports import free_address
 from raft.contrib.flask import handle_errors
 from raft.shared import Shared, sleep, step, step_key, wait_for
-from tests.e2e.processes.crew import Crew, Process, check, say, until
+from tests.e2e.processes.crew import Crew, Program, check, say
+from tests.support import hosts
 
 DIRECT = urllib.request.ProxyHandler({})
 shared = Shared()
@@ -98,7 +98,7 @@ def post(addresses: list[str], path: str) -> Any:
                 return json.load(answer)
         return None
 
-    return until(click)
+    return hosts.wait_for(click, "an answer")
 
 
 def customer(addresses: list[str], order: int, at: float) -> list[str]:
@@ -130,7 +130,7 @@ def run(crew: Crew, orders: int, seconds: float) -> list[str]:
     workers, addresses = crew.add_workers(__spec__.name), [free_address() for _ in crew.hosts]
     for host, address in zip(crew.hosts, addresses, strict=True):
         crew.processes.append(
-            Process(host, ["-m", "waitress", f"--listen={address}", f"{__spec__.name}:app"])
+            Program(host, ["-m", "waitress", f"--listen={address}", f"{__spec__.name}:app"])
         )
     began, faults, old = time.monotonic(), Counter[str](), list(workers)
     with ThreadPoolExecutor(64) as pool:
@@ -139,8 +139,8 @@ def run(crew: Crew, orders: int, seconds: float) -> list[str]:
         while time.monotonic() < began + seconds:
             time.sleep(random.uniform(3.0, 9.0))
             if old and time.monotonic() > began + seconds / 2:
-                (worker := old.pop()).kill(signal.SIGTERM)
-                worker.more["CODE"] = "new"
+                (worker := old.pop()).stop()
+                worker.environment["CODE"] = "new"
                 worker.start()
             faults[strike(crew)] += 1
         wrong = [

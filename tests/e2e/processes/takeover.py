@@ -19,8 +19,8 @@ from functools import partial
 
 from raft.client import RaftClient
 from raft.shared import Shared, step
-from tests.e2e.processes.crew import Crew, Process, check, say, until
-from tests.support.hosts import leader_of
+from tests.e2e.processes.crew import Crew, Program, check, say
+from tests.support.hosts import leader_of, wait_for
 
 LIMITS = {"kill -9": 1.0, "lost follower": 5.0, "lost leader": 5.0}  # seconds
 shared = Shared()
@@ -40,21 +40,24 @@ def sell(order: int) -> None:
     step(hang, order)
 
 
-def take_over(crew: Crew, workers: list[Process], order: int, kind: str) -> float:
+def take_over(crew: Crew, workers: list[Program], order: int, kind: str) -> float:
     """Return the seconds from the fault until the step that was under way begins again."""
     run = crew.shared().durable(sell._function).start(order)
 
     def tries() -> list[dict[str, float]]:
         return [note for note in crew.notes("hang") if note["order"] == order]
 
-    (first,) = until(tries)
+    (first,) = wait_for(tries, "the first try")
     victim = next(each for each in workers if each.process.pid == first["pid"])
     other = next(host for host in crew.hosts if host is not victim.host)
     wanted = victim.host if kind == "lost leader" else other
-    while kind != "kill -9" and (leader := until(partial(leader_of, crew.hosts))) is not wanted:
+    while (
+        kind != "kill -9"
+        and (leader := wait_for(partial(leader_of, crew.hosts), "a leader")) is not wanted
+    ):
         with RaftClient(leader.address) as client:
             client.leadership_transfer(wanted.name)
-        until(lambda: leader_of(crew.hosts) is wanted)
+        wait_for(lambda: leader_of(crew.hosts) is wanted, "the transfer")
     (crew.folder / f"go on {order}").touch()
     began = time.monotonic()
     if kind == "kill -9":
@@ -62,7 +65,7 @@ def take_over(crew: Crew, workers: list[Process], order: int, kind: str) -> floa
     else:
         for process in (victim.host.process, victim.process):
             process.send_signal(signal.SIGSTOP)
-    seconds = until(lambda: tries()[1:])[0]["at"] - began
+    seconds = wait_for(lambda: tries()[1:], "the second try")[0]["at"] - began
     crew.shared(other).run(run.number).result(10)
     victim.kill()
     victim.host.process.send_signal(signal.SIGCONT)

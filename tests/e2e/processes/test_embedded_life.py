@@ -25,10 +25,10 @@ from tests.e2e.processes.web_hosts import (
     Host,
     both_frameworks,
     kill_with_children,
-    soon,
     stop,
 )
 from tests.integration.cli.hosts import REPAIR_ARGUMENTS, REPAIR_SCRIPT, TUTORIAL
+from tests.support.hosts import wait_for
 
 SCRIPTS = dict(re.findall(r"```python\n# (admin.py)\n(.*?)```", TUTORIAL, re.DOTALL))
 SCRIPTS["repair.py"] = REPAIR_SCRIPT
@@ -67,7 +67,7 @@ def until(host, request, what):
         with suppress(RaftError), host.client() as client:
             return request(client)
 
-    return soon(attempt, f"{what} on {host.id}")
+    return wait_for(attempt, f"{what} on {host.id}")
 
 
 def edit(host, rule):
@@ -146,7 +146,7 @@ class Site:
 
     def write(self, host):
         order = f"order-{next(self._numbers)}"
-        row = soon(lambda: (got := host.post(order))[0] == 200 and got[1].decode(), order)
+        row = wait_for(lambda: (got := host.post(order))[0] == 200 and got[1].decode(), order)
         self.rows.append(row)
         return row
 

@@ -3,15 +3,15 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from raft import RaftClient
+from tests.support.hosts import ROOT, Process
 
 pytestmark = [pytest.mark.slow, pytest.mark.fresh]
 
-ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(Path(__file__).parents[3])}
+ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(ROOT)}
 APPLICATION = """
 import sys
 import raft
@@ -34,24 +34,25 @@ class Machine:
 """
 
 
+def serve(folder, application):
+    return Process(
+        folder, "node", ["-m", "raft", "serve", application, "--socket", "./s"], ENVIRONMENT
+    )
+
+
 def test_a_node_loads_no_other_command_and_nothing_while_it_runs(tmp_path):
     (tmp_path / "app.py").write_text(APPLICATION)
-    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
-    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
-        try:
-            with RaftClient(tmp_path / "s") as client:
-                at_start = client.query(b"", 60)
-                client.call(b"", 60)
-                client.save_backup(tmp_path / "backup")
-                client.explain()
+    with serve(tmp_path, "app:Machine") as node, RaftClient(tmp_path / "s") as client:
+        at_start = client.query(b"", 60)
+        client.call(b"", 60)
+        client.save_backup(tmp_path / "backup")
+        client.explain()
 
-                unused = {"raft.shared", "raft.cli.doctor", "http.server"}
-                assert not unused & set(at_start)
-                assert client.query(b"", 60) == at_start
-        finally:
-            node.terminate()
+        unused = {"raft.shared", "raft.cli.doctor", "http.server"}
+        assert not unused & set(at_start)
+        assert client.query(b"", 60) == at_start
 
-    assert node.returncode == 0
+    assert node.process.returncode == 0
     assert (tmp_path / "unflushed").read_text() == "applied"
 
 
@@ -70,13 +71,8 @@ Lifecycle._run_shutdown = run_shutdown
 def test_the_machines_files_are_flushed_although_a_thread_of_the_node_exits_late(tmp_path):
     (tmp_path / "slow.py").write_text(SLOW_SHUTDOWN_THREAD)
     (tmp_path / "app.py").write_text("import slow" + APPLICATION)
-    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
-    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
-        try:
-            with RaftClient(tmp_path / "s") as client:
-                client.call(b"", 60)
-        finally:
-            node.terminate()
+    with serve(tmp_path, "app:Machine"), RaftClient(tmp_path / "s") as client:
+        client.call(b"", 60)
 
     assert (tmp_path / "unflushed").read_text() == "applied"
 
@@ -110,13 +106,9 @@ assert not (found := [name for name in sys.modules if name.startswith("raft.engi
 @pytest.mark.parametrize("application", ["app:Machine", "raft.shared:SharedMachine"])
 def test_status_and_ping_do_not_load_the_engine(tmp_path, application):
     (tmp_path / "app.py").write_text(APPLICATION)
-    serve = [sys.executable, "-m", "raft", "serve", application, "--socket", "./s"]
-    with subprocess.Popen(serve, cwd=tmp_path, env=ENVIRONMENT) as node:
-        try:
-            with RaftClient(tmp_path / "s") as client:
-                client.wait_for_leader(60)
-            for name in ("ping", "status"):
-                command = [sys.executable, "-c", COMMAND, name, "--socket", "./s"]
-                subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True, timeout=60)
-        finally:
-            node.terminate()
+    with serve(tmp_path, application):
+        with RaftClient(tmp_path / "s") as client:
+            client.wait_for_leader(60)
+        for name in ("ping", "status"):
+            command = [sys.executable, "-c", COMMAND, name, "--socket", "./s"]
+            subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True, timeout=60)

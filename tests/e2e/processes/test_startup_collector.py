@@ -2,18 +2,16 @@
 
 import gc
 import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from raft import RaftClient
 from raft.testing.cluster import wait_for
+from tests.support.hosts import ROOT, Process
 
 pytestmark = [pytest.mark.slow, pytest.mark.fresh]
 
-ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(Path(__file__).parents[3])}
+ENVIRONMENT = {"PATH": os.defpath, "PYTHONPATH": str(ROOT)}
 APPLICATION = """
 import gc
 
@@ -26,18 +24,19 @@ class Machine:
 """
 
 
+def serve(folder, application):
+    return Process(
+        folder, "node", ["-m", "raft", "serve", application, "--socket", "./s"], ENVIRONMENT
+    )
+
+
 @pytest.mark.parametrize("own", [None, 50_000])
 def test_a_started_node_has_the_usual_threshold_or_that_of_the_application(tmp_path, own):
     (tmp_path / "app.py").write_text(APPLICATION + (f"gc.set_threshold({own})" if own else ""))
-    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
     usual = gc.get_threshold()[0]
-    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
-        try:
-            with RaftClient(tmp_path / "s") as client:
-                assert client.query(b"", 60)[0] > 10 * usual
-                wait_for(lambda: client.query(b"", 60)[1] == (own or usual))
-        finally:
-            node.terminate()
+    with serve(tmp_path, "app:Machine"), RaftClient(tmp_path / "s") as client:
+        assert client.query(b"", 60)[0] > 10 * usual
+        wait_for(lambda: client.query(b"", 60)[1] == (own or usual))
 
 
 COUNTING_APPLICATION = """
@@ -59,10 +58,5 @@ class Machine:
 @pytest.mark.parametrize(("setting", "collections"), [("gc.enable()", 1), ("gc.disable()", 0)])
 def test_an_enabled_collector_scans_the_state_before_clients_come(tmp_path, setting, collections):
     (tmp_path / "app.py").write_text(COUNTING_APPLICATION + setting)
-    command = [sys.executable, "-m", "raft", "serve", "app:Machine", "--socket", "./s"]
-    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT) as node:
-        try:
-            with RaftClient(tmp_path / "s") as client:
-                assert client.query(b"", 60) == collections
-        finally:
-            node.terminate()
+    with serve(tmp_path, "app:Machine"), RaftClient(tmp_path / "s") as client:
+        assert client.query(b"", 60) == collections

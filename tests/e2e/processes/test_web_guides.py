@@ -1,16 +1,13 @@
 """Run the `raft.shared` application in docs/asyncio.md as printed."""
 
 import re
-import subprocess
-import sys
 import urllib.request
 from contextlib import suppress
 
 import pytest
 
 from examples.ports import free_address
-from raft.testing.cluster import wait_for
-from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host, Process
 
 
 def post(address: str, path: str) -> str:
@@ -30,18 +27,10 @@ def test_the_application_counts_its_visits(tmp_path):
     name, program = next(each for each in programs if '"/visit"' in each[1])
     (tmp_path / name).write_text(program)
     (command,) = re.findall(r"`raft serve &` and `(.*?)`", text)
-    host, address = Host(tmp_path), free_address()
+    address = free_address()
     ip, port = address.split(":")
-    with subprocess.Popen(
-        [sys.executable, "-m", *command.split(), "--host", ip, "--port", port],
-        cwd=tmp_path,
-        env=host.environment,
-    ) as server:
-        try:
-            assert wait_for(lambda: post(address, "/visit"), WAIT_TIMEOUT) == "1"
-            assert post(address, "/visit") == "2"
-            assert post(address, "/users/Ada") == '"Welcome, Ada"'
-        finally:
-            server.terminate()
-            server.wait(WAIT_TIMEOUT)
-            host.kill()
+    arguments = ["-m", *command.split(), "--host", ip, "--port", port]
+    with Host(tmp_path) as host, Process(tmp_path, "web", arguments, host.environment) as web:
+        assert web.wait_for(lambda: post(address, "/visit"), "a visit") == "1"
+        assert post(address, "/visit") == "2"
+        assert post(address, "/users/Ada") == '"Welcome, Ada"'

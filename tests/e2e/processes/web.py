@@ -21,10 +21,9 @@ from pathlib import Path
 
 from examples.hosts import Host, three_hosts
 from raft.client import RaftClient
-from raft.testing.cluster import wait_for
+from tests.support.hosts import WAIT_TIMEOUT, wait_for
 
 CLIENTS = 8
-WAIT_TIMEOUT = 30.0  # seconds
 CALL_TIMEOUT = 9.9  # seconds: by then `RaftClient.call` gives up, and never sooner
 WEB = "gunicorn --bind={http} --workers=2 --threads=4 examples.flask_app.app:app"
 
@@ -107,7 +106,7 @@ def leader(hosts: list[Host]) -> Host:
     """Return the host whose node leads."""
     with RaftClient(hosts[0].socket) as node:
         node.query(b"", WAIT_TIMEOUT)  # that node may still be starting after the previous kill
-        name = wait_for(lambda: node.leader_with_id()[1], WAIT_TIMEOUT, "a leader")
+        name = wait_for(lambda: node.leader_with_id()[1], "a leader")
     return next(host for host in hosts if host.name == name)
 
 

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -17,11 +17,9 @@ import pytest
 
 from examples.ports import free_address
 from raft import RaftClient
-from raft.testing.cluster import SCALE, wait_for
+from tests.support.hosts import ROOT, WAIT_TIMEOUT, wait_for
 
-ROOT = Path(__file__).parents[3]
 GUIDE = "".join((ROOT / "docs" / page).read_text() for page in ("servers.md", "embedded.md"))
-WAIT_TIMEOUT = 30.0  # seconds
 BIN = Path(sys.executable).parent
 
 # The files of a Django project that `startproject` and `startapp` would have made.
@@ -80,10 +78,6 @@ DJANGO = Framework(
 both_frameworks = pytest.mark.parametrize("framework", [FLASK, DJANGO], ids=["flask", "django"])
 
 
-def soon(predicate: Callable[[], object], what: str):
-    return wait_for(predicate, WAIT_TIMEOUT / SCALE, what)
-
-
 class Host:
     """One host with a copy of the guide's programs. Its web servers write to the file `log`."""
 
@@ -130,7 +124,7 @@ class Host:
         return (self.folder / "log").read_text()
 
     def wait_for_log(self, text: str, count: int = 1) -> None:
-        soon(lambda: self.log().count(text) >= count, f"{text!r} in the log")
+        wait_for(lambda: self.log().count(text) >= count, f"{text!r} in the log")
 
     @contextmanager
     def replacing_its_process(self) -> Iterator[None]:
@@ -138,7 +132,7 @@ class Host:
         lock = self.folder / f"data/{self.id}/raft.db.lock"
         owner = lock.read_text()
         yield
-        soon(lambda: lock.read_text() != owner, "the next process")
+        wait_for(lambda: lock.read_text() != owner, "the next process")
 
     def client(self) -> RaftClient:
         return RaftClient(self.folder / "data/raft.sock")
@@ -161,11 +155,11 @@ class Host:
 
     def sell(self) -> int:
         """Sell one as soon as the view accepts it, and return the total."""
-        return int(soon(lambda: (got := self.post())[0] == 200 and got[1], "a sale"))
+        return int(wait_for(lambda: (got := self.post())[0] == 200 and got[1], "a sale"))
 
     def check_health(self) -> None:
         with self.client() as client:
-            soon(lambda: client.explain() == [], f"no findings on {self.id}")
+            wait_for(lambda: client.explain() == [], f"no findings on {self.id}")
         assert "Traceback" not in self.log()
 
 
