@@ -132,26 +132,21 @@ def private_temp_root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None
 
 
 @pytest.fixture(scope="session")
-def fork_server(request: pytest.FixtureRequest) -> Iterator[ForkServer | None]:
-    """Start the fork server, unless this run needs fresh interpreters or has only quick tests."""
-    is_wanted = any(_may_fork(item) for item in request.session.items)
-    if sys.platform != "linux" or not is_wanted or amount(False, full=True):
+def fork_server() -> Iterator[ForkServer | None]:
+    """Return the fork server, or None if this run uses only fresh interpreters."""
+    if sys.platform != "linux" or amount(False, full=True):
         yield None
         return
     with closing(ForkServer()) as server:
         yield server
 
 
-def _may_fork(item: pytest.Item) -> bool:
-    marks = {mark.name for mark in item.iter_markers()}
-    return "slow" in marks and "fresh" not in marks
-
-
 @pytest.fixture(autouse=True)
 def forks_python(request: pytest.FixtureRequest, fork_server: ForkServer | None) -> Iterator[None]:
     """Let the fork server start the Python programs of a slow test, unless it is marked `fresh`."""
+    marks = {mark.name for mark in request.node.iter_markers()}
     with pytest.MonkeyPatch.context() as patch:
-        if fork_server and _may_fork(request.node):
+        if fork_server and "slow" in marks and "fresh" not in marks:
             fork_server.install(patch)
         yield
 

@@ -35,14 +35,17 @@ _fork_exec = getattr(subprocess, "_fork_exec", None)
 
 
 class ForkServer:
-    """Owns the server's process. Any thread may start programs."""
+    """Owns the server's process, which starts on first use. Any thread may start programs."""
 
     def __init__(self) -> None:
         self._owner = os.getpid()
         self._lock = threading.Lock()
         self._variables = _startup_variables(os.environ)
         self._prctl = ctypes.CDLL(None).prctl
-        self._start()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._state: list[str] = []
+        # A placeholder, so that no test takes the server's socket for a leaked descriptor.
+        self._socket = socket.socket(socket.AF_UNIX)
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
         """Let `subprocess` use this server until `patch` is undone."""
@@ -52,8 +55,9 @@ class ForkServer:
     def close(self) -> None:
         """End the server. The programs that it has started belong to their callers."""
         self._socket.close()
-        self._process.kill()
-        self._process.wait()
+        if self._process:
+            self._process.kill()
+            self._process.wait()
 
     def _start(self) -> None:
         self._state = _inherited_state()
@@ -75,6 +79,7 @@ class ForkServer:
         restore_signals, new_session, group, *unsupported = arguments[14:]
         is_plain = (
             os.getpid() == self._owner
+            and _SERVER not in command
             and executables == (os.fsencode(command[0]),)
             and close_fds
             and len(kept_fds) == 1  # Popen's own pipe for errors
@@ -98,7 +103,8 @@ class ForkServer:
         if len(request) > _MAX_REQUEST_BYTES:
             return 0
         with self._lock:
-            if self._process.poll() is not None or _inherited_state() != self._state:
+            is_running = self._process and self._process.poll() is None
+            if not is_running or _inherited_state() != self._state:
                 self.close()
                 self._start()
             # Only for this moment, or the orphans of other programs would stay here as zombies.
