@@ -4,7 +4,7 @@ from raft.encoding.health import HostDelays, ServerStatus
 from raft.runtime import Runtime
 from raft.types import Server, ServerID
 
-# Ends `RPCHeader.release` in heartbeats during a user restore. Versions up to 0.6.0 ignore it.
+# Ends `RPCHeader.release` in heartbeats during a user restore.
 RESTORING = b" restoring"
 
 

@@ -25,7 +25,13 @@ from typing import Any, NamedTuple, Protocol
 
 from raft.encoding.results import decode_result
 from raft.encoding.values import dump_value
-from raft.errors import ProtocolError, RaftError, ResultTimeoutError, describe_error
+from raft.errors import (
+    ProtocolError,
+    RaftError,
+    ResultTimeoutError,
+    UnsupportedProtocolError,
+    describe_error,
+)
 from raft.futures import Future
 from raft.ipc.credentials import CredentialFiles
 from raft.ipc.protocol import (
@@ -245,7 +251,7 @@ class _Search:
     def _failure(self) -> BaseException:
         addresses, late = self._addresses, TimeoutError("no answer in time")
         errors = [self._errors.get(each, late) for each in addresses]
-        if len(errors) == 1:
+        if len(errors) == 1 or all(isinstance(each, UnsupportedProtocolError) for each in errors):
             return errors[0]
         causes = zip(addresses, map(describe_error, errors), strict=True)
         return RaftError("; ".join(f"{address}: {cause}" for address, cause in causes))

@@ -110,7 +110,7 @@ def _describe_failing_peer(core: Core, peer: Peer, reports: PeerReports) -> Find
 
 
 def join_findings(findings: Iterable[Finding]) -> str:
-    """Return findings as the text of `RPCHeader.troubles`."""
+    """Return findings as one line of text."""
     return "  ".join(" ".join(str(each).split()) for each in findings)
 
 
@@ -121,9 +121,7 @@ def _relayed_problems(
     absent = {peer.id for peer in reports.peers if peer.failures}
     for header in core.peer_headers():
         peer, status = header.id, reports.statuses.get(header.id)
-        # A transport of the user's may carry only the header.
-        texts = [Finding(Kind.OTHER, header.troubles)] if header.troubles else []
-        found = texts if status is None else status.findings
+        found = () if status is None else status.findings
         yield from (each.reported_by(peer) for each in found if each.kind == Kind.FORECAST)
         problems = [each for each in found if each.kind != Kind.FORECAST]
         if common and [each.summary for each in problems] == [common.sanitized().summary]:

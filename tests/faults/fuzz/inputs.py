@@ -128,10 +128,10 @@ class Inputs:
         chance = self._chance
         sender = chance.choice(SENDERS)
         if chance.random() < 0.8:
-            return Greeting(2, 2, CLUSTER, sender, self._server_id).encode()
+            return Greeting(3, 3, CLUSTER, sender, self._server_id).encode()
         good = Greeting(
-            chance.choice((1, 1, 1, 0, 2)),
-            chance.choice((1, 1, 1, 9)),
+            chance.choice((3, 3, 3, 0, 4)),
+            chance.choice((3, 3, 2, 9)),
             chance.choice((CLUSTER, CLUSTER, None, "another")),
             sender,
             chance.choice((self._server_id, self._server_id, "\x00", "n2" * 1000)),

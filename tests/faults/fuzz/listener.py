@@ -26,7 +26,7 @@ from raft.transport.snapshot_stream import NATIVE_WIRE
 from raft.types import RaftState, ServerID
 from tests.faults.fuzz.inputs import CLUSTER, message_frame
 
-GREETING = Greeting(2, 2, CLUSTER, "n2", "n1").encode()
+GREETING = Greeting(3, 3, CLUSTER, "n2", "n1").encode()
 FAR = 4  # a term that few inputs reach
 WAIT_TIMEOUT = 120.0  # virtual seconds in which a connection whose peer has gone must be over
 
@@ -159,7 +159,7 @@ class Target:
 
     def decode(self, sent: bytes) -> object:
         """Return the answer among the bytes that came back."""
-        answer = sent[len(Greeting(2, 2, CLUSTER, "n1", "n2").encode()) :]
+        answer = sent[len(Greeting(3, 3, CLUSTER, "n1", "n2").encode()) :]
         return decode_message(answer[4], answer[9:]) if answer else None
 
     def __init__(self, chance: random.Random) -> None:

@@ -36,5 +36,5 @@ def explain(core: Core) -> list[str]:
 
 
 def describe_local_problems(core: Core) -> str:
-    """Return the text that the server would put into its header."""
+    """Return the findings that the server would report, as one text."""
     return join_findings(local_findings(core))

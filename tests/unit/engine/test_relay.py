@@ -244,22 +244,20 @@ def test_queries_and_answers_are_split_into_bounded_messages(host, monkeypatch, 
 
 
 @pytest.mark.parametrize(
-    ("index", "reason", "troubles", "objection"),
+    ("index", "reason", "objection"),
     [
-        (1, "", "", ""),
-        (0, "", "", None),
-        (0, "wait", "", "wait"),
+        (1, "", ""),
+        (0, "", None),
+        (0, "wait", "wait"),
     ],
 )
 @pytest.mark.parametrize(
     "later", [Report("new", "active"), Report("new", "standby", is_stopping=True)]
 )
 def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
-    host, index, reason, troubles, objection, later
+    host, index, reason, objection, later
 ):
-    host.read_index = lambda _: ReadIndexResponse(
-        RPCHeader("n2", troubles=troubles), 1, index, reason
-    )
+    host.read_index = lambda _: ReadIndexResponse(RPCHeader("n2"), 1, index, reason)
     host.core.state.has_vote = lambda _: True
     check = StandbyCheck(
         host.core.config, host.core.state, host, [later, Report("new", "standby")].pop

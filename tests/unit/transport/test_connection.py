@@ -80,7 +80,7 @@ def test_the_dialed_side_refuses_to_be_taken_for_another():
 
 def test_the_dialing_side_does_not_trust_the_dialed_one_to_refuse():
     with connected() as (ours, theirs):
-        mine = Greeting(2, 2, None, "x", "a").encode()
+        mine = Greeting(3, 3, None, "x", "a").encode()
         theirs.stream.send(mine, WAIT_TIMEOUT)
 
         with pytest.raises(WrongServerError, match="server x answers"):

@@ -1,32 +1,13 @@
 """Test the field `line` of forwarded messages."""
 
-import copy
 import math
-import pickle
 import struct
-from dataclasses import replace
 
 import pytest
 
 from raft.encoding.line import LineRequest, LineResponse, Progress
 from raft.errors import ProtocolError
-from raft.messages import ForwardRequest, ForwardResponse, RelayRequest, RelayResponse, RPCHeader
 from tests.unit.transport.wire_vectors import MAY_WAIT, TICKETS
-
-HEADER, COMMANDS = RPCHeader("a", "a:1"), ((b"id", b"x"),)
-# Each field has a distinct value, so that a shifted field shows.
-WITHOUT_LINE = [
-    ForwardRequest(HEADER, COMMANDS, 12),
-    ForwardResponse(HEADER, 12, 108, "no", (0,)),
-    RelayRequest(HEADER, COMMANDS, 12, b"channel", 3, ((b"q", b"get"),), (b"c",)),
-    RelayResponse(HEADER, 12, 108, "no", (0,), ((b"q", b"0"),)),
-]
-WITH_LINE = [replace(each, line=b"line") for each in WITHOUT_LINE]
-
-
-@pytest.mark.parametrize("message", WITH_LINE, ids=lambda each: type(each).__name__)
-def test_a_pickle_and_a_copy_keep_the_line(message):
-    assert pickle.loads(pickle.dumps(message)) == copy.copy(message) == message
 
 
 def test_a_request_survives_its_encoding():

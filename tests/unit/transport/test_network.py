@@ -429,7 +429,7 @@ def test_a_peer_without_a_common_version_is_named(make, caplog):
     b = make("b")
     b.consumer()
     link = connection(dial(b))
-    with pytest.raises(UnsupportedProtocolError, match="2 to 3"):
+    with pytest.raises(UnsupportedProtocolError, match="3 to 3"):
         link.client_handshake(identity("a"), "b", WAIT_TIMEOUT, (5, 9))
     link.close()
     b.close()
