@@ -11,6 +11,7 @@ capacity of a cluster is `1 / cost` commands a second. A query takes that long o
             print(burst.goodput(), burst.on(load.hosts[0]).count(REFUSED))
 """
 
+import itertools
 import math
 import random
 import re
@@ -22,6 +23,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raft.config import Config
+from raft.engine.fsm.versions import LIBRARY_PREFIX
 from raft.errors import NotAppliedError, OutcomeUnknownError, RaftError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
@@ -41,6 +43,7 @@ _MAX_UNKNOWN_SHARE = 0.05
 _MIN_SHARE_OF_HOST = 0.25  # of an equal share of the successes
 _MAX_COPIES = 1.2  # log entries for each command that a slow leader has appended
 _DRAIN_SECONDS = 300.0
+_LIBRARY_INTERVAL = 0.4  # seconds between two commands of the library
 
 simulated = first_task(lambda scheduler: scheduler)
 """Runs a test in a new simulation, and passes it the scheduler."""
@@ -174,6 +177,28 @@ class Load:
             self._start_caller(Stream([host], math.inf, cost, timeout), host, outcomes)
         return outcomes
 
+    @contextmanager
+    def library_traffic(self) -> Iterator[None]:
+        """Send free commands of the library throughout the block, as a few locks or a cache do."""
+        is_over = False
+
+        def send() -> None:
+            for number in itertools.count():
+                if is_over:
+                    return
+                host = self.hosts[number % len(self.hosts)]
+                if host.node is not None and host.process is not None:
+                    command = b"%b%blibrary-%d" % (LIBRARY_PREFIX, self._prefix, number)
+                    request = Request(Stream([host], math.inf, 0.0), host, host.process, 0.0)
+                    call = partial(Load._call, self, host.node, request, command)
+                    self._scheduler.add_task(f"raft-{host.id}-caller", host.process, call)
+                self._scheduler.sleep(_LIBRARY_INTERVAL)
+
+        task = self._scheduler.current_task().process.spawn("library", send)
+        yield
+        is_over = True
+        task.join()
+
     def drain(self) -> None:
         """Wait until each caller has its outcome, or has crashed with its host."""
 
@@ -215,7 +240,7 @@ class Load:
     def _call(self, node: Raft, request: Request, command: bytes) -> bytes:
         """Make one attempt. Return the command if a retry may repeat it, and else b""."""
         has_id = self._oracle.is_exactly_once and request.host.program.has_sessions
-        operation_id = command.split()[0].decode() if has_id else ""
+        operation_id = command.removeprefix(LIBRARY_PREFIX).split()[0].decode() if has_id else ""
         try:
             future = node._call(command, node._deadline(request.stream.timeout), operation_id)
             result = future.result(0.0)

@@ -1,11 +1,12 @@
 """Bursts of up to ten times the capacity, on a cluster without faults and amid random ones.
 
+The library's own commands arrive steadily before, during and after each burst.
 The deadlines of the other topics assume free commands, so costs apply only during these trials.
 """
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
 from raft.errors import (
@@ -42,6 +43,7 @@ _GOODPUT = {2: 0.85, 10: 0.75}  # as shares of the capacity, by the factor of th
 _QUERY_GOODPUT = 0.85
 _CALM_SECONDS = 0.5
 _FAULTS = 4  # in one burst
+_SPELL_RECOVERY_SECONDS = 3.0  # once the last slow command is applied
 _RECOVERY_SECONDS = 12.0  # after faults, as at the end of a run
 
 
@@ -77,10 +79,12 @@ class OverloadTrials(FaultGroup):
         operations: Operations,
         heal: Callable[[], None],
         inject_fault: Callable[[], None],
+        paused_writers: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__(cluster)
         self._setup = TrialSetup(cluster, operations, heal)
         self._heal, self._inject_fault = heal, inject_fault
+        self._paused_writers = paused_writers
         self._rng = cluster.scheduler.rng
         self.is_measuring = False  # True during a burst without faults
         self.weighted_faults = [
@@ -88,15 +92,16 @@ class OverloadTrials(FaultGroup):
             (2, self.burst_of_queries),
             (2, self.burst_at_slow_leader),
             (3, self.burst_amid_faults),
+            (4, self.slow_spell),
         ]
 
-    def _prepare(self) -> Load | None:
+    def _prepare(self, kind: type[Load] | None = None) -> Load | None:
         """Heal the cluster, and return a load for its voters. None if it does not become stable."""
         self._heal()
         if (leader := self._setup.wait_until_stable(_CALM_SECONDS)) is None:
             return None
         voters = sorted(self._targets.voters(leader), key=lambda each: each is not leader)
-        return self._rng.choice((Load, ViewLoad))(self._cluster, voters)
+        return (kind or self._rng.choice((Load, ViewLoad)))(self._cluster, voters)
 
     @contextmanager
     def _measuring(self) -> Iterator[None]:
@@ -127,11 +132,32 @@ class OverloadTrials(FaultGroup):
             return False
         calls = self._draw_calls(load)
         factor = self._draw_factor(calls)
-        with load, self._measuring():
+        with load, load.library_traffic(), self._measuring():
             burst = load.burst(_PEAK_SECONDS, [calls.times(0.5)], [calls.times(factor)])
         expect_goodput(burst, _COST, _GOODPUT[factor])
         expect_known_outcomes(burst)
         expect_no_starvation(burst, calls.hosts)
+        return True
+
+    def slow_spell(self) -> bool:
+        """Commands take longer than their timeout for a while. Then quick ones must succeed."""
+        if (load := self._prepare(ViewLoad)) is None:
+            return False
+        leader = load.hosts[0]
+        calm = Stream(load.hosts[: self._rng.randint(1, len(load.hosts))], 6.0, 0.0, _TIMEOUT / 2)
+        slow = calm._replace(cost=self._rng.uniform(1.2, 2.0) * calm.timeout)
+        with load, load.library_traffic(), self._measuring(), self._paused_writers():
+            baseline = load.measure(calm)
+            load.offer(2 * slow.cost, slow)
+            load.offer(calm.timeout, calm)
+            last_slow = leader.disk.last_entry().index
+            while any(i.is_up() and i.node.applied_index() < last_slow for i in load.hosts):
+                load.offer(calm.timeout, calm)
+
+            def compare() -> list[str]:
+                return load.measure(calm).regressions(baseline)
+
+            expect_recovery(self._cluster, compare, _SPELL_RECOVERY_SECONDS, "a slow spell")
         return True
 
     def burst_of_queries(self) -> bool:
@@ -141,7 +167,7 @@ class OverloadTrials(FaultGroup):
         queries = Stream([self._rng.choice(load.hosts)], 1 / _COST, _COST, _TIMEOUT, is_query=True)
         writes = Stream(load.hosts, 2.0 * len(load.hosts), 0.0, _TIMEOUT)
         peak = queries.times(self._draw_factor(queries))
-        with load, self._measuring():
+        with load, load.library_traffic(), self._measuring():
             burst = load.burst(_PEAK_SECONDS, [queries.times(0.5), writes], [peak, writes])
         expect_goodput(burst.of(peak), _COST, _QUERY_GOODPUT)
         if failures := burst.of(writes).failures():
@@ -154,7 +180,12 @@ class OverloadTrials(FaultGroup):
             return False
         calls = Stream(load.hosts, 1 / _COST, 0.0, 2 * _TIMEOUT)
         # Other clients write too, so a command takes only half the cost.
-        with load, self._measuring(), slow_appends(load.hosts[0], _COST / 2) as copies:
+        with (
+            load,
+            load.library_traffic(),
+            self._measuring(),
+            slow_appends(load.hosts[0], _COST / 2) as copies,
+        ):
             load.burst(_TIMEOUT, [calls.times(0.5)], [calls.times(4)])
         expect_single_copies(copies)
         return True
@@ -166,7 +197,7 @@ class OverloadTrials(FaultGroup):
         calls = self._draw_calls(load)
         queries = calls._replace(is_query=True)
         peak = [calls.times(self._draw_factor(calls)), queries.times(self._rng.choice((0.2, 2)))]
-        with load:
+        with load, load.library_traffic():
             calm = calls.times(0.5)._replace(hosts=load.hosts)
             baseline, first_index = load.measure(calm), load.hosts[0].disk.last_entry().index
             burst = self._driver_process.spawn("burst", partial(load.offer, 2 * _TIMEOUT, *peak))

@@ -13,13 +13,13 @@ in between. Besides the topics of `tests.faults.simulation.campaign`, there are 
 """
 
 import random
-from collections.abc import Callable, Collection, Iterable
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 
 from raft.config import Config
 from raft.node import Raft
-from raft.testing.simulation.cluster import SimCluster
+from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down
 from tests.faults.simulation.campaign.faults import (
@@ -35,6 +35,7 @@ from tests.faults.simulation.campaign.nemesis import Nemesis, Topic
 from tests.faults.simulation.campaign.operations import Operations
 from tests.faults.simulation.campaign.scenario import Scenario, WrongEndError
 from tests.faults.simulation.campaign.state_faults import StateFaults
+from tests.faults.simulation.combined.catch_up import CatchUpTrial
 from tests.faults.simulation.combined.deployments import Deployments
 from tests.faults.simulation.combined.dialing import DialingTransport
 from tests.faults.simulation.combined.first_elections import SlowFounding
@@ -104,6 +105,7 @@ class CombinedNemesis(Nemesis):
         self.fleet: FleetTrial | None = None
         self.overload: OverloadTrials | None = None
         self.line_faults: LineFaults | None = None
+        self.are_writers_paused = False
         super().__init__(cluster, is_forgetful=is_forgetful)
         self._plain_faults = _deck(i for i in self._groups if isinstance(i, _PLAIN_GROUPS))
         self.counts |= {fault.__name__: 0 for deck in self._decks.values() for fault in deck}
@@ -160,12 +162,22 @@ class CombinedNemesis(Nemesis):
         cluster, operations = self._cluster, self._operations
         cluster.make_transport = DialingTransport
         self._groups += (SlowTrials(cluster, operations, self.end, self._inject_plain_fault),)
+        self._groups += (CatchUpTrial(cluster, operations, self.end, self._paused_writers),)
         self._founding = SlowFounding(cluster, operations, self.repair)
 
     def _add_overload(self) -> None:
         cluster, operations = self._cluster, self._operations
-        self.overload = OverloadTrials(cluster, operations, self.end, self._inject_plain_fault)
+        self.overload = OverloadTrials(
+            cluster, operations, self.end, self._inject_plain_fault, self._paused_writers
+        )
         self._groups += (self.overload,)
+
+    @contextmanager
+    def _paused_writers(self) -> Iterator[None]:
+        """Keep the usual clients from writing, because their free commands would hide a fault."""
+        self.are_writers_paused = True
+        yield
+        self.are_writers_paused = False
 
     def end(self) -> None:
         """Also end the delays that a deployment has left, if a topic sends more than they allow."""
@@ -258,6 +270,13 @@ class CombinedScenario(Scenario):
         """Return False while a check measures the cluster, whose bounds are for the real window."""
         overload = self._nemesis.overload
         return not (self._is_closing or (overload is not None and overload.is_measuring))
+
+    def _send(
+        self, command: bytes, server: SimServer | None = None, *, is_call: bool = False
+    ) -> bool:
+        if self._nemesis.are_writers_paused:
+            return False
+        return super()._send(command, server, is_call=is_call)
 
     def _roaming_client(self, number: int) -> Callable[[], None]:
         client = super()._roaming_client(number)

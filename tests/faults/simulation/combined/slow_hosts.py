@@ -1,4 +1,4 @@
-"""Hosts that start slowly, and whose `snapshot` and `restore` stop the whole process.
+"""Hosts that start and store snapshots slowly, and whose `snapshot` and `restore` stop the process.
 
 Some also have a bottleneck: a slow processor, disk, link or state machine.
 The deadlines of the other topics assume quick hosts, so hosts are slow only during these trials.
@@ -22,6 +22,7 @@ from tests.faults.simulation.campaign.scenario import _NO_THRESHOLD, TIMEOUT
 _STARTS = 0, 3, 8, 15
 _SNAPSHOTS = 0, 0, 0.3, 1, 3
 _RESTORES = 0.3, 1, 3, 3, 8
+_STORES = 0, 0, 1, 3, 8  # the longest that storing a snapshot takes, while the process runs on
 _FAULTS = 4  # in one turn
 _CALM_SECONDS = 1.0
 SLOW_TIMEOUT = 100 * TIMEOUT  # for a restore or a switch, which takes several stalls in a row
@@ -86,10 +87,15 @@ def slow_hosts(cluster: SimCluster) -> Iterator[None]:
         rng, choices = scheduler.rng, (_STARTS, _SNAPSHOTS, _RESTORES)
         return Durations(*(TIMEOUT * rng.choice(i) * rng.uniform(0.8, 1.2) for i in choices))
 
+    def store_slowly(seconds: float, _index: int) -> None:
+        scheduler.sleep(seconds * scheduler.rng.random())
+
     common = None if scheduler.pick(4) else draw()
     for server in servers:
         server.durations = common or draw()
-        scheduler.note(f"slow {server} {server.durations}")
+        seconds = TIMEOUT * scheduler.rng.choice(_STORES)
+        server.disk.before_snapshot = partial(store_slowly, seconds)
+        scheduler.note(f"slow {server} {server.durations} store={seconds:g}")
     rng = scheduler.rng
     # A new server may have the address of a former one, and two bottlenecks would cut it off.
     chosen = {i.address: i for i in rng.sample(servers, min(len(servers), rng.randint(1, 2)))}
@@ -101,7 +107,7 @@ def slow_hosts(cluster: SimCluster) -> Iterator[None]:
     for bottleneck in bottlenecks:
         bottleneck.end()
     for server in servers:
-        server.durations = Durations()
+        server.durations, server.disk.before_snapshot = Durations(), lambda _: None
     cluster.wait_for(
         lambda: not any(each.process and each.process.is_stalled for each in servers),
         SLOW_TIMEOUT,
