@@ -22,6 +22,7 @@ from raft.transport.calls import R
 from raft.types import ServerAddress, ServerID
 
 _POLL_INTERVAL = 0.05  # seconds
+_GREETING_INTERVAL = 0.03  # no divisor of the period of a throttled processor
 
 
 class DialingTransport(SimTransport):
@@ -89,10 +90,21 @@ class DialingTransport(SimTransport):
         self.process.scheduler.sleep(network.delay(address) + network.delay(self.address))
         while not self._has_route(address):
             self._wait(deadline, PeerUnreachableError(f"dialling {address} timed out"))
-        host = network.host(address)
+        host, has_greeted = network.host(address), False
+        end = self.process.scheduler.now + timeout
+
+        def greet() -> None:
+            """Run apart from the caller, because two throttled hosts may never run at once."""
+            nonlocal has_greeted
+            has_greeted = host._is_serving and host.process.state is ProcessState.RUNNING
+            if not has_greeted and self.process.scheduler.now < end:
+                self.process.scheduler.call_later(_GREETING_INTERVAL, greet)
+
+        if host is not None:
+            greet()
         while host is not None and host is network.host(address):
             self._listening.add(server_id)
-            if host._is_serving and host.process.state is ProcessState.RUNNING:
+            if has_greeted:
                 return host
             self._wait(deadline, RPCTimeoutError(f"no greeting from {address}"))
         self._listening.discard(server_id)
