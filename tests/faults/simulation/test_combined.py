@@ -4,10 +4,19 @@ from itertools import product
 
 import pytest
 
+from raft.engine.fsm.runner import FsmRunner
+from raft.engine.fsm.window import Window
 from raft.engine.roles.leadership.deployments import Deployments
+from tests.faults.simulation.campaign.releases import fewer_heartbeats
 from tests.faults.simulation.campaign.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined import release_checks, run
-from tests.faults.simulation.combined.scenario import COMMAND, TOPICS, CombinedScenario, draw_topics
+from tests.faults.simulation.combined.scenario import (
+    COMMAND,
+    TOPICS,
+    CombinedNemesis,
+    CombinedScenario,
+    draw_topics,
+)
 
 
 def deploy_until_a_seed_fails(message=""):
@@ -51,6 +60,34 @@ def test_a_detail_that_is_erased_without_a_rollback_fails_the_run(monkeypatch):
 
     with pytest.raises(SeedFailedError, match="has lost the detail"):
         deploy_until_a_seed_fails()
+
+
+def run_one_trial(monkeypatch, topic, name, seeds):
+    def inject(nemesis, _until):
+        nemesis._cluster.wait_for(nemesis._cluster.leader, 10.0, "a leader")
+        nemesis._inject(next(each for each in nemesis._decks[topic] if each.__name__ == name))
+
+    monkeypatch.setattr(CombinedNemesis, "run", inject)
+    monkeypatch.setattr(CombinedNemesis, "run_required_trials", lambda _: None)
+    monkeypatch.setattr(CombinedNemesis, "wipe_majority", lambda _: None)
+    with fewer_heartbeats():
+        for seed in seeds:
+            run_scenario(CombinedScenario(seed, [topic]), "")
+
+
+def test_a_restore_of_a_snapshot_that_the_replay_has_passed_fails_the_run(monkeypatch):
+    monkeypatch.setattr(FsmRunner, "_skip_passed_snapshot", lambda _: False)
+
+    with pytest.raises(SeedFailedError, match="went back from index"):
+        run_one_trial(monkeypatch, "slow", "store_catch_up_snapshot_slowly", range(100))
+
+
+def test_a_cost_that_never_becomes_stale_fails_the_run(monkeypatch):
+    run_one_trial(monkeypatch, "overload", "slow_spell", [0])
+    monkeypatch.setattr(Window, "is_idle", lambda _: False)
+
+    with pytest.raises(SeedFailedError, match="not recovered from a slow spell"):
+        run_one_trial(monkeypatch, "overload", "slow_spell", range(5))
 
 
 @pytest.mark.quick
