@@ -215,7 +215,7 @@ def test_a_node_that_does_not_catch_up_stops_asking_its_peers(cluster, busy, mon
     wait_for(lambda: not answers.is_answered, WAIT_TIMEOUT)
 
 
-def test_calls_that_a_peer_answers_are_not_held_for_the_local_backlog(cluster, busy):
+def test_calls_that_a_peer_answers_are_not_held_for_the_local_backlog(cluster, busy, monkeypatch):
     member = cluster.followers()[0]
     with busy(member) as client:
         counter = Counter.connect(client)
@@ -223,6 +223,7 @@ def test_calls_that_a_peer_answers_are_not_held_for_the_local_backlog(cluster, b
         runner = member.node._core.fsm
         runner.workload.record_timeout()
         runner.window.cost = WAIT_TIMEOUT
+        monkeypatch.setattr(runner.window, "is_idle", lambda: False)  # the cost is a fresh one
         wait_for(lambda: runner.is_too_far_behind(WAIT_TIMEOUT), WAIT_TIMEOUT)
 
         assert counter.add() == 2
