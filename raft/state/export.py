@@ -19,7 +19,7 @@ _MAX_DEPTH = 40  # a deeper object moves to the top, because parsers limit the d
 _MAX_POINTER_LENGTH = 1000  # a shared object with a longer one moves too, as each `$ref` repeats it
 _DEEP_OBJECTS = "$deep"
 _RECORD = "record"
-_MAPPINGS = (_RECORD, "dict", "Counter", "OrderedDict")
+_MAPPINGS = (_RECORD, "dict", "frozendict", "Counter", "OrderedDict")
 
 
 class _Place(NamedTuple):
@@ -88,7 +88,7 @@ def _parse(tree: Any, objects: list[_Object]) -> Any:
     if tag in SCALARS:
         return _plain_scalar(tag, items)
     new = _Object(tag)
-    if tag != "tuple":
+    if tag not in ("tuple", "frozendict"):  # these have no number
         objects.append(new)
     _fill(new, items[1:] if tag == "deque" else items, objects)
     return new

@@ -26,7 +26,7 @@ from typing import Any
 
 from raft.state.methods import Operation
 from raft.state.reader import MALFORMED, ResultReader, Surprise, from_line
-from raft.state.schema import Schema, default_of
+from raft.state.schema import SENTINEL, Schema, default_of
 from raft.state.shapes import Shape, find_misfits, have_overlap, names_in, rename_classes
 from raft.state.writer import KEEP_SURROGATES, ArgumentWriter, to_json
 
@@ -44,6 +44,8 @@ def describe_release(
         members: dict[str, Shape] = {i: [] for i in getattr(kind, "__members__", ())}
         required = [i for i, value in _defaults(schema, kind).items() if value is MISSING]
         classes[name] = {"shapes": schema.shapes.get(kind, members), "required": required}
+    if schema.sentinels:
+        classes[SENTINEL] = {"shapes": {name: [] for name in schema.sentinels}, "required": []}
     description = {
         "root": schema.root.__name__,
         "classes": classes,
@@ -193,6 +195,10 @@ class _FittingWriter(ArgumentWriter):
             kind = type(value)
             if self._release.their_name(kind, value._name_) not in self._declared(kind)["shapes"]:
                 raise GapError(f"{kind.__name__}.{value._name_}")
+        elif type(value) is sentinel:
+            declared = self._release.classes.get(SENTINEL, {"shapes": {}})
+            if value.__name__ not in declared["shapes"]:
+                raise GapError(f"the sentinel {value.__name__}")
         return super().tree(value, depth)
 
     def _declared(self, kind: type) -> Any:

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from raft.logs import get_logger
-from raft.state.schema import Schema, Unknown, default_of
+from raft.state.schema import SENTINEL, Schema, Unknown, default_of
 from raft.state.search import check_storable
 from raft.state.shapes import Misfit, find_all_misfits
 from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
@@ -35,6 +35,19 @@ def from_line(data: bytes) -> Any:
     return json.loads(data.decode("utf-8", KEEP_SURROGATES))
 
 
+def _fill_dict(target: dict[Any, Any], items: list[Any]) -> dict[Any, Any]:
+    """Add the keys and values that `items` has in turn, and return `target`."""
+    size = len(target) + len(items) // 2
+    update = dict.update if type(target) is Counter else type(target).update
+    update(target, zip(items[::2], items[1::2], strict=True))
+    if len(target) != size:
+        raise ValueError(
+            f"two keys of the class {type(items[0]).__name__} have become equal, so a dict"
+            " would lose an item. Keep the fields or members in which they differ"
+        )
+    return target
+
+
 class Reader:
     """Reads the values of one message or snapshot. Subclasses decide about unknown fields."""
 
@@ -54,6 +67,8 @@ class Reader:
                 return self._scalar(tag, items)
             if tag == "tuple":
                 return tuple([self.value(each) for each in items])
+            if tag == "frozendict":
+                return frozendict(_fill_dict({}, [self.value(each) for each in items]))
             if tag == "ref":
                 (number,) = items
                 return self.objects[number]
@@ -65,6 +80,8 @@ class Reader:
             ((name, body),) = tree.items()
             kind: Any = self._schema.classes.get(self._schema.renamed.get(name) or name)
             if type(body) is str:
+                if name == SENTINEL:
+                    return self._schema.sentinels.get(body) or self._unknown(f"{name}.{body}")
                 return self._enum_member(kind, name, body)
             record = object.__new__(kind) if kind in self._schema.fields else self._unknown(name)
             self.objects.append(record)
@@ -88,14 +105,7 @@ class Reader:
 
     def _fill_dicts(self) -> None:
         for target, items in self._dict_items:
-            size = len(target) + len(items) // 2
-            update = dict.update if type(target) is Counter else type(target).update
-            update(target, zip(items[::2], items[1::2], strict=True))
-            if len(target) != size:
-                raise ValueError(
-                    f"two keys of the class {type(items[0]).__name__} have become equal, so a dict"
-                    " would lose an item. Keep the fields or members in which they differ"
-                )
+            _fill_dict(target, items)
         self._dict_items.clear()
 
     def _scalar(self, tag: str, items: list[Any]) -> Any:

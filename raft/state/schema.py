@@ -18,6 +18,7 @@ from raft.state.shapes import Misfit, Shape, find_misfits, shape_of
 from raft.state.values import BUILT_IN_TYPES, CONTAINERS, built_in_tag, refusal
 
 RECORD, ENUM = "record", "enum"  # the tags of the user's classes
+SENTINEL = ":sentinel"  # a sentinel is stored like a member of an enum with this name
 _INTERNAL_PREFIXES = ("__", "_abc_", "_raft_")
 MAX_CONSTANT_DEPTH = 5
 
@@ -47,9 +48,23 @@ def is_constant(value: Any, depth: int = MAX_CONSTANT_DEPTH) -> bool:
         if not (options.frozen and options.eq):
             return False
         value = tuple(getattr(value, each.name, None) for each in fields(value))
+    elif kind is frozendict:
+        value = (*value, *value.values())
     if isinstance(value, tuple | frozenset):
         return depth > 0 and all(is_constant(each, depth - 1) for each in value)
-    return issubclass(kind, Enum) or built_in_tag(kind) not in (None, *CONTAINERS)
+    return issubclass(kind, Enum | sentinel) or built_in_tag(kind) not in (None, *CONTAINERS)
+
+
+def check_frozen_key(key: object) -> None:
+    """Raise `TypeError` unless a key can be written in one piece.
+
+    A reader must hash the keys of a `frozendict` at once, whereas it fills a dict last.
+    """
+    if not (isinstance(key, str | Unknown) or is_constant(key)):
+        raise TypeError(
+            "a key of a frozendict must be wholly immutable, compare by value, and have at most"
+            f" {MAX_CONSTANT_DEPTH} levels. Use a dict"
+        )
 
 
 class Schema:
@@ -59,6 +74,7 @@ class Schema:
         self.root = root
         self.renamed = renamed
         self.classes: dict[str, Any] = {}  # by their bare names, so that they can move
+        self.sentinels: dict[str, sentinel] = {}  # by their names
         self.fields: dict[type, dict[str, Field[Any]]] = {}
         self.shapes: dict[type, dict[str, Shape]] = {}  # of the fields' annotations
         self.newer_fields = NewerFields()
@@ -80,10 +96,7 @@ class Schema:
         try:
             return typing.get_type_hints(owner, localns=local)
         except NameError as error:
-            raise DefinitionError(
-                f"an annotation of {owner.__qualname__} cannot be read: {error}. Define or import"
-                " that name at the top level of the module, and not under TYPE_CHECKING"
-            ) from None
+            raise _undefined(f"an annotation of {owner.__qualname__}", error) from None
         except TypeError as error:  # since Python 3.14, even a later member can hide a type
             raise DefinitionError(
                 f"an annotation of {owner.__qualname__} cannot be read: {error}. If a member hides"
@@ -97,14 +110,23 @@ class Schema:
         self._seen_annotations.append(annotation)
         origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
         inner: Iterable[Any] = ()
-        if origin is typing.Literal:
+        if type(annotation) is sentinel:
+            if self.sentinels.setdefault(annotation.__name__, annotation) is not annotation:
+                raise DefinitionError(
+                    f"{place}: two sentinels are named {annotation.__name__}, and would be stored"
+                    " alike. Give one of them another name"
+                )
+        elif origin is typing.Literal:
             inner = map(type, arguments)
         elif origin is not None:
             inner = (origin, *arguments)
         elif not isinstance(annotation, type):  # a NewType, a `type` statement or a TypeVar
-            inner = [
-                getattr(annotation, i, Any) for i in ("__supertype__", "__value__", "__bound__")
-            ]
+            try:
+                inner = [
+                    getattr(annotation, i, Any) for i in ("__supertype__", "__value__", "__bound__")
+                ]
+            except NameError as error:
+                raise _undefined(f"{place}: {annotation}", error) from None
         elif typing.is_typeddict(annotation):
             for key, each in self.annotations(annotation).items():
                 self.add(each, f"{annotation.__name__}.{key}")
@@ -116,6 +138,11 @@ class Schema:
             raise DefinitionError(f"{place}: {refusal(annotation)}")
         for each in inner:
             self.add(each, place)
+
+    def add_default(self, default: object, place: str) -> None:
+        """Declare a sentinel that is a default, even if no annotation names it."""
+        if type(default) is sentinel and default is not MISSING:
+            self.add(default, place)
 
     def _add_class(self, kind: type, tag: str, member_names: Iterable[str]) -> None:
         name = kind.__name__
@@ -142,6 +169,7 @@ class Schema:
             self._plain_fields[kind] = tuple(self.fields[kind])
         for name, field in self.fields[kind].items():
             self.add(annotations[name], f"{kind.__name__}.{name}")
+            self.add_default(field.default, f"{kind.__name__}.{name}")
             if kind is self.root and Final in (
                 annotations[name],
                 typing.get_origin(annotations[name]),
@@ -180,7 +208,13 @@ class Schema:
         kind = type(value)
         tag = self._tags.get(kind)
         if tag is None:
+            if kind is sentinel:
+                if self.sentinels.get(value.__name__) is not value:
+                    raise _undeclared_sentinel(value.__name__)
+                return SENTINEL
             if kind is Unknown:
+                if value._raft_name.startswith(SENTINEL):
+                    raise _undeclared_sentinel(value._raft_name.partition(".")[2])
                 raise TypeError(
                     f"this code has no {value._raft_name}. Declare it, and name its class in an"
                     f" annotation. If it has a new name, add that to {self.root.__name__}.renamed"
@@ -211,6 +245,20 @@ def describe_undeclared(kind: type, name: str) -> str:
         f"{kind.__name__}.{name} would not be saved. Declare it as a field of the @dataclass, with"
         " an annotation. If it is a constant or a logger, make it a ClassVar. If it is a lock,"
         " remove it, because commands and queries run one at a time"
+    )
+
+
+def _undefined(subject: str, error: NameError) -> DefinitionError:
+    return DefinitionError(
+        f"{subject} cannot be read: {error}. Define or import that name at the top level of the"
+        " module, and not under TYPE_CHECKING. `lazy from` avoids a circular import"
+    )
+
+
+def _undeclared_sentinel(name: str) -> TypeError:
+    return TypeError(
+        f"this code does not declare the sentinel {name}. Name it in the annotation of a field, a"
+        " parameter or a result"
     )
 
 

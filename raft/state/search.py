@@ -10,10 +10,11 @@ from operator import itemgetter
 from typing import Any
 from uuid import UUID
 
-from raft.state.schema import RECORD, Schema
+from raft.state.schema import RECORD, Schema, check_frozen_key
 from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
 
 _KEY_TYPES = frozenset({str, int, UUID})  # hashing and printing these runs no code of the user's
+_MAPPINGS = (dict, frozendict)
 _OBJECTS_PER_ITEM = 200  # bounds a partial search
 _Place = tuple[Any, Any, Any]  # a value, its key in its parent, and the parent's place or None
 
@@ -47,7 +48,10 @@ def _parts(
     tag = "dict" if type(value) is dict else schema.tag(value)
     if tag is RECORD:
         return schema.field_values(value).items()
-    if isinstance(value, dict):
+    if tag == "frozendict":
+        for key in islice(reversed(value), last):
+            check_frozen_key(key)
+    if isinstance(value, _MAPPINGS):
         parts = [
             (key, item)
             for key in keys

@@ -78,7 +78,7 @@ CONTAINERS: dict[str, type] = {
 }
 BUILT_IN_TYPES = (
     *JSON_TYPES,
-    *(bytes, Decimal, UUID, dates.time, dates.timedelta, tuple),
+    *(bytes, Decimal, UUID, dates.time, dates.timedelta, tuple, frozendict),
     *CONTAINERS.values(),
 )
 _DATE_TAGS = {

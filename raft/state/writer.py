@@ -9,7 +9,16 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, NamedTuple
 
-from raft.state.schema import ENUM, MAX_CONSTANT_DEPTH, RECORD, Schema, Unknown, is_constant
+from raft.state.schema import (
+    ENUM,
+    MAX_CONSTANT_DEPTH,
+    RECORD,
+    SENTINEL,
+    Schema,
+    Unknown,
+    check_frozen_key,
+    is_constant,
+)
 from raft.state.search import check_storable
 from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 
@@ -18,7 +27,7 @@ _LINE_BYTES = 1 << 16  # a container continues in a later line after about this 
 _LINE_OBJECTS = 1 << 16  # the same for objects, which take time even if they are small
 _LINE_DEPTH = 30  # so a long chain of objects needs no deep recursion
 _LARGE_CONSTANT_BYTES = 512  # the encoding of a larger constant is kept for reuse
-_MAX_DEPTH = 130  # of what cannot continue in a later line: tuples, arguments and results
+_MAX_DEPTH = 130  # of what cannot continue in a later line, such as tuples and arguments
 
 KEEP_SURROGATES = "surrogatepass"  # JSON's escapes would join two lone ones into one character
 to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
@@ -37,6 +46,7 @@ class Writer:
         self._numbers: dict[int, int] = {}  # of the objects that a `ref` may repeat, by their ids
         self._count = 0  # of the numbered objects so far
         self._size = 0  # an estimate of the bytes so far
+        self._is_in_key = False  # of a frozendict. Such a key has no `ref` and no later line
 
     def tree(self, value: Any, depth: int = 0) -> Any:
         """Return a value as JSON data. Raise `TypeError` if it cannot be stored."""
@@ -52,6 +62,8 @@ class Writer:
             return [tag, *SCALARS[tag].dump(value)]
         if tag is ENUM:
             return {kind.__name__: value._name_}
+        if tag is SENTINEL:
+            return {tag: value.__name__}
         if depth > _MAX_DEPTH:
             raise TypeError(
                 "the value is nested too deeply, since it includes all objects that it refers to."
@@ -59,9 +71,11 @@ class Writer:
             )
         if tag == "tuple":
             return [tag, *[self.tree(each, depth + 1) for each in value]]
+        if kind is frozendict:
+            return [tag, *self._frozen_items(value, depth + 1)]
 
         # The other types have an identity: after a restore, an index must share its table's rows.
-        if id(value) in self._numbers:
+        if id(value) in self._numbers and not self._is_in_key:
             return ["ref", self._numbers[id(value)]]
         number = self._count
         self._count += 1
@@ -72,6 +86,15 @@ class Writer:
         head = [tag, value.maxlen] if kind is deque else [tag]
         items = iter(value.items() if isinstance(value, dict) else value)
         return head + self._items(number, value, items, depth + 1) if value else head
+
+    def _frozen_items(self, mapping: frozendict[Any, Any], depth: int) -> Iterator[Any]:
+        was_in_key = self._is_in_key
+        for key, item in mapping.items():
+            check_frozen_key(key)
+            self._is_in_key = True
+            yield self.tree(key, depth)
+            self._is_in_key = was_in_key
+            yield self.tree(item, depth)
 
     def _refuse(self, value: Any, error: TypeError) -> Any:
         raise error
@@ -145,7 +168,7 @@ class StateWriter(Writer):
             yield to_line([number, *content])
 
     def _fields(self, number: int, record: object, depth: int) -> dict[str, Any] | None:
-        if depth < _LINE_DEPTH and number < self._line_end:
+        if (depth < _LINE_DEPTH and number < self._line_end) or self._is_in_key:
             return super()._fields(number, record, depth)
         self._unfinished.append((number, record, None))
         return None
