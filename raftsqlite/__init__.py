@@ -1,10 +1,8 @@
 """SQLite for a node: a durable log store and stable store, and a ready-made state machine."""
 
-import sys
+import raft.errors
 
-import raft.errors  # noqa: F401 - loads the `raft` package for the check below
-
-if "Raft" not in vars(sys.modules["raft"]):
+if "Raft" not in vars(raft):
     raise ImportError(
         "another package that is also imported as `raft` has overwritten this library's files."
         " Run `pip uninstall raft`, then run `pip install --force-reinstall .` in a clone of"

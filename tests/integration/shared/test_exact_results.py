@@ -46,6 +46,11 @@ class Reply(TypedDict, total=False):
     replies: list["Reply"]
 
 
+class Report(TypedDict):
+    state: State
+    author: OnlyForTypeCheckers  # noqa: F821
+
+
 def returning(annotation, value):
     def read():
         return value
@@ -61,6 +66,7 @@ UNCHANGED = [
     (Access, Access.READ | Access.WRITE),
     (dict[State, list[Level | int]], {State.LOST: [3, Level.HIGH]}),
     (Reply, {"levels": [Level.HIGH]}),
+    (Report, {"state": State.DONE}),
     (set[State], {State.DONE}),
     (datetime, REPEATED_HOUR),
     (dict, {"at": datetime(2026, 3, 27, 9, tzinfo=BERLIN)}),

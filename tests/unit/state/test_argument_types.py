@@ -104,4 +104,4 @@ def test_a_direct_call_in_a_hand_written_machine_keeps_its_outcome(annotation, i
         def restore(self, reader): ...
 
     with Cluster(1, make_fsm=Wrapper) as cluster:
-        assert cluster.leader().call(b"3") == is_applied
+        assert cluster.leader().node.call(b"3") == is_applied

@@ -131,7 +131,8 @@ def _type_parameters(definition: object) -> dict[str, Any]:
     return {each.__name__: each for each in getattr(definition, "__type_params__", ())}
 
 
-def _own_annotations(cls: type) -> Mapping[str, Any]:
+def own_annotations(cls: type) -> Mapping[str, Any]:
+    """Return the annotations of a class, even if some of their names are not defined."""
     return get_annotations(cls, format=Format.FORWARDREF)
 
 
@@ -145,7 +146,7 @@ def _find_field_hint(choice: Choice, name: str) -> Hint:
         # A class that is defined in a function may use the other classes of that function.
         outer = choice.scope.local if "<locals>" in base.__qualname__ else {}
         scope = Scope(_module_of(base), {**outer, **local}, variables, cls)
-        if name in (annotations := _own_annotations(base)):
+        if name in (annotations := own_annotations(base)):
             # Pydantic has already evaluated the annotation, and filled in its type variables.
             known = cls.model_fields if hasattr(cls, "__pydantic_fields_set__") else {}
             return Hint(known[name].annotation if name in known else annotations[name], scope)

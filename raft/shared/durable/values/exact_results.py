@@ -18,7 +18,7 @@ from zoneinfo import ZoneInfo
 from raft.encoding.values import dump_value, load_value
 from raft.shared.durable.replay.records import add_mark, is_marked_result, read_mark
 from raft.shared.durable.results import unpack_result
-from raft.shared.durable.values.annotations import MISSING, Hint, result_hint
+from raft.shared.durable.values.annotations import MISSING, Hint, own_annotations, result_hint
 from raft.shared.durable.values.flattening import enum_name
 from raft.shared.durable.values.sorted_sets import SortedSet
 from raft.shared.durable.values.unflattening import find_named
@@ -58,7 +58,7 @@ def _enums(hint: Hint) -> set[type]:
             seen.add(text)
             for choice in each.choices:
                 classes.add(cls := choice.cls)
-                names = getattr(cls, "__annotations__", ()) if issubclass(cls, tuple | dict) else ()
+                names = own_annotations(cls) if issubclass(cls, tuple | dict) else ()
                 hints += [*choice.arguments, *map(choice.field_hint, names)]
     return {cls for cls in classes if issubclass(cls, Enum)}
 
