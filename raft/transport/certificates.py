@@ -79,7 +79,7 @@ def dns_name_warning(certificate: Mapping[str, Any], server_id: ServerID) -> Fin
         Kind.CERTIFICATE,
         f"This server's certificate identifies it only by the DNS name {server_id}, which a web"
         " server's certificate could also contain.",
-        steps=[f"Reissue it with URI:{server_uri(server_id)} (`raft help transports`)."],
+        steps=[f"Reissue it with URI:{server_uri(server_id)} (`raft help security`)."],
     )
 
 

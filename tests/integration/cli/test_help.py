@@ -217,7 +217,7 @@ def topics_in(source):
 def test_help_topics_named_in_messages_exist():
     named = set().union(*map(topics_in, sources()))
 
-    assert {"backup", "transports", "sqlite-reference", "change the secret"} <= named
+    assert {"backup", "security", "sqlite-reference", "change the secret"} <= named
     for topic in named - find_pages().keys():
         assert show(topic.split(), {}).startswith(TOPICS[topic]), topic
 
@@ -234,9 +234,6 @@ TOPICS = {
     "damaged files": "[messages] ## Damaged files\n",
     "embedded": "# An embedded node inside the web server",
     "containers": "# Containers and Kubernetes\n",
-    "transports": "[security] # Security and certificates\n",
-    "faq": "[limits] ## When should I use something else?\n",
-    "rolled-back servers": "[limits] ## Servers started from an old copy\n",
     "change the secret": "[security] ### Change the secret\n",
     "change": "[security] ### Change the secret\n",
     "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
@@ -255,7 +252,7 @@ TOPICS = {
 
 
 @pytest.mark.parametrize(("topic", "beginning"), TOPICS.items())
-def test_a_topic_of_a_message_or_an_earlier_release_leads_to_its_text(topic, beginning):
+def test_a_topic_of_a_message_leads_to_its_text(topic, beginning):
     assert show(topic.split(), {}).startswith(beginning)
 
 
@@ -263,13 +260,11 @@ def test_a_topic_of_a_message_or_an_earlier_release_leads_to_its_text(topic, beg
     ("topic", "present", "absent"),
     [
         ("containers", "## Connect your application", "## Sizing"),
-        ("transports", "### The life of a certificate", "# Monitoring"),
-        ("upgrading", "### Changing the wrapper", "## Changes since 0.1.0"),
+        ("upgrading", "### Changing the wrapper", "## Sizing"),
         ("web", "[operating] ## The web page", "## Changing settings"),
-        ("faq", "[limits] ## When should I use something else?", "## Systems"),
     ],
 )
-def test_a_merged_page_is_shown_with_its_subsections(topic, present, absent, capsys):
+def test_a_topic_shows_its_own_sections_and_no_others(topic, present, absent, capsys):
     assert main(["help", topic]) == 0
 
     text = capsys.readouterr().out
@@ -279,13 +274,6 @@ def test_a_merged_page_is_shown_with_its_subsections(topic, present, absent, cap
 
 def test_the_markers_of_generated_tables_are_not_shown():
     assert "<!--" not in show(["commands"], {}) + show(["metrics"], {})
-
-
-@pytest.mark.parametrize("topic", ["backup", "stores"])  # earlier releases say `raft help stores`
-def test_the_reader_of_an_error_finds_how_to_rebuild_a_server(topic, capsys):
-    assert main(["help", topic]) == 0
-
-    assert "## Rebuilding a server\n" in capsys.readouterr().out
 
 
 def test_the_docs_of_another_package_are_not_the_manual(tmp_path, monkeypatch):
