@@ -139,12 +139,24 @@ def test_the_same_id_from_another_trace_returns_the_same_run(traces):
     assert len(numbers) == 1
 
 
-def test_numbers_as_keys_do_not_lose_the_trace_of_a_function_with_two_parameters(traces):
+def test_numbers_as_keys_do_not_lose_the_trace(traces):
     driver = Driver()
     with traces.span("view"):
-        driver.start(lambda a, b: [a, b], {1: 2}, {3}, is_wrapped=False)
+        driver.start(lambda a: a, [{1: 2}, {3}], is_wrapped=False)
 
     assert (driver.finish().result, traces.paths()[-1]) == ([{1: 2}, {3}], "view > run f")
+
+
+def test_a_stored_run_whose_context_follows_its_arguments_keeps_its_trace(traces, monkeypatch):
+    monkeypatch.setattr(
+        "raft.shared.durable.functions.with_trace_context",
+        lambda data, context: data + b"\xffraft trace " + context,  # as 0.9.0 has stored it
+    )
+    driver = Driver()
+    with traces.span("view"):
+        driver.start(lambda a: a, "tea", is_wrapped=False)
+
+    assert (driver.finish().result, traces.paths()[-1]) == ("tea", "view > run f")
 
 
 @pytest.mark.parametrize("method", ["on_start", "on_end"])
