@@ -121,14 +121,14 @@ def test_a_duration_may_have_a_unit(text, seconds, monkeypatch):
         "APPLY_TIMEOUT=5 RETRIES=3",
         "connection_timeout=5 command_timeout=1 timeout=3 snapshot_dir=snapshot",
         '{"password": "hunter2"}',
+        "postgres://shop:hunter2@db",
     ],
 )
-def test_the_applications_own_variable_is_ignored_with_a_warning(value, caplog):
-    assert read_config({"RAFT_CONFIG": value}, priority=2) == {"priority": 2}
+def test_the_applications_own_variable_is_refused_without_showing_its_value(value):
+    with pytest.raises(InvalidConfigError, match="own setting, rename it") as refused:
+        read_config({"RAFT_CONFIG": value})
 
-    assert flush(WAIT_TIMEOUT)
-    assert "RAFT_CONFIG is ignored" in caplog.text
-    assert value not in caplog.text
+    assert value not in str(refused.value)
 
 
 def test_a_node_warns_of_a_release_that_cannot_change(monkeypatch, caplog):
