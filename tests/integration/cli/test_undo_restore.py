@@ -10,7 +10,6 @@ import pytest
 
 from raft import RaftClient, SnapshotError
 from raft.backup import open_backup, restore_backup
-from raft.ipc.backup_transfer import BackupTransfers
 from raft.ipc.restore_upload import RestoreUpload
 from tests.integration.cli.hosts import WAIT_TIMEOUT, Ledger
 
@@ -77,21 +76,8 @@ def test_the_leader_keeps_the_states_before_its_last_three_restores(hosts):
     assert rows(hosts) == ["row 0", last]
 
 
-@pytest.mark.parametrize("obstacle", ["broken snapshot", "older leader"])
-def test_the_command_says_what_the_file_lacks(hosts, during_upload, monkeypatch, obstacle):
-    if obstacle == "older leader":
-        methods = BackupTransfers.methods
-        monkeypatch.setattr(
-            BackupTransfers,
-            "methods",
-            lambda self: {
-                name: i
-                for name, i in methods(self).items()
-                if not re.search("replaced|force", name)
-            },
-        )
-    else:
-        during_upload.append(lambda: monkeypatch.setattr(Ledger, "snapshot", fail))
+def test_the_command_says_what_the_file_lacks(hosts, during_upload, monkeypatch):
+    during_upload.append(lambda: monkeypatch.setattr(Ledger, "snapshot", fail))
     begin(hosts)
 
     status, output = hosts.run(hosts.followers()[0], "raft restore wrong.raft --quiet")

@@ -86,7 +86,6 @@ def test_a_backup_that_is_spoiled_on_its_way_changes_nothing(
 
 
 def test_a_leader_that_is_not_served_is_named(cluster: Cluster, tmp_path: Path) -> None:
-    """As is one of an earlier release."""
     address = f"unix://{tmp_path}/raft.sock"
     with (
         Endpoint(cluster.followers()[0].node, address),

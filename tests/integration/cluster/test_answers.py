@@ -155,7 +155,7 @@ def test_an_exception_that_is_not_plain_data_keeps_its_class(served, fail, conte
         assert [__file__ in note for note in caught.value.__notes__] == [True]
 
 
-def test_earlier_releases_get_the_same_stored_bytes_and_can_read_the_answer():
+def test_an_error_is_stored_in_its_plain_form_and_its_answer_has_that_form_too():
     fsm = ExactlyOnce(Tickets())
     fsm.fsm.outcome = ERRORS["enum"][0]
     session = fsm.apply(Log(1, 1, extensions=encode_open_session("n1", b"1234", 60)))
@@ -258,7 +258,7 @@ def test_hidden_input_is_not_sent_in_a_nested_error(fail):
     assert SECRET.encode() not in dump_answer(Raised(ExceptionGroup("all", [caught.value])))
 
 
-def test_a_client_drops_hidden_input_that_an_earlier_node_has_sent():
+def test_hidden_input_is_dropped_from_a_description_that_contains_it():
     line = {"type": "missing", "loc": ("pin",), "msg": "Field required", "input": SECRET}
     name, args = ["pydantic_core._pydantic_core", "ValidationError"], ["plain", ["Login", [line]]]
     error = rebuild(["error", name, "1 validation error for Login", args, ["dict"]], [])

@@ -8,9 +8,8 @@ import pytest
 
 from examples.ports import free_address
 from raft import Configuration, InvalidConfigError, Raft, RaftClient, RaftError, Server
-from raft.endpoint import _HANDLERS, Endpoint
+from raft.endpoint import Endpoint
 from raft.engine.diagnostics.peers import link_advice
-from raft.ipc.protocol import REPORT_EXPIRIES
 from raft.snapshots import InmemSnapshotStore
 from raft.status.expiry import DAY, Expiry, ExpiryLog, Part, expiry_findings
 from raft.stores import InmemStore
@@ -126,17 +125,6 @@ def test_the_chain_of_a_client_counts_while_it_is_connected(stack, tmp_path, cap
     assert [text.endswith("client=web") for text in logged] == [False, True]  # by each side
     client.close()
     wait_for(lambda: announced(node) == ([], 60))
-
-
-def test_a_client_is_covered_though_its_report_is_rejected(stack, tmp_path, monkeypatch):
-    """Nodes up to 0.8.0 do not know the request, and clients up to 0.8.0 do not send it."""
-    monkeypatch.delitem(_HANDLERS, REPORT_EXPIRIES)
-    authority = Authority(tmp_path)
-    node = start(stack, own := authority.contexts("n1"))
-
-    client = connect(stack, node, own, authority.contexts("web", days=5))
-
-    assert client.stats()["certificate_days_left"] == "5.0"
 
 
 def test_a_command_in_flight_survives_the_renewal_of_a_certificate(stack, tmp_path):

@@ -12,9 +12,8 @@ import cbor2
 import pytest
 
 from raft.client import RaftClient
-from raft.endpoint import _HANDLERS, Endpoint
+from raft.endpoint import Endpoint
 from raft.errors import RaftError, ResultTimeoutError
-from raft.ipc.direct_line import OPEN_LINE
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
@@ -234,14 +233,8 @@ def test_the_descriptors_of_lines_keep_no_client_out(host, monkeypatch):
     assert first_refused_descriptor() == before + 2
 
 
-@pytest.mark.parametrize("reason", ["no room", "unknown to 0.2.0"])
-def test_a_client_that_is_refused_a_line_goes_on_without_and_asks_no_more(
-    host, monkeypatch, reason
-):
-    if reason == "no room":
-        monkeypatch.setattr("raft.ipc.client_admission._RESERVED_FILES", 0)
-    else:
-        monkeypatch.delitem(_HANDLERS, OPEN_LINE)
+def test_a_client_that_is_refused_a_line_goes_on_without_and_asks_no_more(host, monkeypatch):
+    monkeypatch.setattr("raft.ipc.client_admission._RESERVED_FILES", 0)
     admitted, admit = [], host.endpoint.serve
     host.endpoint.serve = lambda connection: (admitted.append(connection), admit(connection))
     client = host.connect()

@@ -11,11 +11,11 @@ import pytest
 from examples.ports import free_address
 from raft import EnqueueTimeoutError, InvalidConfigError, OutcomeUnknownError, RaftClient
 from raft.cli.main import main
-from raft.endpoint import _HANDLERS, Endpoint
+from raft.endpoint import Endpoint
 from raft.errors import ConnectionLostError, PeerUnreachableError
 from raft.ipc import failover, isolation
 from raft.ipc.connection import ClientConnection
-from raft.ipc.protocol import RECALL_UNSENT, normalize_address
+from raft.ipc.protocol import normalize_address
 from raft.service.operations import advise_on_socket
 from raft.shared import Shared
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
@@ -249,12 +249,9 @@ def test_a_client_leaves_a_node_that_has_shut_down_behind_an_open_port(cluster, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("recall", [RECALL_UNSENT, "unknown to 0.3.0"])
 def test_a_busy_node_keeps_its_calls_while_new_ones_go_elsewhere(
-    ports, client, allow_move, monkeypatch, recall
+    ports, client, allow_move, monkeypatch
 ):
-    if recall != RECALL_UNSENT:
-        monkeypatch.delitem(_HANDLERS, RECALL_UNSENT)
     monkeypatch.setattr(failover.NodeMonitor, "_silent_seconds", lambda _: 0.0)
     monkeypatch.setattr(ClientConnection, "_has_leader", lambda _: True)
     connection, machine = client._connection, ports[0].member.fsm.application

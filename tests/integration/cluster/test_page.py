@@ -108,7 +108,7 @@ def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: 
 def test_a_host_that_cannot_ask_the_leader_offers_no_change(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    address = f"unix://{tmp_path}/raft.sock"  # the leader has no endpoint, as in an early release
+    address = f"unix://{tmp_path}/raft.sock"  # the leader has no endpoint
     with Endpoint(cluster.followers()[0].node, address), RaftClient(address) as client:
         page = log_in(make_page(client, token=TOKEN).test_client())
 

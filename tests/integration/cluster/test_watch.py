@@ -11,7 +11,6 @@ import pytest
 from raft import ExactlyOnce, NotAppliedError, RaftClient, RaftError, ResultTimeoutError
 from raft.backup import restore_backup, save_backup
 from raft.endpoint import Endpoint
-from raft.engine.fsm import results
 from raft.ipc import isolation
 from raft.testing.cluster import Cluster, wait_for
 from raft.watching import poller
@@ -158,13 +157,6 @@ def test_closing_ends_a_wait_at_once(cluster, member, source):
         for read in wait.result, lambda: watch.get(math.inf):
             with pytest.raises(RaftError, match=r"(closed|shut down)$"):
                 read()
-
-
-def test_an_earlier_node_gives_a_clear_error(source, monkeypatch):
-    monkeypatch.setattr(results, "POLL_PREFIX", b"unknown")
-
-    with pytest.raises(NotAppliedError, match=r"after 0\.6\.0"):
-        Shop.last.watch(source).get()
 
 
 def test_coroutines_share_one_thread_and_cancelling_ends_their_watches(member, source, shop):

@@ -109,7 +109,7 @@ def test_a_serializer_also_reads_plain_values(node: Raft) -> None:
         assert RaftCache(node, serializer=serializer).get_dict(*values) == values
 
 
-def test_earlier_releases_and_this_one_read_each_others_serialized_values(node: Raft) -> None:
+def test_a_serialized_value_is_stored_as_bytes_and_read_without_a_mark(node: Raft) -> None:
     early, cache = Shared(node).dict("cache"), RaftCache(node, serializer=pickle)
     early.set("old", pickle.dumps({1}))
     cache.set("new", {2})

@@ -124,7 +124,9 @@ def test_a_child_process():
 
 @pytest.mark.parametrize("top", ["import web", ""], ids=["at the top", "inside the test"])
 @pytest.mark.parametrize("address", ["os.environ['RAFT_SOCKET']", "'real.sock'"])
-def test_the_imported_client_of_a_released_project_follows_the_fixture(project, address, top):
+def test_the_imported_client_of_a_project_without_raft_app_follows_the_fixture(
+    project, address, top
+):
     assert project.pytest(RELEASED_CONFTEST, address, top, RAFT_SOCKET="other.sock")[0] == 0
     assert project.real.commands() == []
 
@@ -455,7 +457,7 @@ def test_raft_test_socket_selects_the_real_node(project):
     assert project.real.commands() == [b"1", b"1"]
 
 
-def test_a_released_project_without_the_fixture_keeps_its_real_node(project):
+def test_a_project_without_raft_app_or_the_fixture_keeps_its_real_node(project):
     project.pytest(PLUGIN, "os.environ['RAFT_SOCKET']")
 
     assert project.real.commands() == [b"1", b"1"]

@@ -113,7 +113,7 @@ def test_results_without_an_annotation_and_arguments_of_runs_stay_plain():
     assert check_replay(function, State.DONE) == [True, True]
 
 
-def test_earlier_releases_read_a_plain_result_that_is_hardly_larger():
+def test_an_exact_result_is_stored_as_plain_data_that_is_hardly_larger():
     read = returning(list[State], [State.DONE] * 12_000)
     (driver := Driver()).execute(lambda: step(read)[0] is State.DONE)
     packed = driver.record.steps[0][2]

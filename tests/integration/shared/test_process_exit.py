@@ -86,7 +86,6 @@ def test_threads_that_send_their_first_commands_at_once_open_one_session(site):
 
 
 def test_a_lease_from_an_earlier_session_is_released(holding):
-    """A 0.1.0 client also has several sessions on one connection if its threads race."""
     holding.member.fsm._sessions.clear()  # as after an hour without a command
     holding.execute("shared.counter('calls').add()")
 

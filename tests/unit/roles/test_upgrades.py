@@ -32,7 +32,6 @@ class Cluster(FakeCore):
         self.upgrades = Upgrades(self, 9, self.others, Fake(now=lambda: NOW * 1000), self.dispatch)
         self.upgrades.consent = Fake(
             find_objection=lambda needed: "too old" * (needed.shared > self.known),
-            record_reachable=lambda: None,
             plan_restore_check=lambda: str,
         )
 
