@@ -162,7 +162,7 @@ def _read_certificates(folder: Path) -> MutualTLS:
     if missing := [path.name for path in files if not os.path.exists(path)]:
         raise InvalidConfigError(
             f"the RAFT_TLS directory {folder} is missing {', '.join(missing)}: see `raft help"
-            " transports`"
+            " security`"
         )
     revoked = folder / "revoked.crl"
     try:
