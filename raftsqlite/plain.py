@@ -14,7 +14,7 @@ from datetime import date, time
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakSet
 
-from raft.encoding.values import dump_value, load_value
+from raft.encoding.values import dump_request, load_value
 from raft.errors import EnqueueTimeoutError, InvalidConfigError, ProtocolError
 from raft.runtime import THREADS, Deadline
 from raftsqlite.fsm.connection import change_foreign_keys
@@ -109,7 +109,7 @@ def execute_sql(
         TypeError, ValueError, OverflowError: An argument cannot be sent.
         InvalidConfigError: The node runs another state machine. Nothing was sent.
     """
-    command = _PREFIX + dump_value(parse_statements(statements, parameters))
+    command = _PREFIX + dump_request(parse_statements(statements, parameters))
     deadline = Deadline(THREADS, timeout)
     if cluster not in _verified:
         _verify_machine(cluster, timeout)

@@ -21,9 +21,9 @@ from raft.cli.admin import CommandResult, UsageError
 from raft.cli.output import dump_json, escape_formulas
 from raft.cli.progress import StatusLine
 from raft.client import RaftClient
-from raft.config import MAX_COMMAND_BYTES, MIB
+from raft.config import MIB
 from raft.errors import CommandTooLargeError, NotLeaderError, RaftError, StoreError
-from raft.types import one_line
+from raft.types import MAX_COMMAND_BYTES, one_line
 from raft.util.files import read_limited
 from raftsqlite.dumps import LineEnds
 from raftsqlite.fsm.authorizer import is_ignored

@@ -10,15 +10,14 @@ anyone who can write to the node's socket can run code in the processes that rea
 import pickle
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from math import inf
 from typing import Any, NamedTuple
 
 from raft.client import RaftClient
-from raft.encoding.values import dump_value, load_value
-from raft.errors import EnqueueTimeoutError, ProtocolError, RaftError
+from raft.encoding.values import dump_request, dump_value, load_value, pack_values
+from raft.errors import CommandTooLargeError, EnqueueTimeoutError, ProtocolError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS
@@ -192,7 +191,7 @@ class Cache:
     def _set(
         self, values: Mapping[str, Any], ttl: float | None, version: int | None
     ) -> SetResult | None:
-        data = {name: self._codec.dump(value) for name, value in values.items()}
+        data = pack_values(values, self._codec.dump)
         size = sum(len(value) + _KEY_OVERHEAD_BYTES for value in data.values())
         return self._apply_with_eviction(
             size, SetKeys(self._namespace, data, _clamp_ttl(ttl), version, *self._limits)
@@ -380,20 +379,25 @@ class _DefaultCodec:
     """
 
     def dump(self, value: Any) -> bytes:
-        with suppress(ValueError, RecursionError, ProtocolError):
+        try:
             if type(value) in (str, bytes) and not _is_pickle(value):
-                return _VERBATIM_TAG + dump_value(value)
+                return _VERBATIM_TAG + dump_request(value)
             if _is_plain(value) and not _is_pickle(value):
-                data = dump_value(value)
+                data = dump_request(value)
                 load_value(data)  # refuses a huge number, which a pickle can hold
                 return data
+        except CommandTooLargeError:
+            raise
+        except ValueError, RecursionError, ProtocolError:
+            pass
         if type(value) is object:
             raise pickle.PicklingError("cannot cache a bare object(): a copy would never equal it")
         try:
-            return _PICKLE_TAG + dump_value(pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
+            pickled = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
         except Exception as error:
             kind = type(value).__name__
             raise pickle.PicklingError(f"this {kind} cannot be pickled: {error}") from error
+        return _PICKLE_TAG + dump_request(pickled)
 
     def load(self, data: bytes) -> Any:
         if data.startswith(_PICKLE_TAG):
@@ -415,7 +419,7 @@ class _SerializerCodec:
 
     def dump(self, value: Any) -> bytes:
         output = self._serializer.dumps(value)
-        return (_SERIALIZER_TAG if isinstance(output, bytes | str) else b"") + dump_value(output)
+        return (_SERIALIZER_TAG if isinstance(output, bytes | str) else b"") + dump_request(output)
 
     def load(self, data: bytes) -> Any:
         stored = load_value(data)

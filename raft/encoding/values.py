@@ -4,6 +4,7 @@ The library's own messages and records use `raft.codec`, which accepts far fewer
 """
 
 import hashlib
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from functools import partial
@@ -12,23 +13,71 @@ from typing import Any
 import cbor2
 
 from raft.encoding.cbor_limits import reject_tag
-from raft.encoding.guard import LEAF_TYPES, UnreadableError, check_limits
-from raft.errors import ProtocolError
+from raft.encoding.guard import LEAF_TYPES, UNLIMITED, OversizedError, UnreadableError, check_limits
+from raft.errors import CommandTooLargeError, ProtocolError
+from raft.types import MAX_COMMAND_BYTES, MAX_RESULT_BYTES, REQUEST_OVERHEAD_BYTES
+
+_MAX_REQUEST_BYTES = MAX_COMMAND_BYTES + REQUEST_OVERHEAD_BYTES
 
 
-def dump_value(value: object) -> bytes:
-    """Encode an application value as CBOR. Raise `ValueError` if it is not plain data."""
+def dump_value(value: object, max_bytes: int = UNLIMITED) -> bytes:
+    """Encode an application value as CBOR. Raise `ValueError` if it is not plain data.
+
+    Raise `OversizedError` if it needs more than `max_bytes`, before encoding if it needs far more.
+    """
     try:
-        if type(value) not in LEAF_TYPES:  # most arguments of a request need no check
-            check_limits(value, _dump_with_frozen_dates)
+        if type(value) is bytes or type(value) is str:
+            if len(value) > max_bytes:
+                raise OversizedError(max_bytes)
+        elif type(value) not in LEAF_TYPES:  # most arguments of a request need no check
+            check_limits(value, _dump_with_frozen_dates, max_bytes)
         try:
-            return cbor2.dumps(value)
+            data = cbor2.dumps(value)
         except cbor2.CBOREncodeError:  # the hook is only a fallback, because passing it takes time
-            return _dump_with_frozen_dates(value)
+            data = _dump_with_frozen_dates(value)
+    except OversizedError:
+        raise
     except UnreadableError as error:
         raise UnreadableError(f"{type(value).__name__} is not plain data: {error}") from error
     except (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError) as error:
         raise ValueError(f"{type(value).__name__} is not plain data: {error}") from error
+    if len(data) > max_bytes:
+        raise OversizedError(max_bytes)
+    return data
+
+
+def dump_request(value: object) -> bytes:
+    """Encode what a caller sends to a node. Raise `CommandTooLargeError` if no node accepts it.
+
+    A node applies its own `max_command_bytes` to whatever passes.
+    """
+    try:
+        return dump_value(value, _MAX_REQUEST_BYTES)
+    except OversizedError:
+        raise _oversized_request() from None
+
+
+def check_request_size(size: int) -> None:
+    """Raise like `dump_request`, for a request that will have at least `size` bytes."""
+    if size > _MAX_REQUEST_BYTES:
+        raise _oversized_request()
+
+
+def pack_values[K](values: Mapping[K, Any], pack: Callable[[Any], bytes]) -> dict[K, bytes]:
+    """Encode each value with `pack`. Raise like `dump_request` once they exceed one request."""
+    packed, size = {}, 0
+    for key, value in values.items():
+        packed[key] = pack(value)
+        size += len(packed[key])
+        check_request_size(size)
+    return packed
+
+
+def _oversized_request() -> CommandTooLargeError:
+    return CommandTooLargeError(
+        f"the request is larger than {MAX_COMMAND_BYTES >> 20} MiB, which is the most that"
+        " max_command_bytes can allow. Split the data, or store it elsewhere and send a reference"
+    )
 
 
 def find_unsupported_type(value: object) -> type | None:
@@ -41,7 +90,7 @@ def find_unsupported_type(value: object) -> type | None:
 
     with suppress(Exception):  # encoding may run the user's code
         encode = partial(cbor2.dumps, default=note)
-        check_limits(value, encode)
+        check_limits(value, encode, MAX_RESULT_BYTES)
         encode(value)
     return next(iter(found), None)
 
@@ -60,7 +109,7 @@ def dump_with_surrogates(value: object) -> bytes:
         encoder.encode(cbor2.CBORTag(_WTF8_TAG, text.encode(errors="surrogatepass")))
 
     encode = partial(cbor2.dumps, encoders={str: encode_text}, default=_encode_frozen_date)
-    check_limits(value, encode)
+    check_limits(value, encode, MAX_RESULT_BYTES)
     return encode(value)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, NamedTuple
 
+from raft.encoding.values import check_request_size
 from raft.state.schema import (
     ENUM,
     MAX_CONSTANT_DEPTH,
@@ -28,6 +29,7 @@ _LINE_OBJECTS = 1 << 16  # the same for objects, which take time even if they ar
 _LINE_DEPTH = 30  # so a long chain of objects needs no deep recursion
 _LARGE_CONSTANT_BYTES = 512  # the encoding of a larger constant is kept for reuse
 _MAX_DEPTH = 130  # of what cannot continue in a later line, such as tuples and arguments
+_SIZED_CONSTANTS = str, bytes, tuple, frozendict  # these have no `ref`, so each mention counts
 
 KEEP_SURROGATES = "surrogatepass"  # JSON's escapes would join two lone ones into one character
 to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
@@ -143,6 +145,24 @@ class ArgumentWriter(Writer):
         if issubclass(kind, Enum) and issubclass(kind, int):
             return self.tree(int(value))
         raise error
+
+
+class CommandWriter(ArgumentWriter):
+    """Raises `CommandTooLargeError` before it writes arguments that no command could hold."""
+
+    _min_bytes = 0  # of the text so far, unlike `_size`, which may overestimate it
+
+    def tree(self, value: Any, depth: int = 0) -> Any:
+        """Count the length of an immutable value, and then write it."""
+        if type(value) in _SIZED_CONSTANTS:
+            self._min_bytes += len(value)
+            check_request_size(self._min_bytes)
+        return super().tree(value, depth)
+
+    def _items(self, number: int, container: Any, items: Iterator[Any], depth: int) -> list[Any]:
+        self._min_bytes += len(container)
+        check_request_size(self._min_bytes)
+        return super()._items(number, container, items, depth)
 
 
 class StateWriter(Writer):

@@ -25,7 +25,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raft.config import MAX_COMMAND_BYTES
 from raft.engine.context import NodeContext
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
@@ -40,7 +39,7 @@ from raft.futures import AnyFuture, Future, IndexFuture
 from raft.messages import RPC, RelayRequest, RelayResponse
 from raft.runtime import Deadline, ThreadGroup
 from raft.sessions import OPERATION_PREFIX, opens_session
-from raft.types import NO_INDEX, Server
+from raft.types import MAX_COMMAND_BYTES, NO_INDEX, Server
 
 _TOLERATED_WAIT = 0.01  # seconds of a snapshot, or of catching up, for which no peer is asked
 _POLL_INTERVAL = 0.002  # seconds between two looks for waiting requests

@@ -8,7 +8,7 @@ from collections import UserString
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 from raft.logs import get_logger
@@ -49,7 +49,7 @@ def find_custom_containers(value: Any) -> list[Any]:
                     children = _stored_dict(item).values()
                     found.append(item)
                 elif issubclass(cls, Sequence) and not issubclass(cls, _FLAT_TYPES):
-                    children = list(item)
+                    children = list(islice(item, _MAX_CONTAINERS))
                     if _has_fields(cls):
                         found.append(item)
         if not _is_flat(children):

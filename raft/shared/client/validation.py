@@ -11,7 +11,7 @@ from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 
-from raft.encoding.values import dump_value, load_value
+from raft.encoding.values import dump_request, load_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.shared.client.conversions import (
@@ -87,12 +87,13 @@ def survives_encoding(value: object) -> bool:
 def pack(value: Value, *, warn: bool = True) -> bytes:
     """Encode a value for the log. Raise `ValueError` if it could not be decoded again.
 
+    Raise `CommandTooLargeError`, which is one too, if no command could hold it.
     If `warn` is true, warn of a mapping that will read differently, such as a web form.
     """
     is_simple = survives_encoding(value)
     containers = [] if is_simple else find_custom_containers(value)
     try:
-        data = dump_value(value)
+        data = dump_request(value)
         if not is_simple:
             load_value(data)
     except ValueError as error:

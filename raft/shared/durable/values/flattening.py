@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from raft.encoding.values import dump_value, load_value
+from raft.encoding.values import dump_request, load_value
 from raft.errors import RaftError
 from raft.shared.durable.results import MAX_PAYLOAD_BYTES, conversion_advice
 from raft.shared.durable.values.data_objects import (
@@ -152,7 +152,7 @@ def _flatten_leaf(value: Any, path: str) -> Any:
     if cls is bytearray:
         return {KIND: "bytearray", "value": bytes(value)}
     with suppress(ValueError, RaftError):
-        if cls.__module__ in _CBOR_MODULES and type(load_value(dump_value(value))) is cls:
+        if cls.__module__ in _CBOR_MODULES and type(load_value(dump_request(value))) is cls:
             return value
     if hasattr(cls, "get_secret_value"):
         raise MisfitError(

@@ -8,9 +8,9 @@ BUGS = (
     bug(
         "depth guard visits a shared object once",
         "a chain of shared objects passes the guard, and overflows the encoder's stack",
-        "guard.check_limits",
-        "not (problem and id(item) in seen)",
-        "id(item) not in seen",
+        "guard._walk",
+        "known.height + 1",
+        "1",
         caught_by=f"{_TESTS}test_a_shared_object_counts_on_its_deepest_path",
     ),
     bug(
