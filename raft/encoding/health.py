@@ -1,7 +1,7 @@
 """The status that a server sends to the leader, and the health report that tools request.
 
 Both records are for operators. The cluster may use them only to break a tie. Their fields have
-names. A reader ignores unknown ones, and expects missing ones from earlier versions.
+names. A reader ignores unknown ones.
 """
 
 import json
@@ -53,9 +53,9 @@ class ServerStatus(NamedTuple):
     # the earlier of the last two attempts, and the error.
     failed_links: Mapping[ServerID, tuple[float, str]]
     uptime: float = 0.0  # seconds
-    unapplied: int | None = None  # committed entries; unknown up to version 0.8.0
+    unapplied: int = 0  # committed entries
     clock: float = 0.0  # seconds since 1970
-    delays: HostDelays | None = None  # unknown while the process is busy, and up to version 0.8.0
+    delays: HostDelays | None = None  # unknown while the process is busy
 
     def encode(self) -> bytes:
         """Return all but the fields that `add_times` adds. Findings that do not fit are cut."""
@@ -76,7 +76,7 @@ class ServerStatus(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> ServerStatus | None:
-        """Parse untrusted data. Return None if it is invalid, or empty as up to version 0.5.0."""
+        """Parse untrusted data. Return None if it is invalid or empty."""
         try:
             fields = json.loads(data[: 2 * _MAX_STATUS_BYTES])
             links = fields["failed_links"].items()
@@ -87,7 +87,7 @@ class ServerStatus(NamedTuple):
                 [Finding.from_fields(each).sanitized() for each in fields["findings"]],
                 {peer: (_seconds(at), sendable_text(error)) for peer, (at, error, *_) in links},
                 _seconds(fields["uptime"]),
-                _count(fields["unapplied"]) if "unapplied" in fields else None,
+                _count(fields["unapplied"]),
                 _seconds(fields["clock"]),
                 HostDelays(*map(_seconds, delays[:2])) if delays else None,
             )

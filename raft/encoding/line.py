@@ -1,7 +1,4 @@
-"""The field `line` of a `ForwardRequest` and of its response (`raft/engine/forwarding/tickets.py`).
-
-Servers up to 0.8.0 neither send nor read it.
-"""
+"""The field `line` of a `ForwardRequest` and its response (`engine/forwarding/tickets.py`)."""
 
 import struct
 from collections.abc import Sequence

@@ -1,8 +1,7 @@
 """Remembers when the cluster's last backup began, on whichever server it was taken.
 
-The time is no part of the replicated state, so logs and snapshots stay as earlier releases know
-them. Each server keeps it in its stable store. Heartbeats and their responses carry it, and the
-later time wins. Releases up to 0.2.0 ignore it.
+The time is no part of the replicated state. Each server keeps it in its stable store. Heartbeats
+and their responses carry it, and the later time wins.
 """
 
 from collections.abc import Callable

@@ -14,7 +14,7 @@ from raft.types import ServerID
 
 # Older counts are not taken over, because their members may have answered since.
 _MAX_AGE_TIMEOUTS = 60
-# A leader repeats its counts sooner than this. One of 0.8.0 or of Go may send none instead.
+# A leader repeats its counts sooner than this. A Go leader may send none instead.
 _REPEAT_TIMEOUTS = 3
 
 

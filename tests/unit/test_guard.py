@@ -144,14 +144,14 @@ def test_a_result_whose_encoding_raises_any_error_is_answered():
 
 
 @pytest.mark.parametrize("result", ["tea \ud83d", {"\ud83d": ["\ud83d\udc00"]}], ids=type)
-def test_a_retry_returns_half_an_emoji_and_earlier_releases_see_a_lost_answer(result):
+def test_a_retry_returns_half_an_emoji_which_is_stored_inside_an_error(result):
     _, retry, answer = apply_twice(result)
 
     assert retry == decode_answer(dump_answer(result)) == result
     assert isinstance(decode_result(answer).error, AnswerLostError)
 
 
-def test_marks_agree_with_those_of_earlier_releases():
+def test_marks_agree_with_stored_ones():
     half = {"text": "\ud83d"}
 
     assert marks.mark_of(half, apply_twice(half)[2]) == marks.mark_of(half)

@@ -3,8 +3,7 @@
 A server that was down while a voter was rebuilt still has the record of that voter's former data
 directory, and would take the rebuilt voter for a wiped one. If the rebuilt voter has the longest
 log, no leader can be elected to correct the record. So each voter keeps the record that leaders
-have made of it, and presents it in elections (see `Incarnations.was_readmitted`). Releases up to
-0.1.0 ignore it.
+have made of it, and presents it in elections (see `Incarnations.was_readmitted`).
 """
 
 from collections.abc import Iterable
@@ -64,9 +63,9 @@ class Admission:
         self.record, self.offered = self.offered, None
         return not self._is_stored and self.record.since > _BOOTSTRAP_INDEX
 
-    def to_store(self, *, is_alone: bool) -> tuple[Note, ...]:
-        """Return the record for a write that the caller is about to make, unless `is_alone`."""
-        stored = () if self.record is None or is_alone else (self.record,)
+    def to_store(self) -> tuple[Note, ...]:
+        """Return the record for a write that the caller is about to make."""
+        stored = () if self.record is None else (self.record,)
         self._is_stored = bool(stored)
         return stored
 

@@ -94,7 +94,7 @@ def forget_incarnations(stable: StableStore) -> None:
 
 
 def readmission_mark(server_id: ServerID) -> bytes:
-    """Return the extensions of an entry that demotes a wiped voter. Older releases ignore them."""
+    """Return the extensions of an entry that demotes a wiped voter."""
     return dumps(f"readmit {server_id}")
 
 
@@ -134,7 +134,7 @@ class Incarnations:
     receives the log.
 
     Leaders send their records to their peers, so that a server also knows about voters that it has
-    never heard from. An empty incarnation (from another protocol or an older version) carries no
+    never heard from. An empty incarnation (from another protocol) carries no
     information, and always counts.
 
     A leader that contradicts this server's committed entries is *distrusted*: it is neither counted
@@ -444,8 +444,7 @@ class Incarnations:
 
     def _prepare_write(self, planned: Iterable[Note]) -> Callable[[], None]:
         records = tuple(planned)
-        # Release 0.1.0 takes any stored record as a sign that other voters exist.
-        stored = records + self.admission.to_store(is_alone=not records)
+        stored = records + self.admission.to_store()
 
         def action() -> None:
             self._stable.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records(stored)))

@@ -15,8 +15,8 @@ These wait for the local state machine instead:
 - Everything with a hand-written machine, which may keep files that its clients read.
 - Everything, if each other voter is down or busy, as in a digest or a switch, or runs other code.
 
-The messages and answers are those of `relay.py`, with the `sequence` 0, which earlier versions
-refuse. A relay's channel would not do, because only the leader serves it, and that may be busy.
+The messages and answers are those of `relay.py`, with the `sequence` 0. A relay's channel would not
+do, because only the leader serves it, and that may be busy.
 """
 
 import math
@@ -167,7 +167,7 @@ class PeerAnswers:
         except RPCTimeoutError:  # a slow query must not occupy one peer after the other
             due_at.update({each: math.inf for _, each in due.values() if isinstance(each, Future)})
         except RaftError, OSError:
-            pass  # it is down, or has an earlier version of the library
+            pass  # it is down
         now = self._runtime.monotonic()
         if not (isinstance(response, RelayResponse) and response.first_index):
             failed = self._failed_at | {peer.id: now}

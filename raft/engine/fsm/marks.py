@@ -5,7 +5,7 @@ an exception. So `"ab"` equals `"ba"`, and the values under a dict's additional 
 A result with many items is compared only if `ExactlyOnce` has encoded it for a `call`.
 
 From the lowest bit, it has 32 bits for the value, `HAS_VALUE`, the number of fields, and a Bloom
-filter of their names and boolean values. Servers exchange marks, so a released mark must never
+filter of their names and boolean values. Servers store and exchange marks, so a mark must never
 change.
 """
 
@@ -54,7 +54,7 @@ def mark_of(result: Any, encoded: bytes = b"") -> int:
     try:
         if isinstance(result, (Raised, BaseException)):
             return RAISED
-        if not is_value(encoded):  # earlier releases have no bytes for a text with a surrogate
+        if not is_value(encoded):  # stored marks ignore the bytes of a text with a surrogate
             encoded = b""
         if not encoded and not _is_small(result):
             return OPAQUE
@@ -62,7 +62,7 @@ def mark_of(result: Any, encoded: bytes = b"") -> int:
         shape = min(count, _MAX_COUNT) << _COUNT_SHIFT | names << _NAMES_SHIFT
         try:
             return _hash_bytes(encoded or dump_result(result)) | shape
-        except UnreadableError:  # earlier releases hash its bytes, so no other hash would match
+        except UnreadableError:  # a stored mark may hash its bytes, so no other hash would match
             return OPAQUE
         except ValueError:  # such as `datetime.now()`, which has no time zone
             return _hash_bytes(repr(result).encode()) | shape

@@ -4,8 +4,8 @@ It covers the module of the machine's class, and the project's modules that this
 indirectly. It ignores comments, formatting, the version of Python, installed libraries, data files,
 dynamic imports, and code that is only passed to the machine, as to a plain `SQLiteFSM`.
 
-The hash is the CRC-32 of the dumped syntax trees. It is stored, so it must stay what 0.6.0
-computes. Parsing a large project takes seconds, and a cache therefore keeps a summary of each file.
+The hash is the CRC-32 of the dumped syntax trees. It is stored, so its definition must never
+change. Parsing a large project takes seconds, and a cache therefore keeps a summary of each file.
 That cache, `raft.code` in the node's folder, may be deleted.
 """
 

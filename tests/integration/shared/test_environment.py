@@ -237,6 +237,18 @@ def test_a_blank_secret_starts_no_node(tmp_path, n2, secret):
         make_node(blank)
 
 
+def test_a_blank_secret_starts_no_node_that_has_data(tmp_path, n2, address):
+    secret = tmp_path / "secret"
+    secret.write_text("0123456789abcdef" * 4)
+    alone = n2 | {"MEMBERS": f"n2={address}", "SECRET_FILE": str(secret)}
+    with make_node(alone) as node:
+        node.wait_for_leader(WAIT_TIMEOUT)
+    secret.write_text(" " * 40 + "\n")
+
+    with pytest.raises(InvalidConfigError, match="SECRET_FILE names a file that is blank"):
+        make_node(alone)
+
+
 @pytest.mark.usefixtures("in_tmp_path")
 @pytest.mark.parametrize("name", ["FOLDER", "RAFT_METRICS"])
 def test_a_development_node_refuses_a_variable(monkeypatch, name):

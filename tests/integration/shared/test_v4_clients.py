@@ -1,8 +1,9 @@
-"""Test the calls of `Run` that use version 4, its activation, and the fallback to version 3."""
+"""Test the calls of `Run` that use version 4, and its activation."""
 
 import decimal
 import tempfile
 import threading
+from contextlib import closing
 
 import pytest
 
@@ -20,6 +21,7 @@ from raft.shared import (
 )
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
+from raft.types import Configuration
 from tests.integration.cluster.programs import cluster_of
 from tests.integration.shared.versions import TIMEOUT, active_version
 
@@ -302,3 +304,13 @@ def test_a_run_rounds_like_the_thread_that_started_its_worker(shared):
 
     with decimal.localcontext(rounding=decimal.ROUND_HALF_UP), shared.work(1):
         assert [price.start().result(TIMEOUT) for _ in range(2)] == ["0.13", "0.13"]
+
+
+def test_a_function_starts_although_a_voter_has_never_run():
+    with Cluster(3, bootstrap=False, make_fsm=SharedMachine) as cluster:
+        first, second, absent = cluster.running()
+        cluster.stop(absent)
+        voters = Configuration([each.server() for each in (first, second, absent)])
+        first.node.bootstrap_cluster(voters).result(TIMEOUT)
+        with closing(Shared(cluster.leader().node, timeout=TIMEOUT)) as shared:
+            assert shared.durable(idle).start().cancel()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raft.codec import dumps, loads
+from raft.codec import dumps
 from raft.engine.disk_loss.admission import Admission
-from raft.engine.disk_loss.incarnations import INCARNATION_RECORDS_KEY, IncarnationVerdict
+from raft.engine.disk_loss.incarnations import IncarnationVerdict
 from raft.engine.disk_loss.rollback_check import mark_rolled_back
 from raft.engine.roles.candidate import Candidate
 from raft.messages import (
@@ -107,17 +107,6 @@ def test_a_server_that_was_rolled_back_loses_its_admission():
 
     for each in (node, node.restarted()):
         assert each.core.incarnations.records_for_election("n2", each.core.header) == ()
-
-
-def test_the_admission_is_never_the_only_stored_record():
-    """After a downgrade, release 0.1.0 would conclude that there are other voters."""
-    node = admitted()
-
-    replicate(node, ADDED, configuration_entry(5, 1, servers("n1")))
-    node.core.apply_committed(5)
-    node.runtime.run()
-
-    assert loads(node.store.get(INCARNATION_RECORDS_KEY)) == []
 
 
 # ---- a server that has missed the rebuild ----

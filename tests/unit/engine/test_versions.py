@@ -13,6 +13,7 @@ from raft.engine.fsm.versions import (
     Versions,
     VersionTracker,
     make_version_entry,
+    parse_version_entry,
     read_versions,
 )
 from raft.engine.snapshotting.writer import persist, write_snapshot
@@ -72,7 +73,7 @@ def command(data, extensions=b""):
 
 
 def rise(**versions):
-    return make_version_entry(Versions(**versions), Versions())
+    return make_version_entry(Versions(**versions))
 
 
 def log_of(*entries):
@@ -150,13 +151,14 @@ def test_a_later_command_of_the_parts_is_the_user_s_before_its_entry():
     assert (own.given, answers[-1]) == (ABOVE, None)
 
 
-def test_early_releases_halt_only_where_they_would_differ_and_can_be_made_to():
-    assert rise(shared=1)[0] is rise(own=1)[0] is LogType.BARRIER
-    assert (
-        rise(shared=2)[0]
-        is make_version_entry(Versions(own=1), Versions(1, 1))[0]
-        is LogType.COMMAND
-    )
+def test_a_version_entry_is_a_barrier_but_a_stored_one_may_be_a_command():
+    kind, *rest = rise(shared=2)
+    tracker = VersionTracker(SharedMachine())
+    stored = Log(1, 1, LogType.COMMAND, *rest)
+
+    assert kind is LogType.BARRIER
+    assert tracker.next_batch([stored, Log(2, 1)]) == [stored]
+    assert parse_version_entry(stored) == Versions(shared=2)
 
 
 def test_a_use_version_that_raises_halts_nobody():

@@ -53,12 +53,12 @@ class StuckLeader(LeaderHarness):
         self.runtime.advance(0.011)
         return message.future
 
-    def forward(self, calls, progress=None, is_old=False, timeout=math.inf, shedding=0.0):
+    def forward(self, calls, progress=None, timeout=math.inf, shedding=0.0):
         """Send so many commands from a member, or the given ones. Return the response."""
         calls = [b"call"] * calls if isinstance(calls, int) else calls
         commands = tuple((b"call/n2/%d" % next(self._numbers), each) for each in calls)
         line = LineRequest(shedding, progress or Progress(), (), [timeout] * len(calls)).encode()
-        request = ForwardRequest(header("n2"), commands, line=b"" if is_old else line)
+        request = ForwardRequest(header("n2"), commands, line=line)
         asked = self.node.deliver(request)
         self.runtime.advance(0.011)
         return asked.response
@@ -88,14 +88,6 @@ def test_the_librarys_commands_neither_wait_nor_count(stuck):
     stuck.apply(20, LOCK_COMMAND)
     stuck.apply(20)
     stuck.apply(20, LOCK_COMMAND)
-
-    assert stuck.appended() == 40 + stuck.window
-
-
-def test_the_commands_of_an_old_server_neither_wait_nor_count(stuck):
-    stuck.forward(20, is_old=True)
-    stuck.apply(20)
-    stuck.forward(20, is_old=True)
 
     assert stuck.appended() == 40 + stuck.window
 

@@ -10,6 +10,7 @@ from raft.messages import (
     RequestPreVoteRequest,
     RequestPreVoteResponse,
     RequestVoteResponse,
+    RPCHeader,
 )
 from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM
@@ -45,7 +46,9 @@ def test_the_refusal_names_the_voters_that_are_missing_for_a_majority():
 
 
 @pytest.mark.parametrize("needed", [SESSIONS, PARTS])
-def test_an_old_voter_holds_a_feature_back_through_a_short_break_but_not_once_it_is_down(needed):
+def test_a_voter_without_a_feature_holds_it_back_through_a_short_break_but_not_when_down(
+    needed,
+):
     led = Led(program("n2"), program("n3", None))
 
     led.silence("n3", seconds=0.03)
@@ -55,7 +58,7 @@ def test_an_old_voter_holds_a_feature_back_through_a_short_break_but_not_once_it
     assert led.admit(needed) == ""
 
 
-def test_an_old_nonvoter_does_not_hold_sessions_back():
+def test_a_nonvoter_without_sessions_does_not_hold_them_back():
     node = follower(servers("n1", "n2", nonvoters=["n3"]))
 
     assert Led(program("n2"), program("n3", None), node=node).admit(SESSIONS) == ""
@@ -78,12 +81,21 @@ def next_term(led):
 # ---- promotions and restores ----
 
 
-def test_a_voter_that_was_never_heard_holds_back_only_a_version_that_0_9_0_lacks():
+def test_a_voter_that_was_never_heard_holds_back_only_a_version_above_4():
     led = Led(program("n2", 5))
     led.core.header = program("n1", 5)
 
     assert led.admit(FUNCTIONS) == led.admit(4) == ""
     assert "n3 must respond" in led.admit(5)
+
+
+def test_a_voter_of_another_wire_protocol_is_assumed_to_have_version_4():
+    led = Led(
+        RPCHeader("n2", "n2:1"), RPCHeader("n3", "n3:1"), node=ScriptedNode(fsm=SharedMachine())
+    )
+
+    assert led.admit(4) == ""
+    assert "has not said that it knows" in led.admit(5)
 
 
 def test_a_server_is_not_promoted_past_a_version_that_the_leader_has_yet_to_apply():

@@ -91,7 +91,7 @@ def switching():
 # ---- the first release ----
 
 
-def test_the_first_release_opens_once_behind_a_fence_for_older_versions():
+def test_the_first_release_opens_once_behind_a_fence():
     cluster = Cluster(PENDING, PENDING, PENDING, label="")
     assert cluster.tick() == [FENCE.decode(), "old"]
     cluster.apply_all()

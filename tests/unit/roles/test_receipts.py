@@ -119,12 +119,6 @@ def test_a_server_that_is_no_member_gets_no_ticket(busy):
     assert "n9 is not a member" in busy.response.reason
 
 
-def test_the_command_of_a_server_up_to_0_8_0_is_appended_at_once(busy):
-    response = busy.answer(ForwardRequest(header("n2"), ((b"call/n2/1", b"x"),))).response
-
-    assert (response.first_index, response.line) == (busy.core.raft_log.last_index(), b"")
-
-
 @pytest.mark.parametrize("kind", [ForwardRequest, RelayRequest])
 @pytest.mark.parametrize(
     "line",

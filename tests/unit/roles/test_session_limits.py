@@ -21,8 +21,8 @@ from tests.unit.roles.mixed_versions import THREE, Led, program
 
 OPEN = encode_open_session("n2", b"abcd", 3600.0)
 WRAPPERS = [ExactlyOnce, SharedMachine]
-# `RPCHeader.versions`, by release and wrapper
-NEW_ONCE, NEW_SHARED, OLD_ONCE, OLD_SHARED = (0, 0, 64), (4, 0, 1024), (0, 0), (4, 0)
+# `RPCHeader.versions`, by wrapper
+NEW_ONCE, NEW_SHARED = (0, 0, 64), (4, 0, 1024)
 
 
 def history(data, others=64):
@@ -172,10 +172,3 @@ def opening_data(led):
 )
 def test_the_leader_states_a_limit_that_all_members_apply(sender, other, data):
     assert opening_data(lead(sender, other)) == data
-
-
-def test_an_old_server_that_has_stopped_applying_does_not_lower_the_limit():
-    led = lead(NEW_SHARED, OLD_ONCE)
-    led.core.features.use(led.core.features.supported)
-
-    assert opening_data(led) == b"limit 1024 0"

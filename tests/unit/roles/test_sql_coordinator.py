@@ -28,7 +28,7 @@ def lead(*headers, own=0, is_new=False, **fields):
     node = ScriptedNode(configuration=THREE, fsm=ExactlyOnce(Machine(own, **fields)))
     node.core.features.sql.has_tables = not is_new
     if not is_new:
-        node.ask(replace(probe(3, b""), entries=tuple(entries(2, terms=(3,)))))
+        node.ask(replace(probe(3), entries=tuple(entries(2, terms=(3,)))))
     led = Led(*headers, node=node)
     led.runtime.advance(0.15)
     return led
@@ -49,7 +49,7 @@ def submit(led):
     return future
 
 
-@pytest.mark.parametrize("third", [[program("n3", 0)], []], ids=["0.2.0", "silent"])
+@pytest.mark.parametrize("third", [[program("n3", 0)], []], ids=["no rules", "silent"])
 def test_the_rules_start_only_when_every_voter_has_them(third):
     led = lead(upgraded("n2"), *third)
     assert appended(led) == []
@@ -59,11 +59,11 @@ def test_the_rules_start_only_when_every_voter_has_them(third):
     assert appended(led) == [Versions(rules=1)]
 
 
-def test_a_migration_is_not_rehearsed_while_a_voter_runs_0_2_0():
-    assert appended(lead(upgraded("n2", 1), program("n3", 0, 1), own=1)) == [Versions(own=1)]
+def test_a_migration_waits_while_a_voter_reports_no_rules():
+    assert appended(lead(upgraded("n2", 1), program("n3", 0, 1), own=1)) == []
 
 
-def test_a_new_cluster_with_a_voter_of_0_2_0_migrates_without_a_rehearsal():
+def test_a_new_cluster_with_a_voter_that_reports_no_rules_migrates_without_a_rehearsal():
     led = lead(upgraded("n2", 2), program("n3", 0, 2), own=2, is_new=True)
     assert appended(led) == [Versions(own=2)]
 
@@ -163,7 +163,7 @@ def test_a_command_is_aborted_only_if_every_voter_is_stuck_in_it():
     assert appended(led).count((Action.ABORT, 2)) == 1
 
 
-def test_the_rules_of_0_3_0_stay_until_every_voter_has_newer_ones():
+def test_the_rules_stay_until_every_voter_has_newer_ones():
     led = lead(upgraded("n2", rules=2), upgraded("n3"), rules=2)
     assert appended(led) == [Versions(rules=1)]
 
@@ -223,18 +223,9 @@ def test_a_request_that_no_server_has_seen_in_time_gets_a_decision(monkeypatch):
     assert appended(led)[-2:] == [(Action.PAUSE, 2), (Action.RESUME, 2)]
 
 
-@pytest.mark.parametrize("own", [0, 3, 999_999])
-def test_release_0_2_0_reads_the_new_rules_as_a_version_that_it_lacks(own):
-    kind, data, extensions = make_version_entry(Versions(own=own, rules=1), Versions())
-    released = re.fullmatch(rb"version (\d{1,9}) (\d{1,9})\n?", extensions)
-
-    assert int(released[2]) >= 10**6
-    assert parse_version_entry(Log(1, 1, kind, data, extensions)) == Versions(own=own, rules=1)
-
-
 @pytest.mark.parametrize("own", [0, 1_000_003, 20_260_101, 999_999_999])
 def test_a_large_version_of_the_application_is_not_taken_for_rules(own):
-    entry = Log(1, 1, *make_version_entry(Versions(shared=1, own=own), Versions()))
+    entry = Log(1, 1, *make_version_entry(Versions(shared=1, own=own)))
     assert parse_version_entry(entry) == Versions(shared=1, own=own)
 
 

@@ -52,7 +52,7 @@ class Database(FakeCore):
 
     def _activate(self, versions):
         self.active = self.active.join(versions)
-        self.dispatch(Apply(*make_version_entry(versions, Versions())))
+        self.dispatch(Apply(*make_version_entry(versions)))
 
     def voter_headers(self):
         return dict.fromkeys(ALL) | {"n1": self.header} | self.others.reachable_headers()
@@ -72,7 +72,7 @@ class Database(FakeCore):
     def tick(self, after=0):
         """Return the entries that were appended since the last call."""
         self.runtime.advance(after)
-        assert self.policy.on_tick(), "the version would be raised without a rehearsal"
+        self.policy.on_tick()
         logs, self.appended = self.appended, []
         return [parse_control_entry(log) or parse_version_entry(log) for log in logs]
 

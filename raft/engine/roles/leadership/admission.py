@@ -7,8 +7,7 @@ the unapplied commands, and appends another only while there is room in the wind
 It counts against the state machine that has got furthest, its own or that of a member with calls.
 So a slow leader, or its snapshot, does not hold up the other hosts.
 
-The library's own commands neither wait nor count. Nor do those of servers up to 0.8.0, which cannot
-wait, and would otherwise take all turns.
+The library's own commands neither wait nor count.
 """
 
 import math
@@ -141,7 +140,7 @@ class Admission:
         admitted = []
         for each in batch:
             try:
-                admitted += self._issue_tickets(*each) if each.request.line else [each]
+                admitted += self._issue_tickets(*each)
             except ProtocolError as error:  # the field `line` is read only when it is needed
                 each.rpc.respond(None, error)
         return admitted

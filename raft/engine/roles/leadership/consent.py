@@ -6,7 +6,7 @@ consent, and the leader activates a feature only under these conditions:
 1. A majority of the voters responds now, and supports the feature. Whatever program the others
    return with, a majority keeps applying.
 2. No voter that responds lacks it.
-3. For a version of `raft.shared` that 0.9.0 lacks, every voter responds.
+3. For a version of `raft.shared` above `BASE_SHARED_VERSION`, every voter responds.
 
 A voter that has lost its data is no part of the majority, and consents only while it responds.
 That also holds while it is being readmitted, as a staging server.
@@ -17,19 +17,12 @@ from collections.abc import Callable
 from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import IncarnationVerdict
 from raft.engine.disk_loss.own_vote import intended_voters, is_staging
-from raft.engine.fsm.versions import Versions, advertised_versions
+from raft.engine.fsm.versions import BASE_SHARED_VERSION, Versions, advertised_versions
 from raft.engine.roles.leadership.peers import Peers
 from raft.messages import RPCHeader
 from raft.types import ServerID
 
-_OLDEST_SHARED_VERSION = 4  # every supported library has it
 _UPGRADE_ADVICE = "upgrade it to the version that the other servers run, or remove it"
-
-
-def _missing_feature(header: RPCHeader, needed: Versions) -> str:
-    # A server that uses another wire protocol has no incarnation, and cannot report its features.
-    versions = advertised_versions(header, default_shared=not header.incarnation)
-    return versions.describe_missing(needed)
 
 
 def _describe(needed: Versions) -> str:
@@ -59,12 +52,12 @@ class Consent:
             header = reachable or self._header_before_interruption(server_id)
             if reachable is not None and not reachable.id:
                 return f"{server_id} has not answered yet"
-            if header is not None and (lacking := _missing_feature(header, needed)):
+            if lacking := header and advertised_versions(header).describe_missing(needed):
                 return f"{server_id} has not said that it knows {lacking}: {_UPGRADE_ADVICE}"
         absent = self._absent(headers)
         if len(headers) - len(absent) < self._core.membership.latest.quorum():
             return _describe_no_majority(absent, needed)
-        if needed.shared > _OLDEST_SHARED_VERSION and absent:
+        if needed.shared > BASE_SHARED_VERSION and absent:
             names = ", ".join(absent)
             return f"{_describe(needed)} needs all voters, so {names} must respond or be removed"
         return ""

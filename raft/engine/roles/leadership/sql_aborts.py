@@ -43,7 +43,9 @@ class SQLAborts:
         core, own, headers = self._core, self._core.sql_report(), self._headers()
         reports = {p.id: Report.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
         reports[core.local_id], self.finding = own, None
-        if rules < PAUSING_RULES:  # no server waits, so all voters must be stuck
+        # A stored log may end in a stuck command under earlier rules, which keeps a leader with a
+        # release from raising them. No server waits under those rules, so all voters must be stuck.
+        if rules < PAUSING_RULES:
             voters = set(intended_voters(core.membership.latest))
             stuck = {i for i, each in reports.items() if each.stuck == own.stuck > self._decided}
             if rules and voters <= stuck & self._peers.counting_servers():

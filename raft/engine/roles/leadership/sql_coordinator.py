@@ -144,8 +144,8 @@ class SQLCoordinator:
 
         return rehearse, forget_former_state
 
-    def on_tick(self) -> bool:
-        """Append the entries that are due. Return False if a voter has the rules of 0.2.0."""
+    def on_tick(self) -> None:
+        """Append the entries that are due."""
         self._next_check_at = self._core.runtime.monotonic() + _POLL_INTERVAL
         headers = self._consent.voter_headers()
         reports = {i: Report.decode(header.sql if header else b"") for i, header in headers.items()}
@@ -153,13 +153,12 @@ class SQLCoordinator:
             reports[self._core.local_id] = self._core.sql_report()
         if self._is_new_cluster:
             if not self._can_start(headers):
-                return True
+                return
             if self._is_empty():
                 reports = {i: each for i, each in reports.items() if _can_rehearse(headers[i])}
         rules = min([RULES_VERSION, *(each.rules for each in reports.values())])
         self._append_due_entries(rules, self._common_version(headers), reports)
         self._publish_findings()
-        return rules > 0 or self.is_holding() or self._active().rules > 0
 
     def _common_version(self, headers: dict[ServerID, RPCHeader | None]) -> int:
         """Return the highest version of the application that all responding voters support."""
@@ -181,7 +180,8 @@ class SQLCoordinator:
             if self._core.state.applied_index >= self._start_index:
                 self._update_budget(list(reports.values()))
             self._rehearse_if_due(version, reports)
-        elif self._is_new_cluster and self._is_empty() and version:  # 0.2.0 cannot rehearse
+        elif self._is_new_cluster and self._is_empty() and version:
+            # A voter that uses another wire protocol cannot report a rehearsal.
             self._activate(Versions(own=version))
         self._is_new_cluster &= self._is_empty() and version > 0
         if self._is_new_state and not self.is_holding():

@@ -116,7 +116,7 @@ BUGS = (
         "            said.lacks_sessions for said in self._core.peer_headers()\n"
         "        ):\n"
         '            return "a server lacks ExactlyOnce"\n',
-        caught_by="tests/unit/roles/test_consent.py::test_an_old_nonvoter_does_not_hold_sessions_back",
+        caught_by="tests/unit/roles/test_consent.py::test_a_nonvoter_without_sessions_does_not_hold_them_back",
     ),
     bug(
         "version is raised for the leader alone",
@@ -146,7 +146,7 @@ BUGS = (
         "snapshot lacks its version",
         "a server that restores it goes by the old rules",
         "VersionTracker.add_version_header",
-        "if self._activated.breaks_old_releases():",
+        "if self._activated.needs_header():",
         "if False:",
         caught_by="tests/unit/engine/test_versions.py::test_a_snapshot_brings_its_version",
     ),
