@@ -9,6 +9,7 @@ Forked programs share a hash seed, find the library loaded, and show the server'
 /proc. A test for which that matters is marked `fresh`.
 """
 
+import ast
 import ctypes
 import marshal
 import os
@@ -18,6 +19,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +31,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _MAX_REQUEST_BYTES = 100_000
 # Variables that take effect before a program's first line. The server applies the two exceptions.
 _STARTUP_VARIABLE = re.compile(r"PYTHON(?!PATH$|UNBUFFERED$)|LANG|LC_|LD_|TZ$|COVERAGE_")
-_OUR_MODULE = re.compile(r"(raft|tests|examples)\b")
-_OUR_IMPORT = re.compile(r"\b(from|import) (raft|tests|examples)")
+_OUR_MODULE = re.compile(r"(raft|raftsqlite|tests|examples)\b")
 _fork_exec = getattr(subprocess, "_fork_exec", None)
 
 
@@ -134,13 +135,13 @@ def _describe(command: list[str], cwd: Any, environment: dict[str, str]) -> dict
     match words:
         case ["-m" as option, program, *rest] if _OUR_MODULE.match(program):
             first, argv = folder, [option, *rest]
-        case ["-c" as option, program, *rest] if _uses_library(program):
+        case ["-c" as option, program, *rest] if _starts_with_library(program):
             first, argv = "", [option, *rest]
         case [script, *_] if not script.startswith("-"):
             option, program = "", os.path.join(folder, script)
             if not os.path.isfile(program):
                 return None
-            if not _uses_library(Path(program).read_text(errors="replace")):
+            if not _starts_with_library(Path(program).read_text(errors="replace")):
                 return None
             first, argv = os.path.dirname(os.path.realpath(program)), words
         case _:
@@ -163,9 +164,24 @@ def _describe(command: list[str], cwd: Any, environment: dict[str, str]) -> dict
     }
 
 
-def _uses_library(source: str) -> bool:
-    """Return True if the program imports our code, and does not inspect what is imported."""
-    return _OUR_IMPORT.search(source) is not None and "sys.modules" not in source
+def _starts_with_library(source: str) -> bool:
+    """Return True if the program imports our code before it acts, and ignores sys.modules."""
+    if "sys.modules" in source:
+        return False
+    with suppress(SyntaxError):
+        for statement in ast.parse(source).body:
+            match statement:
+                case ast.Import(names):
+                    modules = [alias.name for alias in names]
+                case ast.ImportFrom(module):
+                    modules = [module or ""]
+                case ast.Expr(ast.Constant()):  # a docstring
+                    modules = []
+                case _:
+                    break
+            if any(map(_OUR_MODULE.match, modules)):
+                return True
+    return False
 
 
 def _startup_variables(environment: Mapping[str, str]) -> dict[str, str]:

@@ -29,8 +29,8 @@ def needs_server(fork_server):
         pytest.skip("this run uses fresh interpreters")
 
 
-def is_forked(*flags, **options):
-    output = subprocess.check_output([sys.executable, *flags, "-c", IS_FORKED], **options)
+def is_forked(*flags, first="", **options):
+    output = subprocess.check_output([sys.executable, *flags, "-c", first + IS_FORKED], **options)
     return {b"True\n": True, b"False\n": False}[output]
 
 
@@ -77,6 +77,7 @@ def test_a_program_inherits_a_changed_umask():
 def test_what_a_fork_cannot_reproduce_gets_a_fresh_interpreter(tmp_path: Path):
     assert is_forked(cwd=tmp_path)
     assert not is_forked("-O")
+    assert not is_forked(first="import cbor2; cbor2.patched = True\n")
     assert not is_forked(env=os.environ | {"PYTHONHASHSEED": "12345"})
 
     (tmp_path / "sitecustomize.py").touch()
