@@ -9,7 +9,6 @@ import os
 import random
 import textwrap
 from contextlib import suppress
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -279,7 +278,7 @@ class Knowing(SharedFSM):
         if log.data.startswith(b"draw"):
             runs = [(r.number, r.version, len(r.steps)) for r in self.runs.store.runs.values()]
             command = draw(random.Random(log.data), runs[-6:])
-            log = replace(log, data=RUNS_PREFIX + dump_value(command))
+            log = log._replace(data=RUNS_PREFIX + dump_value(command))
         return super().apply(log)
 
 
