@@ -17,7 +17,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks import bench_runs
 from benchmarks.systems import (
     REFERENCE,
     MissingError,
@@ -225,11 +224,7 @@ def main() -> None:
     parser.add_argument(
         "--checkout", type=Path, help="another version of this library, to measure in each round"
     )
-    parser.add_argument("--runs", action="store_true", help="measure sleeping runs instead")
     options = parser.parse_args()
-    if options.runs:
-        bench_runs.main()
-        return
     loads = [Load.parse(text) for text in options.loads.split(",")]
     if any(load.place not in ("", "follower", "busy") for load in loads):
         parser.error("a load's prefix is follower/ or busy/; `make bench-web` measures clients")

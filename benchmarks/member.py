@@ -1,7 +1,7 @@
 """A benchmark node that uses this library, and generates and measures its own load.
 
 It reads requests from stdin and writes responses to stdout, as one JSON value per line. The
-benchmark nodes for other systems use the same protocol.
+Go program in `hashicorp` uses the same protocol.
 """
 
 import argparse
@@ -21,7 +21,6 @@ from types import MappingProxyType
 from typing import Any
 
 from raft import Config, Configuration, Log, Raft, Server, SnapshotReader, SnapshotSink
-from raft.endpoint import Endpoint
 from raft.errors import OutcomeUnknownError
 from raft.futures import Future
 from raft.interfaces import LogStore
@@ -32,7 +31,6 @@ from raft.transport.hashicorp import HashicorpTransport
 from raftsqlite import SQLiteStore
 
 TIMEOUT = 30.0  # seconds to wait for any one operation
-SOCKET = "raft.sock"  # the socket in a node's data directory that `benchmarks.client` uses
 _CHUNK_SIZE = 1 << 20  # bytes per snapshot read or write
 _WRITE_INTERVAL = 0.002  # default seconds between the writes of `Writer`
 
@@ -84,7 +82,7 @@ class CountingFSM:
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """Return a parser for the command-line options that all benchmark nodes share."""
+    """Return a parser for the command-line options that the Go program has too."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--node", required=True)
     parser.add_argument("--addresses", type=json.loads, required=True)
@@ -138,10 +136,7 @@ def main(
         if options.keep_log:
             config.snapshot_threshold = 1 << 40
         fsm = CountingFSM(options.snapshot_bytes)
-        with (
-            Raft(config, fsm, logs, store, snapshots, transport) as node,
-            Endpoint(node, f"unix://{options.folder / SOCKET}"),
-        ):
+        with Raft(config, fsm, logs, store, snapshots, transport) as node:
             if options.node == first and not options.joins:
                 node.bootstrap_cluster(configuration).result(5)
             operations: dict[str, Operation] = {

@@ -27,8 +27,7 @@ for benchmark in $benchmarks; do
         packages="$packages etcd-sdk-python protobuf psycopg[binary] redis"
         ;;
     tasks)
-        servers="$servers temporal:temporalio-cli"
-        packages="$packages celery[redis] dbos procrastinate psycopg[binary,pool] temporalio"
+        packages="$packages celery[redis] dbos psycopg[binary]"
         ;;
     *) usage ;;
     esac

@@ -1,6 +1,5 @@
 """The systems that `make bench` compares, and the commands that start their nodes."""
 
-import importlib.util
 import os
 import platform
 import shutil
@@ -25,8 +24,7 @@ class System:
         """Return True if the system supports this operation and place (see `bench_apply.Load`)."""
         if self.name.startswith("ours"):
             return True
-        known = ("apply", "verify_leader", "barrier") if self.name in _GO_SYSTEMS else ("apply",)
-        return operation in known and not place
+        return operation in ("apply", "verify_leader", "barrier") and not place
 
 
 class MissingError(Exception):
@@ -38,8 +36,6 @@ _PYTHON_SYSTEMS = {
     "ours, SegmentLog": ("benchmarks.member", "--segment-log"),
     "ours, each process on one core": ("benchmarks.member", "--one-core"),
     "ours, fast set-up": ("benchmarks.member", "--segment-log", "--one-core"),
-    "PySyncObj, never synced": ("benchmarks.pysyncobj_member",),
-    "PySyncObj, quick, never synced": ("benchmarks.pysyncobj_member", "--quick"),
 }
 _GO_SYSTEMS = {
     "hashicorp/raft, boltdb": ("--store", "boltdb"),
@@ -87,8 +83,6 @@ def slow_disk(delay: float, folder: Path) -> tuple[str, ...]:
 def prepare(name: str, folder: Path) -> System:
     """Return the named system, first building its executable in `folder` if necessary."""
     if name in _PYTHON_SYSTEMS:
-        if "PySyncObj" in name and importlib.util.find_spec("pysyncobj") is None:
-            raise MissingError("PySyncObj is not installed: pip install pysyncobj")
         return System(name, (sys.executable, "-m", *_PYTHON_SYSTEMS[name]))
     program = folder / "hashicorp_member"
     if not program.exists():

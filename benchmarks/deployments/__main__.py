@@ -36,9 +36,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import NamedTuple
 
-from benchmarks.bench_versions import describe_ratios
 from benchmarks.deployments.seats import ADD_MEGABYTE, DataclassSeats
 from benchmarks.harness.command import exit_on_signals
+from benchmarks.harness.figures import describe_ratios
 from benchmarks.harness.processes import (
     THIS_CHECKOUT,
     TIMEOUT,

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 from raft import Log, SnapshotReader
 from raft.shared import SharedMachine
-from raft.state import StateMachine, command, query
+from raft.state import StateMachine, command, migration, query
 
 ADD_MEGABYTE = b"add a megabyte"
 
@@ -77,7 +77,6 @@ class DataclassSeats(StateMachine):
 
 def with_migrations(count: int) -> type[DataclassSeats]:
     """Return that class with some migrations, each of which changes every record."""
-    from raft.state import migration  # 0.5.0, which runs the other states too, lacks it
 
     @migration
     def extend_holds(self: DataclassSeats) -> None:

@@ -1,6 +1,5 @@
 """The Flask views of docs/tutorial.md, with its timeouts. A read returns one seat, not all."""
 
-import inspect
 import json
 import os
 
@@ -14,7 +13,6 @@ app = Flask(__name__)
 handle_errors(app)
 cluster = RaftClient()
 _TIMEOUT = float(os.environ.get("VIEW_TIMEOUT") or 5)
-_HAS_WITHIN = "within" in inspect.signature(RaftClient.apply).parameters  # 0.8.0 lacks it
 _PLAIN_TEXT = {"Content-Type": "text/plain"}
 
 
@@ -26,10 +24,7 @@ def reserve_seat(seat: str) -> tuple[str, dict[str, str]]:
     else:
         command = json.dumps([seat, request.form["user"]]).encode()
     try:
-        if _HAS_WITHIN:
-            holder = cluster.apply(command, within=_TIMEOUT).result()
-        else:
-            holder = cluster.apply(command, timeout=_TIMEOUT).result(_TIMEOUT)
+        holder = cluster.apply(command, within=_TIMEOUT).result()
     except NotLeaderError:
         holder = cluster.call(command)
     return holder, _PLAIN_TEXT

@@ -3,25 +3,18 @@
 import secrets
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from multiprocessing import Pipe
 from shutil import rmtree
 from typing import Any
 
 from benchmarks.harness.pipes import receive_result
-from benchmarks.harness.processes import (
-    TIMEOUT,
-    BenchmarkError,
-    Process,
-    Processes,
-    wait_until_ready,
-)
+from benchmarks.harness.processes import THIS_CHECKOUT, TIMEOUT, BenchmarkError, Processes
 from examples.ports import free_address
-from raft import RaftClient, RaftError
 from raft.shared import SharedMachine
 from raft.state import StateMachine, command, query
+from tests.support.hosts import Host
 
 VOTERS = ("n1", "n2", "n3")
 
@@ -80,68 +73,52 @@ class Caller:
 
 
 class Hosts:
-    """Three voters and some non-voters. `ports` has their addresses for TCP clients."""
+    """Three voters. `ports` has their addresses for TCP clients."""
 
-    def __init__(self, stack: ExitStack, processes: Processes, nonvoters: list[str]) -> None:
+    def __init__(self, stack: ExitStack, processes: Processes) -> None:
         self.stack, self.processes = stack, processes
         secret = processes.folder / "secret"
         secret.touch(0o600)
         secret.write_text(secrets.token_hex(32))
-        self._addresses = {name: free_address() for name in (*VOTERS, *nonvoters)}
-        self.ports = {name: free_address() for name in self._addresses}
-        self.sockets = {name: processes.folder / f"{name}.sock" for name in self._addresses}
-        self._admins = {i: stack.enter_context(RaftClient(p)) for i, p in self.sockets.items()}
-        self._nodes: dict[str, Process] = {}
+        members = ",".join(f"{name}={free_address()}" for name in VOTERS)
+        self.ports = {name: free_address() for name in VOTERS}
+        self._nodes: dict[str, Host] = {}
+        for name, port in self.ports.items():
+            host = Host(
+                processes.folder,
+                name,
+                members,
+                command=["-m", "raft", "serve"],
+                RAFT_APP=f"{__name__}:machine",
+                SECRET_FILE="secret",
+                RAFT_CLIENTS=port,
+            )
+            self._nodes[name] = stack.enter_context(host)
         for name in VOTERS:
-            self._start(name)
-        for name in VOTERS:
-            self._await_readiness(name)
-        for name in nonvoters:
-            self._start(name)
-            self._admins[self.leader()].add_nonvoter(name, self._addresses[name]).result(TIMEOUT)
             self._await_readiness(name)
 
     def leader(self) -> str:
-        return self._admins[VOTERS[0]].wait_for_leader(TIMEOUT)[1]
+        return self._nodes[VOTERS[0]].until(lambda it: it.wait_for_leader(TIMEOUT)[1], "a leader")
 
     def restart(self, name: str) -> None:
         """Stop a node cleanly, start it, and wait until it is ready."""
-        self._nodes[name].terminate()
-        if status := self._nodes[name].wait(TIMEOUT):
+        if status := self._nodes[name].stop():
             raise BenchmarkError(f"{name} exited with status {status}")
-        self._start(name)
+        self._nodes[name].start()
         self._await_readiness(name)
 
-    def _start(self, name: str) -> None:
-        variables = {
-            "RAFT_APP": f"{__name__}:machine",
-            "HOST": name,
-            "MEMBERS": ",".join(f"{i}={self._addresses[i]}" for i in {*VOTERS, name}),
-            "SECRET_FILE": "secret",
-            "FOLDER": name,
-            "RAFT_SOCKET": str(self.sockets[name]),
-            "RAFT_CLIENTS": self.ports[name],
-        }
-        command = [sys.executable, "-m", "raft", "serve"]
-        self._nodes[name] = self.processes.spawn(name, command, variables)
-
     def _await_readiness(self, name: str) -> None:
-        wait_until_ready(self._nodes[name], partial(self._is_ready, name), name)
-
-    def _is_ready(self, name: str) -> bool:
-        with suppress(RaftError, TimeoutError):
-            return self._admins[name].is_ready(1)
-        return False
+        self._nodes[name].until(lambda client: client.is_ready(1), "it was ready")
 
 
 @contextmanager
-def start_hosts(checkout: str, *nonvoters: str) -> Iterator[Hosts]:
-    """Run a cluster of a checkout. After an error, its logs are kept."""
-    processes = Processes("fleet-", checkout)
+def start_hosts() -> Iterator[Hosts]:
+    """Run a cluster. After an error, its logs are kept."""
+    processes = Processes("fleet-", str(THIS_CHECKOUT))
     try:
         with ExitStack() as stack:
             stack.callback(processes.stop)
-            yield Hosts(stack, processes, list(nonvoters))
+            yield Hosts(stack, processes)
     except BenchmarkError as error:
         raise BenchmarkError(f"{error}; the logs are in {processes.folder}") from error
     rmtree(processes.folder)

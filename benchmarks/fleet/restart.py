@@ -10,7 +10,7 @@ from collections import Counter
 
 from benchmarks.fleet.hosts import VOTERS, Caller, Hosts, start_hosts
 from benchmarks.harness.command import exit_on_signals
-from benchmarks.harness.processes import THIS_CHECKOUT, BenchmarkError
+from benchmarks.harness.processes import BenchmarkError
 
 _BUSY_CLIENTS = 21
 _CLIENTS_PER_PROCESS = 51
@@ -76,7 +76,7 @@ def main() -> None:
         parser.error(f"expected {_BUSY_CLIENTS} clients or more, and a slowdown of at least 1")
     exit_on_signals()
     try:
-        with start_hosts(str(THIS_CHECKOUT)) as hosts:
+        with start_hosts() as hosts:
             run(hosts, options.clients, options.slowdown)
     except BenchmarkError as error:
         sys.exit(f"FAILED: {error}")

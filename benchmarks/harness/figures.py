@@ -1,5 +1,6 @@
 """The figures of the rounds, and their medians. A ratio compares figures of the same round."""
 
+import math
 import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -56,3 +57,11 @@ def median_and_range(values: Sequence[float], rounds: int) -> str:
     median, low, high = map(format_number, (statistics.median(values), min(values), max(values)))
     incomplete = f", in only {len(values)} of {rounds} rounds" if len(values) < rounds else ""
     return f"{median} ({low} to {high}){incomplete}"
+
+
+def describe_ratios(ratios: Sequence[float]) -> str:
+    """Format the median, and its 95 % confidence interval by the sign test."""
+    ordered = sorted(ratios)
+    outside = max(0, math.floor(len(ordered) / 2 - 0.98 * math.sqrt(len(ordered))) - 1)
+    low, high = ordered[outside], ordered[-1 - outside]
+    return f"{statistics.median(ordered):.2f} ({low:.2f} to {high:.2f})"

@@ -3,7 +3,6 @@
 A request has a *tag*, which is unique and comes back as its result, and an *amount* of work.
 """
 
-import inspect
 import os
 import sqlite3
 import threading
@@ -30,7 +29,6 @@ from raft.state import StateMachine, command, query
 
 Send = Callable[[RaftClient, str, int, float], object]  # takes a tag, an amount and a timeout
 
-_HAS_WITHIN = "within" in inspect.signature(RaftClient.apply).parameters  # 0.8.0 lacks it
 _CALIBRATION_AMOUNT = 100_000
 _CALIBRATION_ROUNDS = 7
 _ITERATIONS_PER_CHECK = 1000
@@ -86,11 +84,9 @@ class Calculator(StateMachine):
 
 
 def apply_or_call(client: RaftClient, data: bytes, timeout: float) -> Any:
-    """Send a command as the views of the checkout's manual do."""
+    """Send a command as the views of the manual do."""
     try:
-        if _HAS_WITHIN:
-            return client.apply(data, within=timeout).result()
-        return client.apply(data, timeout).result(timeout)
+        return client.apply(data, within=timeout).result()
     except NotLeaderError, LeadershipTransferInProgressError:
         return client.call(data, timeout)
 

@@ -33,7 +33,7 @@ _FILES = {
 }
 _IDLE_SECONDS = 2.0
 _MARGIN = 0.3  # seconds of load before and after an event
-_RETURN_TIMEOUT = 5.0  # seconds; a client of 0.6.0 never returns to its first address
+_RETURN_TIMEOUT = 5.0  # seconds for the clients to return to their first address
 # Stands in for `sudo systemctl ACTION`: it creates a file, which `Host.deploy` removes when done.
 _SUDO = 'sudo() { touch "$HOME/$2"; while [ -e "$HOME/$2" ]; do sleep 0.05; done; }\n'
 
@@ -180,20 +180,10 @@ class Cluster:
 
     def deploy_view(self) -> None:
         """Commit a change to a view, and run the library's own deployment script on each host."""
-        script = self._deployment_script()
+        script = Path(self._library, "examples", "deploy", "deploy-node").read_text()
         self._commit_view()
         for host in self._hosts:
             host.deploy(script)
-
-    def _deployment_script(self) -> str:
-        """Return the library's deployment script, which up to 0.8.0 is printed in its manual."""
-        if (path := Path(self._library, "examples", "deploy", "deploy-node")).exists():
-            return path.read_text()
-        manual = Path(self._library, "docs", "install.md").read_text()
-        script = re.search(r"^## Deploy new code$.*?^```sh\n(.*?)^```", manual, re.M | re.S)
-        if script is None:
-            raise BenchmarkError(f"the manual of {self._library} has no deployment script")
-        return script[1]
 
     def measure(self, event: str) -> Figures:
         """Run an event under load, until the nodes have caught up and the clients are back."""

@@ -5,7 +5,7 @@ import sys
 
 from benchmarks.harness.command import exit_on_signals
 from benchmarks.tasks.options import parse_options
-from benchmarks.tasks.plot import save_plot
+from benchmarks.tasks.rounds import run_rounds
 from benchmarks.tasks.summary import summarize
 
 
@@ -18,14 +18,9 @@ def main() -> int:
         except ValueError, KeyError, TypeError:
             sys.exit(f"--load: {options.load} was not written by --json")
     else:
-        # Imported late, so that plotting works in a Python without this library's dependencies.
-        from benchmarks.tasks.rounds import run_rounds
-
         exit_on_signals()
         rounds, is_complete = run_rounds(options)
     print("\n".join(summarize(rounds)))
-    if options.plot:
-        save_plot(rounds, options.plot)
     return 0 if is_complete else 1
 
 

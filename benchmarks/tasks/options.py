@@ -11,7 +11,7 @@ def parse_options() -> argparse.Namespace:
     """Return the options, or exit with a message if one is invalid."""
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.tasks",
-        description="Compare durable functions with Celery, DBOS, Procrastinate and Temporal.",
+        description="Compare durable functions with Celery and DBOS.",
     )
     add = parser.add_argument
     for option, known in (("--systems", SYSTEMS), ("--workloads", WORKLOADS)):
@@ -24,7 +24,7 @@ def parse_options() -> argparse.Namespace:
         ("--start-many-threads", 64, "the threads of this library's workers for start_many"),
     ):
         add(option, type=type(default), default=default, help=f"{meaning} (default: {default})")
-    options = parse_with_common_options(parser)
+    options = parse_with_common_options(parser, can_plot=False)
 
     for name in ("rounds", "seconds", "workers", "threads", "start_many_threads"):
         if not 0 < getattr(options, name) < math.inf:

@@ -33,8 +33,6 @@ class Producer:
         self._adapter.connect()
         figures = {}
         for workload in self._adapter.settings.workloads:
-            if workload == "start_many" and not self._adapter.can_start_many:
-                continue
             self._adapter.prepare(workload)
             if workload == "latency":
                 figures[workload] = self._latency()

@@ -38,8 +38,7 @@ def run_rounds(options: Namespace) -> tuple[list[Round], bool]:
                 continue
             rounds[-1].setdefault(name, {}).update(measured)
             for workload in settings.workloads:
-                text = describe(measured[workload]) if workload in measured else "not supported"
-                print(f"{name:23} {workload:11}{text}", flush=True)
+                print(f"{name:23} {workload:11}{describe(measured[workload])}", flush=True)
         print(f"round {number + 1} took {time.monotonic() - began:.0f} s", flush=True)
         if options.json:
             report = {"options": vars(options), "versions": versions, "rounds": rounds}

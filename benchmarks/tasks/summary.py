@@ -19,9 +19,11 @@ _STEPS = Row("functions of five steps a second", Figure("steps", "rate"))
 _LATENCY = Row("median latency of one task, ms", Figure("latency", "median_ms"))
 _P90 = Row("90th percentile of that latency, ms", Figure("latency", "p90_ms"))
 
-PLOTTED_ROWS = (_TASKS, _START_MANY, _STEPS, _LATENCY)
 _ABSOLUTE_ROWS = (
-    *PLOTTED_ROWS,
+    _TASKS,
+    _START_MANY,
+    _STEPS,
+    _LATENCY,
     _P90,
     Row("CPU time of a task with 16 callers, ms", Figure("tasks", "cpu_ms")),
     Row("CPU time of a task with start_many, ms", Figure("start_many", "cpu_ms")),
@@ -37,9 +39,9 @@ HEADLINE_ROWS = (
         Figure("steps", "rate", "dbos"),
     ),
     Row(
-        "median latency of one task on an idle cluster, against Procrastinate",
+        "median latency of one task on an idle cluster, against Celery",
         _LATENCY.figure,
-        Figure("latency", "median_ms", "procrastinate"),
+        Figure("latency", "median_ms", "celery"),
     ),
     Row("90th percentile of that latency, against its median", _P90.figure, _LATENCY.figure),
     Row(

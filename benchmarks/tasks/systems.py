@@ -20,10 +20,5 @@ SYSTEMS = {
     "raft3": System("ours", WORKLOADS),
     "celery": System("celery", _COMMON, ("redis-server",), ("celery", "redis")),
     "dbos": System("dbos", _COMMON, _POSTGRES, ("dbos", "psycopg")),
-    "procrastinate": System(
-        "procrastinate", ("tasks", "start_many", "latency"), _POSTGRES, ("procrastinate", "psycopg")
-    ),
     "raft1": System("ours", _COMMON),
-    "temporal": System("temporal", _COMMON, ("temporal",), ("temporalio",)),
-    "temporal-local": System("temporal", ("steps",), ("temporal",), ("temporalio",)),
 }

@@ -20,15 +20,6 @@ from benchmarks.tasks.settings import EXECUTIONS_FILE, FIGURES_FILE, MAX_TASKS, 
 from benchmarks.tasks.systems import SYSTEMS
 from examples.ports import free_address
 
-_TEMPORAL_SETTINGS = (
-    "frontend.enableServerVersionCheck=false",  # the check would contact the internet
-    "activity.enableStandalone=true",
-    "history.enableChasm=true",  # standalone activities need it
-    "system.enableActivityEagerExecution=true",
-    "matching.numTaskqueueReadPartitions=1",
-    "matching.numTaskqueueWritePartitions=1",
-)
-
 
 class Turn:
     """Owns the processes of one system and their temporary folder."""
@@ -64,9 +55,6 @@ class Turn:
             "raft1": lambda: self._start_nodes(1),
             "celery": self._start_redis,
             "dbos": self._start_postgres,
-            "procrastinate": self._start_postgres,
-            "temporal": self._start_temporal,
-            "temporal-local": self._start_temporal,
         }
         starters[self._settings.system]()
 
@@ -105,19 +93,6 @@ class Turn:
             return self._processes.run(probe).returncode == 0
 
         wait_until_ready(server, is_ready, "Postgres")
-
-    def _start_temporal(self) -> None:
-        address = free_address()
-        self._settings.addresses.append(address)
-        host, port = address.split(":")
-        command = [self._program("temporal"), "server", "start-dev", "--headless"]
-        command += ["--ip", host, "--port", port, "--db-filename", "temporal.db"]
-        command += ["--sqlite-pragma", "journal_mode=WAL", "--sqlite-pragma", "synchronous=FULL"]
-        for setting in _TEMPORAL_SETTINGS:
-            command += ["--dynamic-config-value", setting]
-        server = self._spawn("servers", command, {"TEMPORAL_VERSION_CHECK_DISABLED": "1"})
-        log = self.folder / "servers.log"
-        wait_until_ready(server, lambda: f":{port}" in log.read_text(), "Temporal")
 
     def _start_worker(self, number: int) -> None:
         """Start a worker and wait for it, because a peer's first worker creates the tables."""

@@ -1,4 +1,4 @@
-"""A node of this library with a dict as its state machine. It must run on 0.2.0 too."""
+"""A node of this library with a dict as its state machine."""
 
 import os
 import pickle

@@ -1,6 +1,5 @@
 """The interface between the benchmark and a system, and the bodies of the tasks and steps."""
 
-import asyncio
 import mmap
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -37,8 +36,6 @@ def empty_step() -> int:
 class Adapter(ABC):
     """A system as its workers and producer use it. The producer's callers are threads."""
 
-    can_start_many = False
-
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
 
@@ -64,7 +61,7 @@ class Adapter(ABC):
         return [self.result(handle) for handle in handles]
 
     def start_many(self, numbers: range) -> Sequence[Any]:
-        """Start several tasks with one call. Requires `can_start_many`."""
+        """Start several tasks with one call. Only this library has that workload."""
         raise NotImplementedError
 
     def start_concurrently(self, workload: str, numbers: range) -> Handles:
@@ -83,28 +80,3 @@ class Adapter(ABC):
 
     def start_and_wait(self, number: int) -> object:
         return self.result(self.start("tasks", number))
-
-
-class AsyncAdapter(Adapter):
-    """A system whose `start` is a coroutine. The producer's callers are asyncio tasks."""
-
-    def __init__(self, settings: Settings) -> None:
-        super().__init__(settings)
-        self.run = asyncio.new_event_loop().run_until_complete
-
-    def start_concurrently(self, workload: str, numbers: range) -> Handles:
-        handles: Handles = {}
-        remaining = iter(numbers)
-
-        async def call() -> None:
-            for number in remaining:
-                handles[number] = await self.start(workload, number)
-
-        async def call_all() -> None:
-            await asyncio.gather(*(call() for _ in range(CALLERS)))
-
-        self.run(call_all())
-        return handles
-
-    def start_and_wait(self, number: int) -> object:
-        return self.result(self.run(self.start("tasks", number)))

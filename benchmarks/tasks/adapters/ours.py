@@ -1,4 +1,4 @@
-"""This library with its default settings. Use only APIs that older checkouts have, too."""
+"""This library with its default settings."""
 
 import os
 import signal
@@ -32,7 +32,6 @@ class Ours(Adapter):
         self.shared = Shared(timeout=TIMEOUT)  # reads RAFT_SOCKET at its first use
         self._task: Any = self.shared.durable(count_execution)
         self._with_steps = self.shared.durable(function_with_steps)
-        self.can_start_many = hasattr(self._task, "start_many")
 
     def work(self, report_ready: Callable[[], None]) -> None:
         self.shared.work(self.settings.threads)

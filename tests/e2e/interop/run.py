@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from benchmarks.bench_recovery import Cluster
+from benchmarks.cluster import Cluster
 from benchmarks.systems import MissingError, prepare
 from raft.cli.import_hashicorp import import_go_server
 from raft.testing.cluster import wait_for

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.bench_recovery import Cluster, timed
+from benchmarks.cluster import Cluster, timed
 
 SIZE = 200_000_000
 MOST_GROWTH = 64 * 1024 * 1024

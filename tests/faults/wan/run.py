@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median
 
-from benchmarks.bench_recovery import Cluster, timed
+from benchmarks.cluster import Cluster, timed
 from benchmarks.systems import REFERENCE, MissingError, prepare
 from raft import Config
 from tests.faults.wan.network import Network, address, can_run

@@ -1,28 +1,16 @@
-"""Compare the recovery times of a durable three-node cluster with those of hashicorp/raft.
+"""A cluster of benchmark nodes, for the tests that kill, restart and add them."""
 
-    python -m benchmarks.bench_recovery
-
-The systems run alternately. Each round restarts a follower from several different states.
-"""
-
-import argparse
 import json
-import shutil
-import statistics
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from benchmarks.bench_apply import Node
-from benchmarks.systems import MissingError, prepare
 from examples.ports import free_address
 from raft.testing.cluster import wait_for
 
-SYSTEMS = ("ours", "hashicorp/raft, boltdb")
 TIMEOUT = 120.0  # seconds to wait for the cluster to recover
-_FOLLOWER_DOWNTIME = 15.0  # seconds for which a follower stays down while writes continue
 _FILL_STEP_SECONDS = 1.0  # seconds of writing between checks of the log length
 
 
@@ -107,74 +95,3 @@ def timed(action: Callable[[], object]) -> float:
     began = time.monotonic()
     action()
     return time.monotonic() - began
-
-
-def measure(cluster: Cluster, entries: int) -> dict[str, list[float]]:
-    """Run each failure scenario, and return the recovery times in seconds, by scenario."""
-    timings = {}
-
-    def restart(name: str) -> float:
-        cluster.start(name)
-        return timed(lambda: cluster.catch_up(name))
-
-    name = cluster.follower()
-    cluster.kill(name)
-    cluster.nodes[cluster.leader()].ask(
-        do="callers", count=8, seconds=_FOLLOWER_DOWNTIME, bytes=100
-    )
-    timings[f"return of a follower after {_FOLLOWER_DOWNTIME:.0f} s of writes"] = [restart(name)]
-    cluster.fill(entries)
-    name = cluster.follower()
-    cluster.kill(name)
-    timings[f"restart of a follower with {entries:,} entries"] = [restart(name)]
-    cluster.nodes[name].ask(do="snapshot")
-    cluster.kill(name)
-    timings["restart of a follower from its snapshot"] = [restart(name)]
-    cluster.nodes[cluster.leader()].ask(do="snapshot")
-    cluster.kill(name)
-    shutil.rmtree(cluster.folder / name)
-    timings["start of an empty follower, which gets the snapshot"] = [restart(name)]
-    return timings
-
-
-def main() -> None:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--entries", type=int, default=200_000)
-    parser.add_argument("--snapshot-bytes", type=int, default=64 << 20)
-    options = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="raft-bench-"))
-    found: dict[str, dict[str, list[float]]] = {}
-    try:
-        systems = []
-        for name in SYSTEMS:
-            try:
-                systems.append(prepare(name, folder))
-            except MissingError as error:
-                print(f"skipped: {name}: {error}")
-        for number in range(options.rounds):
-            for system in systems if number % 2 else reversed(systems):
-                part = folder / "cluster"
-                command = (*system.command, "--snapshot-bytes", str(options.snapshot_bytes))
-                cluster = Cluster(part, *3 * (command,))
-                try:
-                    for what, seconds in measure(cluster, options.entries).items():
-                        found.setdefault(what, {}).setdefault(system.name, []).extend(seconds)
-                finally:
-                    cluster.stop()
-                shutil.rmtree(part)
-            print(f"round {number + 1} of {options.rounds} done", flush=True)
-    finally:
-        shutil.rmtree(folder)
-    for what, by_system in found.items():
-        print(f"\n{what}, seconds")
-        for name, seconds in by_system.items():
-            median, fastest, slowest = statistics.median(seconds), min(seconds), max(seconds)
-            print(
-                f"  {name:40} {median:6.2f}  ({fastest:.2f} to {slowest:.2f}, {len(seconds)} times)"
-            )
-
-
-if __name__ == "__main__":
-    main()
