@@ -1,4 +1,4 @@
-"""Compare the write throughput of a durable three-node cluster with other systems: `make bench`.
+"""Compare the write throughput of a durable three-node cluster with hashicorp/raft.
 
 Each round starts a new loopback cluster for each system in turn. Ratios are computed within a
 round, because absolute numbers are unreliable on a shared machine. The output shows the median and
@@ -202,7 +202,7 @@ def print_tables(rounds: Rounds, loads: Sequence[Load]) -> None:
 
 def main() -> None:
     """Run the benchmark."""
-    parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make bench NAME=apply", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.5, help="duration of each workload")
     parser.add_argument(
@@ -227,7 +227,7 @@ def main() -> None:
     options = parser.parse_args()
     loads = [Load.parse(text) for text in options.loads.split(",")]
     if any(load.place not in ("", "follower", "busy") for load in loads):
-        parser.error("a load's prefix is follower/ or busy/; `make bench-web` measures clients")
+        parser.error("a load's prefix is follower/ or busy/; the web benchmark measures clients")
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-", dir=options.folder))
     try:
         print(describe_python())

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Install the peers of `make bench-web` and `make bench-tasks` into one folder, for --peers.
+# Install the peers of the benchmarks `web` and `tasks` into one folder, for --peers.
 #
 #     PYTHON=.venv/bin/python sh benchmarks/setup.sh DIR [web|tasks]
 #
@@ -52,5 +52,5 @@ fi
 "$peers/venv/bin/python" -m pip install --quiet --disable-pip-version-check $packages
 
 for benchmark in $benchmarks; do
-    echo "Now run: make bench-$benchmark ARGS=\"--peers $peers\""
+    echo "Now run: make bench NAME=$benchmark ARGS=\"--peers $peers\""
 done

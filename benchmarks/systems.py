@@ -1,4 +1,4 @@
-"""The systems that `make bench` compares, and the commands that start their nodes."""
+"""The systems that `make bench NAME=apply` compares, and the commands that start their nodes."""
 
 import os
 import platform

@@ -306,7 +306,7 @@ def report(requests: list[Request], releases: list[str]) -> None:
 
 def main() -> int:
     """Run the benchmark, and return the exit status."""
-    parser = argparse.ArgumentParser(prog="make bench-deployments", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make bench NAME=deployments", description=__doc__)
     parser.add_argument("--deployments", type=int, default=20, help="default: %(default)s")
     parser.add_argument("--megabytes", type=int, default=1, help="of state; default: %(default)s")
     parser.add_argument(

@@ -1,6 +1,6 @@
 """Test clusters that mix Go servers (hashicorp/raft) with Python servers (this library). Needs Go.
 
-`make interop` runs all scenarios, and `make interop ARGS="replace"` runs only the named ones. Each
+`make faults NAME=interop` runs all scenarios, and `ARGS="replace"` only the named ones. Each
 output line reports an observation and whether it is as expected.
 
 Exit status: 0 if all checks pass, 1 if any fails, 2 if Go is not installed.
@@ -293,7 +293,7 @@ SCENARIOS: dict[str, Callable[[MixedClusterFactory], Iterator[Finding]]] = {
 
 def main() -> int:
     """Run the scenarios; return the exit status."""
-    parser = argparse.ArgumentParser(prog="make interop", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make faults NAME=interop", description=__doc__)
     parser.add_argument("only", nargs="*", choices=[*SCENARIOS, []], help="all by default")
     wanted = parser.parse_args().only or list(SCENARIOS)
     folder = Path(tempfile.mkdtemp(prefix="raft-interop-"))
@@ -305,7 +305,7 @@ def main() -> int:
                 is_good &= is_as_wanted
                 print(f"{'ok  ' if is_as_wanted else 'BAD '} {text}", flush=True)
     except MissingError as error:
-        print(f"make interop: NOTHING WAS TESTED: {error}", file=sys.stderr)
+        print(f"make faults NAME=interop: NOTHING WAS TESTED: {error}", file=sys.stderr)
         return 2
     finally:
         shutil.rmtree(folder)

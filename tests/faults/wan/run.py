@@ -1,6 +1,6 @@
 """Measure elections, failover and slow links on an emulated wide-area network. Needs root.
 
-`make wan` runs all scenarios, and `make wan ARGS="far lag"` runs only the named ones. Each output
+`make faults NAME=wan` runs all scenarios, and `ARGS="far lag"` only the named ones. Each output
 line reports a measurement and whether it is acceptable.
 
 Exit status: 0 if all checks pass, 1 if any fails, 2 if the network cannot be emulated here.
