@@ -68,7 +68,7 @@ PROGRAMS = {
         ]
     },
     "integration/cluster/test_backup_guide.py": {"backup.md": ["save_backup"]},
-    "released/test_repair_script.py": {"backup.md": ["# repair.py"]},
+    "integration/cli/test_repair_script.py": {"backup.md": ["# repair.py"]},
     "integration/contrib/test_pytest.py": {
         "testing.md": ["# test_sales.py", "# test_commands.py", "# test_determinism.py"],
         "testing-shared.md": ["# conftest.py", "# test_shop.py", "# test_subscriptions.py"],

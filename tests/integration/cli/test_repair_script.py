@@ -1,4 +1,4 @@
-"""The tutorial of 0.5.0 cuts its recovery script out of the installed "backup.md"."""
+"""Run the recovery script of "backup.md", as `raft help` prints it."""
 
 import os
 import subprocess
@@ -20,10 +20,10 @@ HOST=n1 python repair.py "$@"
 
 
 @pytest.mark.parametrize("arguments", [["peers.json"], []])
-def test_the_script_in_the_help_takes_the_released_arguments(tmp_path, arguments):
+def test_the_script_in_the_help_recovers_a_server(tmp_path, arguments):
     environment = {
         "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
-        "PYTHONPATH": str(Path(__file__).parents[2]),
+        "PYTHONPATH": str(Path(__file__).parents[3]),
         "MEMBERS": "n1=127.0.0.1:7001",
     }
 

@@ -1,4 +1,4 @@
-"""docs/web.md: the page, mounted in an application that decides who is an operator."""
+"""docs/operating.md: the page, mounted in an application that decides who is an operator."""
 import socket
 import tempfile
 
