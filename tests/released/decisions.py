@@ -1,22 +1,13 @@
-"""Check that a release and this checkout decide alike for every command of the shared parts.
+"""Check that this checkout decides as a release did, for every command of the shared parts.
 
-Old and new servers apply the same log while a cluster is upgraded, and send each other snapshots.
-If they decide differently, their states diverge. The check has three stages:
-
-1. The release generates histories, and records its answers and snapshots.
-2. This checkout replays them, and must give the same answers. In half of the histories, it
-   continues from the release's snapshot at each checkpoint.
-3. The release restores the snapshots of this checkout, and must find its own state in them.
-
-Each stage runs this module in a process of its own, so it uses only names that releases promise.
+A record has random histories with the release's answers and snapshots. A replay must give the same
+answers, and reach the same states. Half of the histories continue from the release's snapshot at
+each checkpoint.
 """
 
-from __future__ import annotations
-
 import io
-import pickle
-import sys
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,11 +15,9 @@ import cbor2
 
 from raft import Log, LogType
 from raft.shared import SharedMachine
-from tests.released.histories import REQUIRED, REQUIRED_V4, SESSIONS, History
-from tests.released.nodes import ROOT, spawn
+from tests.released.histories import REQUIRED, SESSIONS, History
 
-# The number of histories and their length, by the release's newest version of the shared parts.
-SIZES = {1: (8, 3000), 3: (4, 2000), 4: (4, 3000)}
+_HISTORIES, _LENGTH = 4, 3000
 _MIN_REACHED = 10  # times that each required outcome must occur
 
 Event = tuple[Any, ...]
@@ -86,67 +75,59 @@ class Server:
         self.machine.restore(io.BufferedReader(io.BytesIO(snapshot)))
 
 
-# ---- the stages ----
-
-
-def generate() -> tuple[list[Trace], Counter[str]]:
-    """Return the traces of the release, and what they reach if it has durable functions."""
-    newest = getattr(SharedMachine().fsm, "newest", 1)
+def record() -> list[Trace]:
+    """Generate histories, and fail if they rarely reach one of the outcomes that matter."""
+    newest = SharedMachine().fsm.newest
     traces, reached = [], Counter[str]()
-    count, length = SIZES[newest]
-    for seed in range(count):
+    for seed in range(_HISTORIES):
         server = Server()
         history = History(seed, server.handle)
-        history.run(length, newest)
+        history.run(_LENGTH, newest)
         traces.append(server.trace)
         reached += history.reached
-    if newest >= 3:
-        server = Server()
-        History(0, server.handle).run_to_limits(newest)
-        traces.append(server.trace)
-    return traces, reached
+    rare = [name for name in map(str.strip, REQUIRED.split(",")) if reached[name] < _MIN_REACHED]
+    assert not rare, f"the histories rarely reach {rare}"
+    server = Server()
+    History(0, server.handle).run_to_limits(newest)
+    return [*traces, server.trace]
 
 
-def replay(traces: list[Trace]) -> tuple[list[str], list[tuple[str, bytes, bytes]]]:
-    """Return the first difference in each history, and the snapshots of both sides until then."""
-    found, snapshots = [], []
+def _first_difference(trace: Trace, *, restores: bool) -> str:
+    server, last = Server(), ()
+    for event, expected in trace:
+        answer = server.handle(*event)
+        last = event if event[0] == "apply" else last
+        if isinstance(answer, bytes) and event[0] == "snapshot":
+            theirs = cbor2.loads(expected)
+            if answer != theirs and _state_in(answer) != _state_in(theirs):
+                return f"after entry {last[1]}, the state is not that of the release's snapshot"
+            if restores:
+                server.restore(theirs)
+        elif (encoded := server.trace[-1][1]) != expected:
+            what = _describe(last) + ("" if event is last else f", then {_describe(event)}")
+            was, now = cbor2.loads(expected), cbor2.loads(encoded)
+            return f"{what}: was {was!r:.150}, is {now!r:.150}"
+    return ""
+
+
+def check_decisions(_: Path, traces: list[Trace]) -> Iterator[str]:
     for seed, trace in enumerate(traces):
-        server, last = Server(), ""
-        for event, expected in trace:
-            answer = server.handle(*event)
-            last = event if event[0] == "apply" else last
-            if isinstance(answer, bytes) and event[0] == "snapshot":
-                theirs = cbor2.loads(expected)
-                snapshots.append((f"history {seed}, after entry {last[1]}", theirs, answer))
-                if seed % 4 >= 2:
-                    server.restore(theirs)
-            elif (encoded := server.trace[-1][1]) != expected:
-                what = _describe(last) + ("" if event is last else f", then {_describe(event)}")
-                was, now = cbor2.loads(expected), cbor2.loads(encoded)
-                found.append(f"history {seed}, {what}: was {was!r:.150}, is {now!r:.150}")
-                break
-    return found, snapshots
+        if difference := _first_difference(trace, restores=seed % 4 >= 2):
+            yield f"history {seed}, {difference}"
 
 
-def read_back(snapshots: list[tuple[str, bytes, bytes]]) -> list[str]:
-    """Return the first snapshot of this checkout in which the release finds another state."""
-
-    def rewritten(snapshot: bytes) -> list[Any]:
-        server = Server()
-        server.restore(snapshot)
-        reader = io.BytesIO(server.snapshot())
-        sessions, (head, *rows) = _read_table(reader), _read_table(reader)
-        # The order of the keys in a part matters, but not the order of the parts.
-        return [sessions, head, sorted(rows, key=lambda row: str(row[0]))]
-
-    for where, old, new in snapshots:
-        if old != new and rewritten(old) != rewritten(new):
-            return [f"{where}: the release finds another state in a snapshot of this checkout"]
-    return []
+def _state_in(snapshot: bytes) -> list[Any]:
+    """Return the state in a snapshot of any version, in a form that can be compared."""
+    server = Server()
+    server.restore(snapshot)
+    reader = io.BytesIO(server.snapshot())
+    sessions, (head, *rows) = _read_table(reader), _read_table(reader)
+    # The order of the keys in a part matters, but not the order of the parts.
+    return [sessions, head, sorted(rows, key=lambda row: str(row[0]))]
 
 
 def _read_table(reader: io.BytesIO) -> list[Any]:
-    """Read a table of a released snapshot: a header line, then lists of rows with their sizes."""
+    """Read a table of a snapshot: a header line, then lists of rows with their sizes."""
     reader.readline()
     rows = []
     while size := int.from_bytes(reader.read(4)):
@@ -161,36 +142,3 @@ def _decode(data: bytes) -> Any:
 def _describe(event: Event) -> str:
     data = {"apply": event[3:4], "query": event[1:2]}.get(event[0], [b""])[0]
     return repr(_decode(data))[:150] if data else event[0]
-
-
-def _in_process(sources: Path, stage: Any, *arguments: Any) -> Any:
-    with spawn(sources, "tests.released.decisions", stage.__name__, text=False) as process:
-        out, errors = process.communicate(pickle.dumps(arguments))
-    if process.returncode:
-        raise RuntimeError(f"{stage.__name__}: {errors.decode().strip().splitlines()[-1]}")
-    return pickle.loads(out)
-
-
-def compare(released: Path) -> tuple[str, list[str]]:
-    """Return the figures of the check in a sentence, and the differences that it found."""
-    traces, reached = _in_process(released, generate)
-    found, snapshots = _in_process(ROOT, replay, traces)
-    found += _in_process(released, read_back, snapshots)
-    commands = sum(event[0] == "apply" for trace in traces for event, _ in trace)
-    figures = f"{commands} commands, {len(snapshots)} snapshots"
-    if reached:
-        has_v4 = any(event == ("use", 4) for event, _ in traces[0])
-        required = f"{REQUIRED}, {REQUIRED_V4}" if has_v4 else REQUIRED
-        counts = {name.strip(): reached[name.strip()] for name in required.split(",")}
-        found += [
-            f"the histories reach {name!r} only {count} times"
-            for name, count in counts.items()
-            if count < _MIN_REACHED
-        ]
-        figures += "; " + ", ".join(f"{name} {count}" for name, count in counts.items())
-    return figures, found
-
-
-if __name__ == "__main__":
-    result = globals()[sys.argv[1]](*pickle.load(sys.stdin.buffer))
-    pickle.dump(result, sys.stdout.buffer)

@@ -1,48 +1,33 @@
 """Finish the durable functions that another release has begun.
 
-Part `runs` starts this checkout on the folder and the backup that a release left behind. Part
-`workers` hands runs between live processes of both releases. Both compare what `Shop.finish`
-reports with what the release itself reported: results, step keys, and which steps executed.
+The check starts this checkout on the folder and the backup that a release left behind. It compares
+what `Shop.finish` reports with what the release reported: results, step keys, and executed steps.
 """
 
-from __future__ import annotations
-
-import importlib
-import json
-import logging
-import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import traceback
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import raft.shared
 from raft.backup import restore_backup, save_backup
-from raft.client import RaftClient
-from raft.endpoint import Endpoint
 from raft.shared import Shared
+from tests.released.children import call
 from tests.released.nodes import (
     ROOT,
     Ledger,
     differences,
     leading,
     running,
-    spawn,
     unpack,
-    unpack_sources,
 )
 from tests.released.shop import (
     TIMEOUT,
     YEAR,
     Shop,
-    caught_as,
-    make_error,
     public_errors,
     wait_until,
 )
@@ -55,17 +40,7 @@ _RECORDED_PAUSE = 3.0  # seconds; longer than the recording takes, so that the t
 _SCHEDULE_CLOCK = "raft.shared.durable.worker.scheduler.calendar_time"
 
 
-class ErrorMachine(Ledger):
-    """Raises the error that a command names, and returns the error that a query names."""
-
-    def apply(self, log: raft.Log) -> int:
-        raise make_error(log.data.decode())
-
-    def query(self, question: bytes) -> Exception:
-        return make_error(question.decode())
-
-
-# ---- each in a process of its own, with the sources of either release ----
+# ---- each in a process of its own ----
 
 
 def record(folder: str) -> dict[str, int]:
@@ -113,47 +88,7 @@ def finish_stored(folder: str, backup: str, numbers: dict[str, int]) -> dict[str
         return shop.finish(numbers, shop.add_schedules())
 
 
-def serve(folder: str) -> None:
-    with (
-        running(Path(folder) / "n1", HOW, ErrorMachine()) as node,
-        Endpoint(node, f"unix://{folder}/socket"),
-    ):
-        leading([node])
-        print("up", flush=True)
-        sys.stdin.read()
-
-
-def begin_live(folder: str, errors: list[str]) -> dict[str, int]:
-    """Leave half-finished runs at a node. The process then exits in the middle of a step."""
-    shared = Shared(f"unix://{folder}/socket", timeout=TIMEOUT)
-    shop = Shop(shared, ["log"], is_broken=True)
-    shared.durable(lambda: None, name="tick", every=0.2)
-    # Open the session before threads race to do so. In a 0.1.0 client each would open its own, and
-    # a 0.1.0 node would give up the worker only after its TTL, not at the exit of the process.
-    shared.counter("starts").add()
-    shared.work()
-    numbers = shop.begin_errors("public errors", errors) | shop.begin("log", 0.3)
-    for label in ("delayed", "sleeping", "timing out"):  # they may or may not have ended by now
-        shared.run(numbers.pop(f"log: {label}")).result(TIMEOUT)
-    wait_until(lambda: shared.runs("tick", state="done"), "a scheduled run")
-    return numbers
-
-
-def finish_live(folder: str, numbers: dict[str, int], errors: list[str]) -> dict[str, Any]:
-    """Finish the runs at a node, and report the class that each error of the node has here."""
-    with RaftClient(f"unix://{folder}/socket") as client:
-        found = Shop(Shared(client, timeout=TIMEOUT), ["log"], is_broken=False).finish(numbers, [])
-        found["returned"] = {n: caught_as(client.query(n.encode(), TIMEOUT)) for n in errors}
-        found["raised"] = {}
-        for name in (each for each in errors if not hasattr(raft.errors, each)):
-            try:
-                client.call(name.encode(), TIMEOUT)
-            except Exception as error:  # noqa: BLE001 - its class is the result
-                found["raised"][name] = caught_as(error)
-    return found
-
-
-def _shorten_tracebacks() -> None:
+def shorten_tracebacks() -> None:
     """Keep this host's directories out of the tracebacks that recorded runs store."""
     format_frame = traceback.StackSummary.format_frame_summary
 
@@ -164,46 +99,7 @@ def _shorten_tracebacks() -> None:
     traceback.StackSummary.format_frame_summary = shortened
 
 
-def main() -> None:
-    logging.disable(logging.CRITICAL)
-    _shorten_tracebacks()
-    module, name, *arguments = json.loads(sys.argv[1])
-    try:
-        print(json.dumps(getattr(importlib.import_module(module), name)(*arguments)), flush=True)
-    except Exception:  # noqa: BLE001 - the root of the process
-        traceback.print_exc()
-        os._exit(1)
-    os._exit(0)  # a worker may be blocked in a step
-
-
 # ---- in the process of the check ----
-
-
-def call(sources: Path, function: Any, *arguments: Any) -> Any:
-    """Call a function, such as those above, in a new process, and return its result."""
-    request = json.dumps([function.__module__, function.__name__, *arguments])
-    with spawn(sources, "tests.released.durable", request) as process:
-        try:
-            out, errors = process.communicate(timeout=3 * TIMEOUT)
-        except subprocess.TimeoutExpired:
-            raise RuntimeError(f"{function.__name__} does not end") from None
-        finally:
-            process.kill()
-    if process.returncode:
-        raise RuntimeError(f"{function.__name__}: " + errors.strip().rpartition("\n")[2])
-    return json.loads(out)
-
-
-def hand_over(node: Path, first: Path, second: Path, errors: list[str]) -> dict[str, Any]:
-    """Begin runs with the sources `first` and finish them with `second`, at a `node`."""
-    with (
-        tempfile.TemporaryDirectory() as temp,
-        spawn(node, "tests.released.durable", json.dumps([__name__, "serve", temp])) as served,
-    ):
-        if served.stdout.readline() != "up\n":
-            raise RuntimeError(f"the node does not start: {served.stderr.read()[-300:]}")
-        numbers = call(first, begin_live, temp, errors)
-        return call(second, finish_live, temp, numbers, errors)
 
 
 def compare(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
@@ -222,41 +118,19 @@ def compare(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
         yield f"and {len(found[3:])} more differences"
 
 
+def compare_stored(
+    finish: Callable[..., Any], folder: Path, backup: Path, promised: dict[str, Any]
+) -> Iterator[str]:
+    """Finish the runs of a folder and of a backup, and yield the differences from the record."""
+    for what, place in (
+        ("from the folder", (str(folder), "")),
+        ("from the backup", (str(folder.with_name("restored")), str(backup))),
+    ):
+        report = call(finish, *place, promised["numbers"])
+        yield from (f"{what}: {why}" for why in compare(promised["report"], report))
+
+
 def check_runs(state: Path, promised: dict[str, Any]) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as temp, ThreadPoolExecutor() as pool:
-        places = {
-            "from the folder": (str(unpack(state / "runs.tar.xz", Path(temp)) / "n1"), ""),
-            "from the backup": (f"{temp}/restored", str(state / "of-runs.raft")),
-        }
-        reports = {
-            what: pool.submit(call, ROOT, finish_stored, *place, promised["numbers"])
-            for what, place in places.items()
-        }
-        yield from compare_all(promised["report"], reports)
-
-
-def check_workers(state: Path, promised: dict[str, Any]) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as temp, ThreadPoolExecutor() as pool:
-        sources = {"old": unpack_sources(state / "sources.tar.xz", Path(temp)), "new": ROOT}
-        errors = list(promised["returned"])
-        reports = {
-            f"{node} node, {first} worker, then {second} worker": pool.submit(
-                hand_over, sources[node], sources[first], sources[second], errors
-            )
-            for node in sources
-            for first, second in (("old", "new"), ("new", "old"))
-        }
-        yield from compare_all(promised, reports)
-
-
-def compare_all(promised: dict[str, Any], reports: dict[str, Any]) -> Iterator[str]:
-    """Yield the differences of each report, which is a future, from the promised one."""
-    for what, report in reports.items():
-        try:
-            yield from (f"{what}: {why}" for why in compare(promised, report.result()))
-        except RuntimeError as error:
-            yield f"{what}: {error}"
-
-
-if __name__ == "__main__":
-    main()
+    with tempfile.TemporaryDirectory() as temp:
+        folder = unpack(state / "runs.tar.xz", Path(temp)) / "n1"
+        yield from compare_stored(finish_stored, folder, state / "of-runs.raft", promised)

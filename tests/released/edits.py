@@ -8,8 +8,6 @@
 | crashed | a command, and a crash |
 """
 
-from __future__ import annotations
-
 import importlib.util
 import shutil
 import sys
@@ -22,10 +20,10 @@ from typing import Any
 import raft
 from raft.backup import restore_backup, save_backup
 from raftsqlite import SQLiteStore
-from tests.released import durable
-from tests.released.nodes import ROOT, differences, leading, running, unpack, unpack_sources
+from tests.released.children import call
+from tests.released.nodes import differences, leading, running, unpack
+from tests.released.shop import TIMEOUT
 
-_TIMEOUT = 30
 _NEVER_CLOSED = ExitStack()
 _FIRST = """\
 from dataclasses import dataclass, field
@@ -74,7 +72,7 @@ def _running(folder: Path, code: str, release: str = "") -> Iterator[tuple[raft.
     app = sys.modules["catalog"] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(app)
     with running(folder, {"by": "open_node"}, app.Catalog(), release=release) as node:
-        catalog = app.Catalog.connect(node, timeout=_TIMEOUT)
+        catalog = app.Catalog.connect(node, timeout=TIMEOUT)
         catalog.prices()  # waits for the replay, and for the switch of releases
         yield node, catalog
 
@@ -89,7 +87,7 @@ def record(base: str) -> None:
         save_backup(node, Path(base, "a.raft"))
     with _running(Path(base, "migrated"), "migrated", "b") as (node, catalog):
         catalog.add(450)
-        restore_backup(node, Path(base, "a.raft"), _TIMEOUT)
+        restore_backup(node, Path(base, "a.raft"), TIMEOUT)
         catalog.add(725)
     for name in "unnamed", "edited":
         with _running(Path(base, name), "first") as (_, catalog):
@@ -134,7 +132,7 @@ def reopen(base: str) -> dict[str, Any]:
     }
     for backup in sorted(Path(base).glob("*.raft")) + sorted(migrated.rglob("*.raft")):
         with _running(Path(base, f"restored-{backup.stem}"), "migrated") as (node, catalog):
-            restore_backup(leading([node]), backup, _TIMEOUT)
+            restore_backup(leading([node]), backup, TIMEOUT)
             found[backup.relative_to(base).as_posix()] = catalog.prices()
     replays = {
         f"{name} folder, {code} code": _start_copy(Path(base, name), code)
@@ -146,12 +144,9 @@ def reopen(base: str) -> dict[str, Any]:
 
 def check_edits(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
-        found = durable.call(ROOT, reopen, str(unpack(state / "edits.tar.xz", Path(temp))))
-        yield from differences(promised["stored"], found["stored"])
-        if found["python"] != promised["python"]:
-            # Another Python counts as an edit, so the release makes its folders again on this one.
-            released = unpack_sources(state / "sources.tar.xz", Path(temp))
-            durable.call(released, record, theirs := str(Path(temp, "theirs")))
-            found = durable.call(ROOT, reopen, shutil.copytree(theirs, str(Path(temp, "ours"))))
-            promised = durable.call(released, reopen, theirs)
-    yield from differences(promised["replays"], found["replays"])
+        found = call(reopen, str(unpack(state / "edits.tar.xz", Path(temp))))
+    yield from differences(promised["stored"], found["stored"])
+    replays = promised["replays"]
+    if found["python"] != promised["python"]:  # another Python has other hashes
+        replays = {case: {"prices": each["prices"]} for case, each in replays.items()}
+    yield from differences(replays, found["replays"])

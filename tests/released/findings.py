@@ -4,8 +4,6 @@ That is the file `raft.results` with the barriers that compare results, the mark
 and the leader's decisions on SQL commands that servers have paused.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -1,37 +1,20 @@
 """Stored session limits, the folder's record of its application, and the copy of a recovery."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import raft
 from examples.ports import free_address
-from raft.endpoint import Endpoint
 from raft.snapshots import FileSnapshotStore
 from raftsqlite import SQLiteStore
-from tests.released.limits import ONCE, SHARED, WRAPPERS, Sales, sell_after_eviction
-from tests.released.nodes import differences, leading, running, unpack
-from tests.released.shop import TIMEOUT, wait_until
+from tests.released.limits import ONCE, SHARED, WRAPPERS, Sales, read_total, sell
+from tests.released.nodes import differences, running, unpack
 from tests.support.hosts import Host
 
 _HOW = {"by": "open_node"}
-
-
-def sell(folder: str, wrapper: str, *, snapshot: bool = False) -> None:
-    """Sell 100 so that a replay with another session limit doubles or loses the sale."""
-    with (
-        tempfile.TemporaryDirectory() as temp,
-        running(Path(folder), _HOW, WRAPPERS[wrapper](Sales())) as node,
-        Endpoint(leading([node]), f"unix://{temp}/s"),
-    ):
-        sell_after_eviction(f"unix://{temp}/s")
-        if snapshot:
-            node.snapshot().result(TIMEOUT)
 
 
 def _recover(folder: Path) -> None:
@@ -42,7 +25,10 @@ def _recover(folder: Path) -> None:
 
 
 def record(base: Path) -> None:
-    """Make the folders. `base / "upgraded"` must hold the result of `sell` under 0.2.0."""
+    """Make the folders. `upgraded` continues a log of 0.2.0, whose entries state no limit."""
+    with tempfile.TemporaryDirectory() as temp:
+        old = unpack(Path(__file__).with_name("0.2.0") / "limits.tar.xz", Path(temp))
+        shutil.copytree(old / ONCE, base / "upgraded")
     for wrapper in WRAPPERS:
         sell(str(base / wrapper), wrapper)
     sell(str(base / "upgraded"), ONCE)
@@ -61,10 +47,8 @@ def _total(folder: Path, wrapper: str = ONCE) -> int | str:
             shutil.copytree(folder, Path(temp, "n1")), _HOW, WRAPPERS[wrapper](Sales())
         ) as node,
     ):
-        with suppress(raft.RaftError):
-            return int(node.query(b"", TIMEOUT))
-        wait_until(lambda: node.failure, "the node to halt")
-        return f"halts, and names {ONCE}" if ONCE in str(node.failure) else str(node.failure)
+        total = read_total(node)
+    return f"halts, and names {ONCE}" if ONCE in str(total) else total
 
 
 def _serve_without_application(folder: Path) -> dict[str, Any]:

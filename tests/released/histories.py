@@ -1,10 +1,8 @@
 """Histories of commands for the shared parts, in the bytes that released clients send.
 
-A history is generated against the released state machine, because the commands of durable functions
+A history is generated against a state machine, because the commands of durable functions
 refer to run numbers and tokens from earlier answers. This module imports nothing from `raft`.
 """
-
-from __future__ import annotations
 
 import random
 from collections import Counter
@@ -27,16 +25,14 @@ ODD_ARGUMENTS = [None, "x", b"x", -1, 0, 1.5, True, 1 << 62, [], {}]
 _NUMBER, _STATE, _TOKEN, _STEPS, _ANSWERS = 0, 6, 7, 21, 22
 _ALL = 10_000  # runs in a list; which ones a shorter list has depends on the last restore
 
-# What the histories must reach if a release has version 3. Otherwise they would prove little.
+# What the histories must reach. Otherwise they would prove little.
 REQUIRED = """
     above: accepted, answer: accepted, answer: declined, cancel: accepted, cancel: declined,
     due: early, due: started, due: no run, next: got a run, next: no run, next: declined,
     note: accepted, note: declined, quit: accepted, repeat: accepted, repeat: declined,
     report: accepted, report: declined, start: accepted, start: same id, start: declined,
     work: accepted, state: ready, state: running, state: waiting, state: done, state: failed,
-    run: slept, run: got the result of another run, run: forgotten
-"""
-REQUIRED_V4 = """
+    run: slept, run: got the result of another run, run: forgotten,
     advance: accepted, delay: accepted, delay: declined, enable: accepted, exchange: got a run,
     exchange: no run, exchange: declined, forget: accepted, forget: declined, interrupt: accepted,
     interrupt: declined, reply: accepted, reply: declined, rewind: accepted, rewind: declined,
@@ -87,7 +83,7 @@ class History:
         """Apply `length` commands of versions up to `newest`, which come into use one by one."""
         r = self._random
         steps = [0, 1000, 10**6, 10**8, SECOND, 20 * SECOND]
-        weights = [1] * 6 if newest == 1 else [20, 20, 20, 40, 10, 1]
+        weights = [20, 20, 20, 40, 10, 1]
         for count in range(1, length + 1):
             if count % 20 == 0 and count // 20 < newest:
                 self._apply("use", count // 20 + 1)
@@ -97,17 +93,16 @@ class History:
             self._now += r.choices(steps, weights)[0]
             self._versions = [*self._versions[-30:], max(self._versions[-1] + 1, self._now // 1000)]
             session = r.choice(["", *SESSIONS])
-            if newest == 1 or r.random() < 0.2:
+            if r.random() < 0.2:
                 self._send(1, *self._key_command(), session=session)
-            elif newest >= 4 and count > length // 10 and r.random() < 0.4:
+            elif count > length // 10 and r.random() < 0.4:
                 self._v4_command(session)
             else:
                 self._run_command(session)
             if count % 10 == 0:
                 self._query("sizes")
             if count % 200 == 0:
-                if newest > 1:
-                    self._inspect()
+                self._inspect()
                 self._checkpoint()
 
     def run_to_limits(self, newest: int) -> None:
@@ -123,18 +118,16 @@ class History:
             runs.append(self._send(3, "start", "g", "", b"", b"", 0, 0, 0, 0))
             self._send(3, "cancel", runs[-1], b"x", "", SECOND)
         assert [self._query("result", run) for run in runs[:2]] == [b"", b"x"]
-        if newest >= 4:  # failed runs are all kept, and results have room beside the answers
-            self._send(4, "enable")
-            (run, failed), _ = self._send(
-                4, "starts", "g", [["", b"", b"", ""]] * 2, *[0] * 4, False
-            )
-            self._send(4, "stop", failed, b"x", "", SECOND)
-            assert self._query("result", runs[1]) == b"x"
-            assert [self._send(4, "send", run, "m", b"", b"") for _ in range(1001)][-2:] == [
-                True,
-                None,
-            ]
-            assert self._send(4, "reply", run, f"run {failed}", b"")
+        # Failed runs are all kept, and results have room beside the answers.
+        self._send(4, "enable")
+        (run, failed), _ = self._send(4, "starts", "g", [["", b"", b"", ""]] * 2, *[0] * 4, False)
+        self._send(4, "stop", failed, b"x", "", SECOND)
+        assert self._query("result", runs[1]) == b"x"
+        assert [self._send(4, "send", run, "m", b"", b"") for _ in range(1001)][-2:] == [
+            True,
+            None,
+        ]
+        assert self._send(4, "reply", run, f"run {failed}", b"")
 
     def _key_command(self) -> tuple[Any, ...]:
         r, pick = self._random, self._random.choice

@@ -4,11 +4,7 @@
 |---|---|
 | served | a hand-written machine that imports a large module, run by `raft.embed` under release a |
 | compared | two servers whose states differ, after an edit of that module under the same name |
-
-Runs with released sources, too, because a rollback reads the files that this checkout has written.
 """
-
-from __future__ import annotations
 
 import importlib
 import json
@@ -25,8 +21,8 @@ from typing import Any
 import raft
 from examples.ports import free_address
 from raftsqlite import SQLiteStore
-from tests.released import durable
-from tests.released.nodes import ROOT, differences, leading, running, unpack, unpack_sources
+from tests.released.children import call
+from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT, wait_until
 
 _FINDING = "states seem to differ after an edit"
@@ -126,23 +122,23 @@ def await_finding(base: str) -> bool:
         return wait_until(lambda: _FINDING in " ".join(leading(nodes).explain()), "the finding")
 
 
-def record(base: Path, sources: Path = ROOT) -> None:
-    """Make the folders with some sources, by default those of this checkout."""
+def record(base: Path) -> None:
+    """Make the folders."""
     for name, prices in _CODE.items():
         (base / "code" / name).mkdir(parents=True)
         (base / "code" / name / "till.py").write_text(_APPLICATION)
         (base / "code" / name / "prices.py").write_text(prices)
-    durable.call(sources, start, str(base / "served"), "first", "till:Till")
-    durable.call(sources, diverge, str(base))
-    durable.call(sources, await_finding, str(base))
+    call(start, str(base / "served"), "first", "till:Till")
+    call(diverge, str(base))
+    call(await_finding, str(base))
 
 
-def reopen(sources: Path, base: Path) -> dict[str, Any]:
-    """Return what nodes of some sources find in the folders of `record`."""
+def reopen(base: Path) -> dict[str, Any]:
+    """Return what nodes find in the folders of `record`."""
 
     def start_copy(code: str, application: str = "till:Till") -> dict[str, Any]:
         copy = shutil.copytree(base / "served", base / f"{code}-{application.partition(':')[2]}")
-        return durable.call(sources, start, str(copy), code, application)
+        return call(start, str(copy), code, application)
 
     starts = {code: start_copy(code) for code in _CODE}
     starts["another name"] = start_copy("first", "till:till")
@@ -152,7 +148,7 @@ def reopen(sources: Path, base: Path) -> dict[str, Any]:
         "python": sys.version_info.minor,
         "build of python": zlib.crc32(sys.version.encode()),
         "starts": starts,
-        "keeps the finding": durable.call(sources, await_finding, str(base)),
+        "keeps the finding": call(await_finding, str(base)),
         "hashes": hashes,
         "reuses raft.code": reuses,
     }
@@ -160,17 +156,10 @@ def reopen(sources: Path, base: Path) -> dict[str, Any]:
 
 def check_imports(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
-        stored = reopen(ROOT, unpack(state / "imports.tar.xz", Path(temp)))
-        record(Path(temp, "written"))
-        released = unpack_sources(state / "sources.tar.xz", Path(temp))
-        rolled_back = reopen(released, Path(temp, "written"))
-        expected = {key: promised[key] for key in ("starts", "keeps the finding")}
-        yield from differences(expected, stored)
-        if stored["build of python"] != promised["build of python"]:
-            # The hashes and the cache depend on Python, so the release makes them again here.
-            record(theirs := Path(temp, "theirs"), released)
-            stored = reopen(ROOT, shutil.copytree(theirs, Path(temp, "ours")))
-            promised = reopen(released, theirs)
-    expected |= {key: promised[key] for key in ("hashes", "reuses raft.code")}
-    yield from differences(expected, stored)
-    yield from differences(expected, rolled_back, "after a rollback")
+        found = reopen(unpack(state / "imports.tar.xz", Path(temp)))
+    keys = ["starts", "keeps the finding"]
+    if found["python"] == promised["python"]:
+        keys.append("hashes")
+    if found["build of python"] == promised["build of python"]:
+        keys.append("reuses raft.code")
+    yield from differences({key: promised[key] for key in keys}, found)

@@ -1,14 +1,11 @@
-"""A ledger for each kind of application that can run under a release. Runs with released sources.
+"""A ledger for each kind of application that can run under a release.
 
 A write returns the row that it has added. Where the application has code, the row names the `rule`
 that made it, so a command that another release has applied again is easy to see.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
-import os
 import threading
 import uuid
 from collections import Counter
@@ -62,12 +59,6 @@ def make_machine(kind: str, folder: Path, rule: str) -> Any:
     if kind == "sqlite-with-apply":
         return ExactlyOnce(SQLiteFSM(folder, insert, migrations=[_TABLE]))
     return ExactlyOnce(Rows(rule))
-
-
-def served(folder: Path) -> Any:
-    """Return the machine for `raft serve`. Each release has its own rule, unless RULE is set."""
-    rule = os.environ.get("RULE") or os.environ["RAFT_RELEASE"]
-    return make_machine(os.environ["KIND"], folder, rule)
 
 
 def write(kind: str, cluster: raft.Raft | raft.RaftClient, name: str) -> str:

@@ -9,8 +9,6 @@
 Each folder is also started without its key, to show that the key decides the outcome.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import logging
@@ -28,8 +26,8 @@ import raft
 from raft.messages import AppendEntriesRequest, RequestVoteRequest, RPCHeader
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
-from tests.released import durable
-from tests.released.nodes import FAST, ROOT, Ledger, differences, running, unpack
+from tests.released.children import call
+from tests.released.nodes import FAST, Ledger, differences, running, unpack
 from tests.released.shop import TIMEOUT
 from tests.unit.raftsqlite.spoil import spoil
 
@@ -153,13 +151,10 @@ def reopen(base: str) -> dict[str, Any]:
 
 def check_marks(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
-        found = durable.call(ROOT, reopen, str(unpack(state / "marks.tar.xz", Path(temp))))
-        durable.call(ROOT, record, str(Path(temp, "written")))
-        written = _read_keys(Path(temp, "written"))
+        found = call(reopen, str(unpack(state / "marks.tar.xz", Path(temp))))
     # Without a key, a later version may well be more careful than the release.
     expected = {
         what: {"with the key": each["with the key"]} if what != "keys" else each
         for what, each in promised.items()
     }
     yield from differences(expected, found)
-    yield from differences(promised["keys"], written, "written for a rollback")

@@ -10,8 +10,6 @@ they convert it alike.
 | crashed | the same, then release b with two migrations, a command, and a crash |
 """
 
-from __future__ import annotations
-
 import decimal
 import importlib.util
 import shutil
@@ -24,8 +22,8 @@ from typing import Any
 
 import raft
 from raft.backup import restore_backup, save_backup
-from tests.released import durable
-from tests.released.nodes import ROOT, differences, leading, running, unpack
+from tests.released.children import call
+from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT, wait_until
 
 _NEVER_CLOSED = ExitStack()
@@ -186,4 +184,4 @@ def reopen(base: str) -> dict[str, Any]:
 def check_migrations(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
         stored = unpack(state / "migrations.tar.xz", Path(temp))
-        yield from differences(promised, durable.call(ROOT, reopen, str(stored)))
+        yield from differences(promised, call(reopen, str(stored)))

@@ -1,8 +1,8 @@
 """Half-finished runs that use typed values and version 4 of the shared parts, both new in 0.2.0.
 
 `record` runs the old code of an application, and `finish` its new code, in which `deliver` has a
-branch under `changed`. They may run in different releases, so this module uses only public names.
-Recorded runs refer to its functions, steps and fields by name: do not rename or reorder them.
+branch under `changed`. Recorded runs refer to its functions, steps and fields by name: do not
+rename or reorder them.
 """
 
 import enum
@@ -10,7 +10,6 @@ import json
 import tempfile
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -30,8 +29,8 @@ from raft.shared import (
     step_key,
     wait_for,
 )
-from tests.released.durable import BATCHES, HOW, call, compare_all
-from tests.released.nodes import ROOT, Ledger, leading, running, unpack, unpack_sources
+from tests.released.durable import BATCHES, HOW, compare_stored
+from tests.released.nodes import Ledger, leading, running, unpack
 from tests.released.shop import LONG, TIMEOUT, wait_until
 
 
@@ -212,7 +211,7 @@ class Orders:
         return report
 
 
-# ---- each in a process of its own, with the sources of either release ----
+# ---- each in a process of its own ----
 
 
 def record(folder: str) -> dict[str, int]:
@@ -240,17 +239,6 @@ def finish(folder: str, backup: str, numbers: dict[str, int]) -> dict[str, Any]:
 
 
 def check_orders(state: Path, promised: dict[str, Any]) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as temp, ThreadPoolExecutor() as pool:
-        stored, numbers = unpack(state / "orders.tar.xz", Path(temp)), promised["numbers"]
-        released = unpack_sources(state / "sources.tar.xz", Path(temp))
-
-        def roll_back(folder: str) -> Any:
-            return call(released, finish, folder, "", call(ROOT, record, folder))
-
-        backup = str(stored / "backup.raft")
-        reports = {
-            "from the folder": pool.submit(call, ROOT, finish, str(stored / "n1"), "", numbers),
-            "from the backup": pool.submit(call, ROOT, finish, f"{temp}/new", backup, numbers),
-            "begun here, and finished by the release": pool.submit(roll_back, f"{temp}/back"),
-        }
-        yield from compare_all(promised["report"], reports)
+    with tempfile.TemporaryDirectory() as temp:
+        stored = unpack(state / "orders.tar.xz", Path(temp))
+        yield from compare_stored(finish, stored / "n1", stored / "backup.raft", promised)

@@ -1,7 +1,5 @@
 """The parts of `raft.shared` as a released state leaves them on disk, for `make` and `check`."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Any

@@ -5,8 +5,6 @@ rebuilds that state from the snapshot and the log, and restores the backup. Stor
 the migrations by their text and name: append to them, but do not edit them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -9,8 +9,6 @@ In each folder, release a has handed over to release b, which has ended in one o
 | open | b | commands, until a crash |
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

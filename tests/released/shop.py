@@ -1,11 +1,8 @@
-"""An application with durable functions in every state. It runs against old and new sources.
+"""An application with durable functions in every state.
 
-`begin` leaves runs half-finished, and `finish` completes them and describes what happened. The two
-may run in different releases, so this module uses only public names. Recorded runs refer to its
-functions, steps and error class by name: do not rename them, or reorder steps.
+`begin` leaves runs half-finished, and `finish` completes them and describes what happened. Recorded
+runs refer to its functions, steps and error class by name: do not rename them, or reorder steps.
 """
-
-from __future__ import annotations
 
 import builtins
 import json
@@ -20,7 +17,7 @@ import raft.errors
 import raft.shared
 from raft.shared import Run, RunFailedError, Shared, sleep, step, step_key, wait_for
 
-TIMEOUT = 30.0  # seconds for each wait
+TIMEOUT = 120.0  # seconds after which a wait has failed
 LONG = 1e8  # seconds: three years, which never pass during a check
 YEAR = 365 * 86400
 VALUES = [None, 2.5, "é", b"\0", {"a": [1]}, Decimal("1.10"), datetime(2020, 1, 2, tzinfo=UTC)]

@@ -5,8 +5,6 @@ and from the log alone. The check starts its machines without `max_steps`: only 
 can fail the costly command, and only the stored abort can end the endless one.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

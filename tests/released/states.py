@@ -6,8 +6,6 @@
 | switched | releases a, b and c, so `before-switch` has two states. Commands follow the snapshot |
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import shutil
@@ -23,10 +21,10 @@ import raft
 from raft.backup import restore_backup, save_backup
 from raft.sessions import ExactlyOnce
 from raftsqlite import SQLiteStore
-from tests.released import durable
-from tests.released.nodes import ROOT, differences, leading, running, unpack
+from tests.released.children import call
+from tests.released.nodes import differences, leading, running, unpack
+from tests.released.shop import TIMEOUT
 
-_TIMEOUT = 30
 _NEVER_CLOSED = ExitStack()
 
 
@@ -47,9 +45,9 @@ def record(base: str) -> None:
     app = _load_application(base)
 
     def add(node: raft.Raft, operation_id: str) -> None:
-        app.Inventory.connect(node, timeout=_TIMEOUT).add(app.VALUES)
+        app.Inventory.connect(node, timeout=TIMEOUT).add(app.VALUES)
         # A node stores only small results.
-        app.Inventory.connect(node, timeout=_TIMEOUT, operation_id=operation_id).add("tea")
+        app.Inventory.connect(node, timeout=TIMEOUT, operation_id=operation_id).add("tea")
 
     add(_NEVER_CLOSED.enter_context(_running(Path(base, "log"), app.Inventory())), "a")
     for release in "ab":
@@ -66,10 +64,10 @@ def reopen(base: str) -> dict[str, Any]:
     app = _load_application(base)
 
     def describe(node: raft.Raft, machine: Any) -> dict[str, Any]:
-        repeated = app.Inventory.connect(node, timeout=_TIMEOUT, operation_id="a").add("tea")
+        repeated = app.Inventory.connect(node, timeout=TIMEOUT, operation_id="a").add("tea")
         return {
             "stored result": ascii(repeated),
-            "state": app.Inventory.connect(node, timeout=_TIMEOUT).describe(),
+            "state": app.Inventory.connect(node, timeout=TIMEOUT).describe(),
             "digest": machine.digest().hex(),
             "kept": [Path(i).name for i in node.stats().get("kept_states", "").splitlines()],
         }
@@ -77,12 +75,12 @@ def reopen(base: str) -> dict[str, Any]:
     found: dict[str, Any] = {"command": ascii(app.Inventory.add.encode(app.VALUES))}
     for backup in sorted(Path(base).rglob("*.raft")):
         with _running(Path(base, "restored", backup.stem), machine := app.Inventory()) as node:
-            restore_backup(leading([node]), backup, _TIMEOUT)
+            restore_backup(leading([node]), backup, TIMEOUT)
             found[backup.relative_to(base).as_posix()] = describe(node, machine)
     for name, release in ("log", ""), ("switched", "c"):
         with _running(Path(base, name), machine := app.Inventory(), release) as node:
             found[name] = describe(node, machine)
-    # With another record for the same file, an upgrade or a rollback would report edited code.
+    # With another record for the same file, an upgrade would report edited code.
     with SQLiteStore(Path(base, "switched", "raft.db")) as store:
         found["record of the release"] = store.get(b"HadRelease").decode()
     return found
@@ -94,4 +92,4 @@ def check_states(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     promised = json.loads(json.dumps(promised).replace(old, new))
     with tempfile.TemporaryDirectory() as temp:
         stored = unpack(state / "states.tar.xz", Path(temp))
-        yield from differences(promised, durable.call(ROOT, reopen, str(stored)))
+        yield from differences(promised, call(reopen, str(stored)))

@@ -1,151 +1,146 @@
-"""Upgrade a cluster that runs under RAFT_RELEASE, and change the release in the same restart.
+"""Upgrade three hosts from the folders that a release left behind, stopped or killed.
 
-    python -m tests.released.upgrade 0.4.0 --kinds own shared --ways rolling crash --rounds 5
-
-The unit of the manual names a release by its commit, so every upgrade of the library is such a one.
-Three hosts go from the released sources and release a to this checkout and release b, while a
-client on each of them writes. No write may fail, get lost, or change. Without application code,
-the cluster must also stop using releases.
+The hosts run `raft serve` with the variables of docs/install.md. Its unit names a release by the
+commit, which an upgrade of the library changes. So the folders of release a start under release b.
 """
 
-from __future__ import annotations
-
-import argparse
-import itertools
+import json
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
-from raft import RaftClient
-from tests.released.ledgers import KINDS, WITH_CODE, Ledger
-from tests.released.nodes import ROOT, unpack_sources
-from tests.support.hosts import Host, leader_of, start_hosts
+from examples.ports import free_address
+from raft import FileSnapshotStore, RaftClient
+from tests.released.nodes import differences, unpack
+from tests.released.shop import TIMEOUT
+from tests.support.hosts import Host
 
-SHORT = [("own", "rolling"), ("own", "host_down"), ("sqlite", "rolling"), ("shared", "crash")]
-"""The cases of `make released`."""
+_NAMES = ("n1", "n2", "n3")
+# For each case: how its hosts ended, and their RAFT_RELEASE.
+_CASES = {
+    "stopped": ("stopped", ""),
+    "killed": ("killed", ""),
+    "stopped-release": ("stopped", "a"),
+    "killed-release": ("killed", "a"),
+}
+_APPLICATION = """\
+from dataclasses import dataclass, field
+
+from raft.state import StateMachine, command, query
 
 
-def _await_state(state: str | None, *hosts: Host) -> None:
+@dataclass
+class Store(StateMachine):
+    orders: list[str] = field(default_factory=list)
+
+    @command
+    def order(self, item: str) -> int:
+        self.orders.append(item)
+        return len(self.orders)
+
+    @query
+    def all_orders(self) -> list[str]:
+        return list(self.orders)
+"""
+
+
+@contextmanager
+def _serving(folder: Path, release: str) -> Iterator[list[Host]]:
+    members = ",".join(f"{name}={name}.test:19700" for name in _NAMES)
+    # The port is in the recorded log, so each cluster gets a loopback network of its own instead.
+    high, low = divmod(int(free_address().rpartition(":")[2]), 256)
+    addresses = {f"{name}.test": f"127.{high}.{low}.{i}" for i, name in enumerate(_NAMES, 1)}
+    variables = {"RAFT_APP": "store:Store", "SECRET_FILE": "secret", "PYTHONTZPATH": ""}
+    variables |= {"ADDRESSES": json.dumps(addresses), "RAFT_RELEASE": release}
+    command = ["-P", str(Path(__file__).with_name("serve.py"))]
+    with ExitStack() as stack:
+        hosts = []
+        for name in _NAMES:
+            hosts.append(Host(folder, name, members, command=command, **variables))
+            stack.callback(hosts[-1].kill)
+        yield hosts
+
+
+def _store(folder: Path, client: RaftClient, **options: Any) -> Any:
+    namespace: dict[str, Any] = {}
+    exec((folder / "store.py").read_text(), namespace)
+    return namespace["Store"].connect(client, timeout=TIMEOUT, **options)
+
+
+def _await_release(state: str | None, *hosts: Host) -> None:
     for host in hosts:
         host.until(lambda client: client.stats().get("release_state") == state, f"state {state}")
 
 
-def _upgrade(*hosts: Host, release: str = "b") -> None:
-    """Restart hosts together, with this checkout."""
-    for host in hosts:
-        host.process.terminate()
-    for host in hosts:
-        assert host.wait() <= 0, host.output()[-1000:]
-    for host in hosts:
-        host.start(ROOT, RAFT_RELEASE=release)
+def _write(hosts: list[Host], items: list[str]) -> list[int]:
+    """Order each item exactly once, through the hosts in turn. Return the results."""
+    results = []
+    for number, item in enumerate(items):
+        host = hosts[number % len(hosts)]
+        with RaftClient(host.address) as client:
+            results.append(_store(host.folder, client, operation_id=item).order(item))
+    return results
 
 
-def _roll(host: Host, release: str = "b") -> None:
-    _upgrade(host, release=release)
-    host.until(RaftClient.is_ready, "readiness")
+def _read(host: Host) -> list[str]:
+    with RaftClient(host.address) as client:
+        return _store(host.folder, client).all_orders()
 
 
-def _await_switch(ledger: Ledger, *hosts: Host) -> None:
-    if ledger.kind in WITH_CODE:
-        _await_state("active", *hosts)
-
-
-def rolling(ledger: Ledger, hosts: list[Host]) -> None:
-    """Upgrade one host after the other."""
-    first, second, third = hosts
-    with ledger.writing(*hosts):
-        _roll(first)
-        ledger.write(*hosts, rule="a")
-        _roll(second)
-        _await_switch(ledger, first, second)
-        ledger.write(*hosts, rule="b")
-        _roll(third)
-
-
-def host_down(ledger: Ledger, hosts: list[Host]) -> None:
-    """One host misses the upgrade. One new host of the other two must not change the release."""
-    absent, first, second = hosts
-    absent.kill()
-    with ledger.writing(first, second):
-        ledger.write(first, second, rule="a")
-        _roll(first)
-        ledger.write(first, second, rule="a")
-        _roll(second)
-        _await_switch(ledger, first, second)
-        ledger.write(first, second, rule="b")
-        absent.start()
-        ledger.write(*hosts, rule="b")
-        _roll(absent)
-
-
-def together(ledger: Ledger, hosts: list[Host]) -> None:
-    """Stop all hosts cleanly at once."""
-    with ledger.writing(*hosts):
-        ledger.write(*hosts, rule="a")
-        _upgrade(*hosts)
-
-
-def crash(ledger: Ledger, hosts: list[Host]) -> None:
-    """Kill all hosts, so that nothing is sealed. Only application code must then run once more."""
-    with ledger.writing(*hosts):
-        ledger.write(*hosts, rule="a")
+def _record_case(folder: Path, ending: str, release: str) -> list[str]:
+    folder.mkdir(parents=True)
+    (folder / "store.py").write_text(_APPLICATION)
+    (folder / "secret").touch(0o600)
+    (folder / "secret").write_text("This secret protects nothing but a test.")
+    in_snapshot, in_log = ([f"{place} {i}" for i in range(6)] for place in ("snapshot", "log"))
+    with _serving(folder, release) as hosts:
+        _await_release("active" if release else None, *hosts)
+        _write(hosts, in_snapshot)
         for host in hosts:
-            host.process.kill()
-        _upgrade(*hosts)
-        if ledger.kind in WITH_CODE:
-            _await_state("standby", *hosts)
-            _roll(hosts[0], release="a")
-            _roll(hosts[0])
+            _read(host)  # waits until the host has applied all writes
+            with RaftClient(host.address) as client:
+                client.snapshot()
+            assert FileSnapshotStore(folder / host.name, read_only=True).list()
+        _write(hosts, in_log)
+        for host in hosts:
+            if ending == "stopped":
+                host.process.terminate()
+            else:
+                host.process.kill()
+        statuses = [host.wait() for host in hosts]
+        assert ending == "killed" or not any(statuses), statuses
+    for left in [*folder.glob("*.log"), *folder.glob("*.sock*"), *folder.glob("*/*.reserve")]:
+        left.unlink()
+    return in_snapshot + in_log
 
 
-WAYS = {each.__name__: each for each in (rolling, host_down, together, crash)}
+def record(base: Path) -> dict[str, list[str]]:
+    """Make the folders, and return the acknowledged orders of each case."""
+    return {case: _record_case(base / case, *how) for case, how in _CASES.items()}
 
 
-def upgrade(released: Path, kind: str, way: str, leader_position: int) -> int:
-    """Run one case, and return the number of its writes. Raise if anything is wrong."""
-    with tempfile.TemporaryDirectory() as temp:
-        program, ledger = "tests.released.ledgers:served", Ledger(kind)
-        hosts = start_hosts(Path(temp), program, released, KIND=kind, RAFT_RELEASE="a")
-        try:
-            # Only 0.4.0 uses releases without application code.
-            is_0_4_0 = '__version__ = "0.4.0"' in (released / "raft/__init__.py").read_text()
-            _await_state("active" if kind in WITH_CODE or is_0_4_0 else None, *hosts)
-            ledger.write(*hosts, rule="a")
-            hosts.remove(leader := hosts[0].wait_for(lambda: leader_of(hosts), "a leader"))
-            hosts.insert(leader_position, leader)
-            WAYS[way](ledger, hosts)
-            _await_state("active" if kind in WITH_CODE else None, *hosts)
-            ledger.write(*hosts, rule="b")
-            ledger.check(*hosts)
-        except Exception:
-            print(f"{kind}, {way}, in the order {[host.name for host in hosts]}:")
-            print(*(host.log.read_text()[-8000:] for host in hosts), sep="\n")
-            raise
-        finally:
+def _upgrade(folder: Path, ending: str, release: str, orders: list[str]) -> Iterator[str]:
+    with _serving(folder, release and "b") as hosts:
+        if release and ending == "killed":
+            # Only release a may apply the end of its log, so one host runs it once more.
+            _await_release("standby", *hosts)
+            for name in "ab":
+                hosts[0].stop()
+                hosts[0].start(RAFT_RELEASE=name)
+                hosts[0].until(RaftClient.is_ready, "readiness")
+        _await_release("active" if release else None, *hosts)
+        for when, items in ("before", []), ("after", [orders[0], orders[-1], "a", "b", "c"]):
+            orders = list(dict.fromkeys(orders + items))  # a retry gets its stored result
+            numbers = {item: number for number, item in enumerate(orders, 1)}
+            yield from differences([numbers[i] for i in items], _write(hosts, items), "results")
             for host in hosts:
-                host.kill()
-    return len(ledger.rows)
+                yield from differences(orders, _read(host), f"{host.name} {when} new writes")
 
 
-def upgrade_all(archive: Path, cases: Iterable[tuple[str, str]], rounds: int = 1) -> str:
-    """Return the figures of the cases in a sentence. The leader's turn is last in round one."""
+def check_upgrade(state: Path, promised: dict[str, list[str]]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
-        released = unpack_sources(archive, Path(temp))
-        counts = [upgrade(released, *case, 2 - i % 3) for case in cases for i in range(rounds)]
-    return f"{len(counts)} upgrades, {sum(counts)} writes acknowledged, each once on every server"
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("released", help="a folder of tests/released, from 0.4.0 on")
-    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="applications")
-    parser.add_argument("--ways", nargs="+", choices=WAYS, default=WAYS, help="ways to restart")
-    parser.add_argument("--rounds", type=int, default=1, help="each moves the leader's turn")
-    options = parser.parse_args()
-    archive = Path(__file__).with_name(options.released) / "sources.tar.xz"
-    for case in itertools.product(options.kinds, options.ways):
-        print(f"{', '.join(case)}: {upgrade_all(archive, [case], options.rounds)}", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+        stored = unpack(state / "upgrade.tar.xz", Path(temp))
+        for case, orders in promised.items():
+            yield from (f"{case}: {why}" for why in _upgrade(stored / case, *_CASES[case], orders))

@@ -1,7 +1,5 @@
 """Stored data that uses versions: of a `VersionedFSM`, and version 2 of the shared parts."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator

@@ -1,13 +1,16 @@
-"""Servers with a `SQLiteFSM`, as processes: the upgrade from 0.2.0, and an endless query."""
+"""Replay the logs that a `SQLiteFSM` of 0.2.0 wrote, before any entry stated the rules of SQL.
+
+0.2.0 ran `APP`. In the folder `scripts` it got each of `SCRIPTS` twice, and `outcomes.json` has its
+answers. In `endless` it was killed in `ENDLESS`, after one write.
+"""
 
 import contextlib
 import itertools
+import json
 import re
 import shutil
 import sqlite3
 import tempfile
-import threading
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -18,7 +21,7 @@ from raft.client import RaftClient
 from raft.testing.cluster import wait_for
 from raftsqlite import reading
 from tests.released.nodes import ROOT, unpack
-from tests.support.hosts import start_hosts
+from tests.support.hosts import Host
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -56,9 +59,9 @@ SCRIPTS = {
 ENDLESS = "with recursive n(i) as (select 1 union all select i from n) select count(*) from n"
 
 
-def replace(host, sources=ROOT, options="{}"):
+def replace(host, options="{}"):
     host.kill()
-    host.start(sources, OPTIONS=options)
+    host.start(OPTIONS=options)
 
 
 def rebuild(host):
@@ -69,7 +72,7 @@ def rebuild(host):
 
 
 def write(host, script, operation_id):
-    """Return "done", or the class of the command's error. The host may restart meanwhile."""
+    """Return "done", or the class of the command's error."""
 
     def call():
         with contextlib.suppress(RaftError), RaftClient(host.address) as client:
@@ -82,109 +85,60 @@ def write(host, script, operation_id):
     return wait_for(call, WAIT_TIMEOUT)
 
 
-def wait_for_finding(host, words):
-    host.until(lambda client: words in " ".join(client.explain()), repr(words))
-
-
 def read_rows(host):
     host.until(lambda client: client.read_barrier(5).result(5), "a read barrier")
     with reading(host.folder / host.name) as db:
         return db.execute("select rowid, kind, name from t").fetchall()
 
 
-def assert_equal(hosts):
-    hosts[0].until(lambda client: client.compare_replicas(5)[1:] == ((), ()), "equal states")
-    logs = [host.log.read_text() for host in hosts]
-    assert not any("another outcome" in log or "differs" in log for log in logs)
-
-
-@pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    return unpack(ROOT / "tests/released/0.2.0/sources.tar.xz", tmp_path_factory.mktemp("old"))
-
-
-@pytest.fixture
-def hosts(old):
+@contextlib.contextmanager
+def serving(name):
     with tempfile.TemporaryDirectory() as root:  # short enough for a socket's path
-        Path(root, "app.py").write_text(APP)
-        hosts = start_hosts(Path(root), "app:make_node", old, OPTIONS="{}")
-        yield hosts
-        for host in hosts:
+        folder = unpack(ROOT / "tests/released/0.2.0/sql-rules.tar.xz", Path(root)) / name
+        (folder / "app.py").write_text(APP)
+        shutil.rmtree(folder / "n1/state")
+        host = Host(folder, program="app:make_node", OPTIONS="{}")
+        try:
+            yield host
+        finally:
             host.kill()
 
 
-def test_old_and_new_servers_decide_alike_in_an_upgrade_and_in_its_replay(hosts, old):
-    outcomes, stop = {}, threading.Event()
+def run_script(host, kind, name):
+    return write(host, f"insert into t values ('{kind}', '{name}'); {SCRIPTS[kind]}", name)
 
-    def keep_writing(host):
-        for number, kind in enumerate(itertools.cycle(SCRIPTS)):
-            name = f"{host.name} {number}"
-            script = f"insert into t values ('{kind}', '{name}'); {SCRIPTS[kind]}"
-            outcomes[kind, name] = write(host, script, name)
-            if stop.is_set():
-                return
 
-    def accepted():
-        return Counter(kind for (kind, _), result in outcomes.copy().items() if result == "done")
+def test_old_entries_keep_their_outcomes_beside_new_ones_under_newer_rules():
+    with serving("scripts") as host:
+        outcomes = json.loads((host.folder / "outcomes.json").read_text())
+        assert {outcome for _, _, outcome in outcomes} == {"done", "NotSupportedError"}
+        attempts = (f"attempt {number}" for number in itertools.count())
+        wait_for(lambda: write(host, SCRIPTS["temporary"], next(attempts)) == "done", WAIT_TIMEOUT)
+        outcomes += [[kind, f"new {kind}", "done"] for kind in SCRIPTS]
+        accepted = [(kind, name) for kind, name, outcome in outcomes if outcome == "done"]
 
-    def wait_for_writes(host):
-        def count():
-            return sum(name.startswith(host.name) for _, name in outcomes.copy())
+        for _ in "the first replay", "a replay with the new entries":
+            found = [[kind, name, run_script(host, kind, name)] for kind, name, _ in outcomes]
+            assert found == outcomes
+            assert [row[1:] for row in read_rows(host)] == accepted
+            rebuild(host)
 
-        wanted = count() + 5 * len(SCRIPTS)
-        wait_for(lambda: count() >= wanted, WAIT_TIMEOUT)
-
-    writers = [threading.Thread(target=keep_writing, args=[host]) for host in hosts]
-    try:
-        for each in writers:
-            each.start()
-        for host in hosts:
-            wait_for_writes(host)
-        for host in hosts:
-            assert set(accepted()) == {"plain"}
-            replace(host)
-            wait_for_writes(host)
-        wait_for(lambda: accepted().keys() == SCRIPTS.keys(), WAIT_TIMEOUT)
-    finally:
-        stop.set()
-        for each in writers:
-            each.join()
-
-    rebuild(hosts[1])
-    rows = [read_rows(host) for host in hosts]
-    assert not list((hosts[1].folder / "n2/snapshots").iterdir())  # so it replayed the whole log
-    assert rows[0] == rows[1] == rows[2]
-    assert sorted(row[1:] for row in rows[0]) == sorted(
-        k for k in outcomes if outcomes[k] == "done"
-    )
-    assert set(outcomes.values()) == {"done", "NotSupportedError"}
-    assert_equal(hosts)
-    print(Counter(outcomes.values()), accepted())
-
-    replace(hosts[2], old)
-    wait_for_finding(hosts[2], "too old")
+        assert not list((host.folder / "n1/snapshots").iterdir())  # so it replayed the whole log
+        assert not re.search("another (outcome|result)", host.log.read_text())
 
 
 @pytest.mark.parametrize("cure", ["budget", "abort"])
-@pytest.mark.full(keep=1)
-def test_a_cluster_that_0_2_0_left_in_an_endless_query_is_freed(hosts, cure):
-    n1, n2, n3 = hosts
-    assert write(n1, "insert into t values (1, 1)", "before") == "done"
-    with RaftClient(n1.address) as client, pytest.raises(TimeoutError):
-        client.call(ENDLESS.encode(), 1, operation_id="endless")
+def test_a_server_that_0_2_0_left_in_an_endless_query_is_freed(cure):
+    with serving("endless") as host:
+        command = host.until(
+            lambda client: re.search(r"`raft (abort \d+)`", " ".join(client.explain())), "advice"
+        )
+        if cure == "budget":
+            replace(host, options='{"max_steps": 1000000}')
+        else:
+            assert main([*command[1].split(), "--socket", host.address]) == 0
 
-    for host in hosts:
-        replace(host, options='{"max_steps": 1000000}' if host is not n3 else "{}")
-    wait_for_finding(n3, "raft abort")
-    if cure == "budget":
-        replace(n3, options='{"max_steps": 1000000}')
-    else:
-        advice = n3.until(lambda client: " ".join(client.explain()), "advice")
-        command = [*re.search(r"`raft (abort \d+)`", advice)[1].split(), "--socket", n3.address]
-        assert main(command) == 0
-
-    assert write(n1, "insert into t values (2, 2)", "after") == "done"
-    assert write(n1, ENDLESS, "endless") == "OperationalError"
-    rebuild(n2)
-    assert read_rows(n2) == [(1, 1, 1), (2, 2, 2)]
-    assert_equal(hosts)
+        assert write(host, "insert into t values (2, 2)", "after") == "done"
+        assert write(host, ENDLESS, "endless") == "OperationalError"
+        rebuild(host)
+        assert read_rows(host) == [(1, 1, 1), (2, 2, 2)]

@@ -1,11 +1,10 @@
-"""A process that executes attempts for the oracle, with this checkout's `raft` or a release's.
+"""A process that executes attempts for the oracle.
 
 No node runs. Each process applies the same log to a state machine of its own, and the log clock
 jumps to the next timer whenever no run is ready. The process reads pickled `Turn` records from its
 standard input, and answers each with a `TurnResult`.
 """
 
-import importlib.util
 import linecache
 import logging
 import pickle
@@ -19,23 +18,12 @@ import cbor2
 
 import raft.shared
 from raft.runtime import THREADS
+from raft.shared.durable.replay.execution import Attempt
+from raft.shared.fsm.machine import SharedFSM
+from raft.shared.fsm.run_store import RunRecord
 from raft.types import Log, LogType
 from tests.faults.oracle import world
 from tests.faults.oracle.protocol import Turn, TurnResult
-
-IS_0_1_0 = importlib.util.find_spec("raft.shared.durable") is None
-if IS_0_1_0:
-    from raft.shared.attempts import Attempt
-    from raft.shared.register import RunRecord
-    from raft.shared.table import Table as SharedFSM
-else:
-    from raft.shared.fsm.machine import SharedFSM
-    from raft.shared.fsm.run_store import RunRecord
-
-    if importlib.util.find_spec("raft.shared.durable.replay") is None:  # 0.2.0
-        from raft.shared.durable.execution import Attempt
-    else:
-        from raft.shared.durable.replay.execution import Attempt
 
 _RUNS_PREFIX = b"\0raft.shared 3\n"
 _WORKER = -1
@@ -48,9 +36,10 @@ class Node:
 
     def __init__(self) -> None:
         self.fsm = SharedFSM()
+        self.fsm.use(self.fsm.newest)
         self.log: list[tuple[bytes | int, Any]] = []  # commands or clock jumps, with their results
-        self.keyspace = self.fsm.items if IS_0_1_0 else self.fsm.keyspace
-        self.runs = (self.fsm.runs.register if IS_0_1_0 else self.fsm.runs.store).runs
+        self.keyspace = self.fsm.keyspace
+        self.runs = self.fsm.runs.store.runs
 
     def call(self, command: bytes | int, timeout: float | None = None) -> Any:
         result, index = None, len(self.log) + 1
@@ -82,7 +71,7 @@ class Host:
         self._path, self._shared = path, raft.shared.Shared(self._node)
         children = child, world.bill, world.queued
         self._functions = {f.__name__: self._shared.durable(f, tries=world.TRIES) for f in children}
-        names = {name: getattr(raft.shared, name, None) for name in _API} | self._functions
+        names = {name: getattr(raft.shared, name) for name in _API} | self._functions
         names["clock"] = lambda: self._node.keyspace.clock.now / 1e9
         main = world.load(path, Path(path).read_text(), names)
         self._functions["main"] = self._shared.durable(main, tries=world.TRIES)
@@ -90,7 +79,6 @@ class Host:
     def take_turn(self, turn: Turn) -> TurnResult:
         """Catch up with the log, and execute one attempt."""
         node = self._node
-        node.fsm.use(turn.version or node.fsm.newest)
         for command, expected in turn.entries:
             if (result := node.call(command)) != expected:
                 return TurnResult([], [], 0, ("diverged", (command, expected, result)), False)
@@ -143,16 +131,10 @@ class Host:
         def is_stopping() -> bool:
             return len(node.log) >= limit
 
-        def note(*fields: Any) -> float | None:
-            return THREADS.elapsed() if node.send("note", *fields) else None
-
         now = THREADS.elapsed() + 3600  # so that a slow machine causes no renewal of the lease
-        if IS_0_1_0:
-            node.send("report", *Attempt(record, function, now, note, is_stopping).make())
-        else:
-            parts = self._shared._parts
-            attempt = Attempt(record, function, now, parts, _reraise, is_stopping)
-            parts.apply_run_command(attempt.execute())
+        parts = self._shared._parts
+        attempt = Attempt(record, function, now, parts, _reraise, is_stopping)
+        parts.apply_run_command(attempt.execute())
 
 
 def _reraise(error: Exception) -> None:

@@ -188,11 +188,6 @@ TEMPLATES = STEPS | WAITS | LOOPS | BLOCKS | HANDLERS | TYPED | KEYED
 # An `__exit__` that may return True sees every error, so its step handles every error.
 _CATCH_ALL = {"except_all", "rollback", "with_swallowing_class"}
 _RAISING = ("flaky", "broken", "using", "using_final", "using_predicate", "raise")
-NEW_KINDS = {kind for kind in TEMPLATES if kind.startswith(("using", "receive"))}
-NEW_KINDS |= {"changed", "cancel", *TYPED, *KEYED}
-"""The statements that release 0.1.0 cannot execute."""
-RECORDED_SET_LOOPS = {kind for kind in LOOPS if "<<" in LOOPS[kind] and "own" not in kind}
-"""The loops over a set that comes from the log."""
 MAY_STOP = {"unrecordable", "endless_reread", "for_own_set", "for_own_variable"}
 MAY_STOP |= {"error:object", "error:long_text", "typed_subclass"}
 """The features that allow a run to stop with advice. Any other stop is needless."""
@@ -202,13 +197,12 @@ _MAX_LOOP_DEPTH = 1  # nested loops would multiply the number of steps, and repl
 _HEADER = "import contextlib, functools, random\n\ndef main(order, tags):\n    out = []\n"
 
 
-def generate(seed: int, *, has_new_kinds: bool = True) -> Program:
+def generate(seed: int) -> Program:
     """Return the program for a seed. It draws from a few kinds only, so that they meet often."""
     chance, labels = random.Random(seed), itertools.count(1)
-    known = [kind for kind in TEMPLATES if has_new_kinds or kind not in NEW_KINDS]
-    known = [kind for kind in known if kind not in TYPED | KEYED]
+    known = [kind for kind in TEMPLATES if kind not in TYPED | KEYED]
     kinds = ["act", "flaky", "sleep", *chance.sample(known, 5)]
-    if has_new_kinds and seed % 2 == 0:  # these would rarely meet if they were drawn like the rest
+    if seed % 2 == 0:  # these would rarely meet if they were drawn like the rest
         kinds += [*chance.sample(list(TYPED), 2), chance.choice(list(KEYED))]
     kinds += [chance.choice(list(HANDLERS)), chance.choice(list(BLOCKS))]
     errors = chance.sample(list(ERRORS), 2) + chance.choice([[], ["wrapped"]])

@@ -10,7 +10,6 @@ class Turn(NamedTuple):
 
     is_first: bool  # this host has not seen the run yet
     path: str  # of the program
-    version: int  # of the shared parts; 0 for the newest
     entries: list[Any]  # what other hosts have appended to the log
     effects: list[Effect]  # all effects so far
     slow_waits: int  # how often the run has waited for a message named "slow"

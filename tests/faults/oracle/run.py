@@ -6,13 +6,6 @@ Each seed gives a program. It runs once as plain Python, and then durably in eac
 - `moved`: a replay at every step, in two processes that have different hash seeds.
 - `random`: replays and processes at random. The `changed` blocks are deployed during the run.
 
-With `--released [NAME]`, that release (0.1.0 by default) first runs the program with a replay at
-every step. If it gets the program right, then so must these modes:
-
-- `replayed`: the same with this checkout.
-- `upgraded`: the release begins the run, and this checkout finishes it.
-- `mixed`: both take turns. Their state machines must also return the same results.
-
 A run is `same` if its effects, their step keys and its outcome are those of plain Python. It is
 `stopped` if it ends with advice before any effect differs, and the program has a reason to stop.
 Any other run is `wrong`, such as one that repeats an effect or ends as `done` with another result.
@@ -29,10 +22,10 @@ import sys
 import tempfile
 import textwrap
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -40,7 +33,6 @@ from typing import Any, NamedTuple
 from tests.faults.oracle import plain
 from tests.faults.oracle.programs import (
     MAY_STOP,
-    RECORDED_SET_LOOPS,
     Program,
     features,
     generate,
@@ -49,21 +41,9 @@ from tests.faults.oracle.programs import (
 )
 from tests.faults.oracle.protocol import Turn, TurnResult
 from tests.faults.oracle.world import Effect
-from tests.released.nodes import ROOT, unpack_sources
 
 MODES = "calm", "moved", "random"
-RELEASED_MODES = "replayed", "upgraded", "mixed"
-RELEASES = {
-    "0.1.0": 3,
-    "0.2.0": 4,
-    "0.3.0": 4,
-    "0.4.0": 4,
-    "0.5.0": 4,
-    "0.6.0": 4,
-    "0.7.0": 4,
-    "0.8.0": 4,
-}
-"""The newest version of the shared parts in each release."""
+_ROOT = Path(__file__).parents[3]
 _MAX_TURNS = 1500
 _MAX_EFFECTS = 600
 
@@ -76,8 +56,8 @@ class Verdict(NamedTuple):
 class Process:
     """A process that runs `host.py`."""
 
-    def __init__(self, stack: ExitStack, sources: Path, hash_seed: int) -> None:
-        variables = {"PYTHONPATH": f"{sources}:{ROOT}", "PYTHONHASHSEED": str(hash_seed)}
+    def __init__(self, stack: ExitStack, hash_seed: int) -> None:
+        variables = {"PYTHONPATH": str(_ROOT), "PYTHONHASHSEED": str(hash_seed)}
         command = [sys.executable, "-P", "-m", "tests.faults.oracle.host"]
         pipe = subprocess.PIPE
         self._process = stack.enter_context(
@@ -95,7 +75,6 @@ class Plan(NamedTuple):
 
     process: Process
     max_records: float = 1
-    version: int = 0
     is_edited: bool = True
     is_new_process: bool = False
 
@@ -103,43 +82,26 @@ class Plan(NamedTuple):
 class Oracle:
     """Executes programs durably, and compares them with plain Python."""
 
-    def __init__(self, stack: ExitStack, release: str | None) -> None:
+    def __init__(self, stack: ExitStack) -> None:
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="oracle-")))
-        self.release = release
         self._paths: dict[str, str] = {}  # by source
-        self._first = Process(stack, ROOT, 1)
-        if release:
-            archive = ROOT / "tests" / "released" / release / "sources.tar.xz"
-            self._released = Process(stack, unpack_sources(archive, self._folder), 1)
-        else:
-            self._second = Process(stack, ROOT, 2)
+        self._stack, self._first = stack, Process(stack, 1)
 
-    def modes(self, program: Program) -> tuple[str, ...]:
-        """Return the modes in which a program must be right."""
-        if not self.release:
-            return MODES
-        if self.release == "0.1.0" and features(program) & RECORDED_SET_LOOPS:
-            return RELEASED_MODES[:-1]  # it cannot continue a loop that began in sorted order
-        return RELEASED_MODES
+    @cached_property
+    def _second(self) -> Process:
+        return Process(self._stack, 2)
 
     def _plans(self, mode: str, seed: int) -> Iterator[Plan]:
         chance, first = random.Random(seed), self._first
-        version = RELEASES.get(self.release, 0)
         switch = chance.randint(1, 8)  # the turn at which new code is deployed
         for turn in itertools.count():
             if mode in ("calm", "replayed"):
                 yield Plan(first, inf if mode == "calm" else 1)
             elif mode == "moved":
                 yield Plan(self._second if turn % 2 else first, is_new_process=True)
-            elif mode == "random":
+            else:
                 process, records = chance.choice([first, self._second]), chance.choice([1, 2, inf])
                 yield Plan(process, records, is_edited=turn >= switch, is_new_process=True)
-            elif mode == "mixed":
-                yield Plan(first if (turn + seed) % 2 else self._released, 1, version)
-            elif mode == "upgraded" and turn >= switch:
-                yield Plan(first, chance.choice([1, inf]), chance.choice([0, version]))
-            else:
-                yield Plan(self._released, 1, version)
 
     def _write(self, source: str) -> str:
         if source not in self._paths:
@@ -148,55 +110,73 @@ class Oracle:
             self._paths[source] = str(path)
         return self._paths[source]
 
-    def _execute(self, program: Program, plans: Iterable[Plan]) -> tuple[list[Effect], Any]:
-        """Return the effects of a durable run, and how it ends."""
-        paths = [self._write(render(program, is_edited=each)) for each in (False, True)]
-        log, effects, applied, path = [], [], {}, ""
-        last = TurnResult([], [], 0, None, False)
+    def _execute(
+        self, sources: Sequence[str], plans: Iterable[Plan], earlier: Sequence[TurnResult] = ()
+    ) -> list[TurnResult]:
+        """Return all turns of a durable run. `sources` has its program before and after an edit."""
+        paths = [self._write(each) for each in sources]
+        turns, applied, path = list(earlier), {}, paths[-1]
+        log = [entry for turn in earlier for entry in turn.entries]
+        effects = _effects_of(earlier)
+        last = earlier[-1] if earlier else TurnResult([], [], 0, None, False)
         for plan in itertools.islice(plans, _MAX_TURNS):
             # A step that awaits its retry is not recorded, so `changed` cannot know of it.
             path = path if last.is_retrying else paths[plan.is_edited]
             entries = log[applied.get(plan.process, 0) :]
             last = plan.process.take_turn(
                 Turn(
-                    *(plan.process not in applied, path, plan.version, entries, effects),
+                    *(plan.process not in applied, path, entries, effects),
                     *(last.slow_waits, plan.max_records, plan.is_new_process),
                 )
             )
+            turns.append(last)
             log += last.entries
             effects += last.effects
             applied[plan.process] = len(log)
             if last.end or len(effects) > _MAX_EFFECTS:
                 break
-        return effects, last.end or ("endless", None)
+        return turns
+
+    def finish(self, source: str, mode: str, earlier: Sequence[TurnResult]) -> list[TurnResult]:
+        """Continue a run after its `earlier` turns, if it has any, and return all turns."""
+        return self._execute([source, source], self._plans(mode, 0), earlier)
 
     def judge(self, program: Program, mode: str, seed: int) -> Verdict:
-        """Run a program in one mode, or in the mode `release`, and compare it with plain Python."""
-        effects, end = self._execute(program, self._plans(mode, seed))
-        source = render(program, is_plain=True)
-        expected, expected_end = plain.execute(source, effects, was_edited=mode == "random")
-        may_stop = mode in MODES and bool(features(program) & MAY_STOP)
-        return compare(effects, end, expected, expected_end, may_stop=may_stop)
-
-    def is_wrong(self, program: Program, mode: str, seed: int) -> bool:
-        """Return True if a run is wrong, unless the release is to blame."""
-        return self.judge(program, mode, seed).name == "wrong" and (
-            mode in MODES or self.judge(program, "release", seed).name == "same"
+        """Run a program in one mode, and compare it with plain Python."""
+        sources = [render(program, is_edited=each) for each in (False, True)]
+        return judge_turns(
+            self._execute(sources, self._plans(mode, seed)),
+            render(program, is_plain=True),
+            was_edited=mode == "random",
+            may_stop=mode in MODES and bool(features(program) & MAY_STOP),
         )
 
     def shrink(self, program: Program, mode: str, seed: int) -> Program:
         """Return a program that is wrong, and that no simplification leaves wrong."""
         for each in simplifications(program):
-            if self.is_wrong(each, mode, seed):
+            if self.judge(each, mode, seed).name == "wrong":
                 return self.shrink(each, mode, seed)
         return program
 
 
 @contextmanager
-def open_oracle(release: str | None = None) -> Iterator[Oracle]:
+def open_oracle() -> Iterator[Oracle]:
     """Start an oracle's processes, and end them afterwards."""
     with ExitStack() as stack:
-        yield Oracle(stack, release)
+        yield Oracle(stack)
+
+
+def _effects_of(turns: Sequence[TurnResult]) -> list[Effect]:
+    return [effect for turn in turns for effect in turn.effects]
+
+
+def judge_turns(
+    turns: Sequence[TurnResult], source: str, *, was_edited: bool = False, may_stop: bool = False
+) -> Verdict:
+    """Compare the turns of a durable run with `source`, which is its program as plain Python."""
+    effects, end = _effects_of(turns), turns[-1].end or ("endless", None)
+    expected, expected_end = plain.execute(source, effects, was_edited=was_edited)
+    return compare(effects, end, expected, expected_end, may_stop=may_stop)
 
 
 def _normalize(effects: list[Effect]) -> tuple[list[Any], Counter[Any]]:
@@ -239,11 +219,8 @@ def check(oracle: Oracle, seeds: Iterable[int], max_reports: int) -> tuple[Count
     counts: Counter[str] = Counter()
     reports: dict[frozenset[str], str] = {}
     for seed in seeds:
-        program = generate(seed, has_new_kinds=oracle.release != "0.1.0")
-        if oracle.release and oracle.judge(program, "release", seed).name != "same":
-            counts["not right in the release"] += 1
-            continue
-        verdicts = {oracle.judge(program, mode, seed).name: mode for mode in oracle.modes(program)}
+        program = generate(seed)
+        verdicts = {oracle.judge(program, mode, seed).name: mode for mode in MODES}
         counts[next(name for name in ("wrong", "stopped", "same") if name in verdicts)] += 1
         is_known = any(shape <= features(program) for shape in reports)
         if (mode := verdicts.get("wrong")) and not is_known and len(reports) < max_reports:
@@ -258,7 +235,7 @@ def check(oracle: Oracle, seeds: Iterable[int], max_reports: int) -> tuple[Count
 
 def _run_job(options: argparse.Namespace, job: int) -> tuple[Counter[str], list[str]]:
     seeds = range(options.seed + job, options.seed + options.programs, options.jobs)
-    with open_oracle(options.released) as oracle:
+    with open_oracle() as oracle:
         return check(oracle, seeds, options.reports)
 
 
@@ -267,13 +244,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make oracle", description=__doc__.splitlines()[0])
     parser.add_argument("--programs", type=int, default=2000)
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed")
-    parser.add_argument(
-        "--released",
-        nargs="?",
-        const="0.1.0",
-        choices=RELEASES,
-        help="share the runs with a release",
-    )
     parser.add_argument(
         "--reports", type=int, default=10, help="wrong runs to shrink, for each job"
     )

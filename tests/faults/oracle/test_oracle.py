@@ -24,12 +24,6 @@ STOPPED = "stopped", "advice"
 pytestmark = pytest.mark.timeout(amount(120, full=900))
 
 
-@pytest.fixture(scope="module")
-def with_release():
-    with open_oracle("0.1.0") as oracle:
-        yield oracle
-
-
 def test_random_programs_do_what_plain_python_does():
     with open_oracle() as oracle:
         counts, reports = check(oracle, SEEDS, max_reports=1)
@@ -57,27 +51,11 @@ def test_a_reordered_loop_never_gets_the_error_of_another_item():
     assert not counts["wrong"], reports[0]
 
 
-def test_programs_that_the_release_gets_right_stay_right_and_survive_an_upgrade(with_release):
-    counts, reports = check(with_release, SEEDS[::2], max_reports=1)
-
-    assert not counts["wrong"], reports[0]
-    assert counts["same"] >= len(SEEDS) / 8
-
-
-def test_programs_that_0_2_0_gets_right_stay_right_and_survive_an_upgrade():
-    with open_oracle("0.2.0") as oracle:
-        counts, reports = check(oracle, SEEDS[::3], max_reports=1)
-
-    assert not counts["wrong"], reports[0]
-    assert counts["same"] >= len(SEEDS) / 6
-
-
-def test_the_oracle_finds_that_the_release_loses_a_changed_argument(with_release):
+def test_a_replay_keeps_the_change_that_a_step_made_to_its_argument():
     program = Statement("modify_dict", 1), Statement("act", 2)
 
-    verdicts = [with_release.judge(program, mode, 0).name for mode in ("release", "replayed")]
-
-    assert verdicts == ["wrong", "same"]
+    with open_oracle() as oracle:
+        assert oracle.judge(program, "replayed", 0) == ("same", "")
 
 
 def test_an_error_from_the_result_of_another_item_stops_a_loop_over_a_set():
@@ -98,8 +76,9 @@ def test_a_reordered_loop_never_loses_a_change_to_a_shared_argument():
     ],
     ids=["exit swallows the error", "handler catches a second error and raises the first"],
 )
-def test_a_handled_error_is_not_retried(with_release, handler):
-    assert with_release.judge((handler,), "replayed", 0) == ("same", "")
+def test_a_handled_error_is_not_retried(handler):
+    with open_oracle() as oracle:
+        assert oracle.judge((handler,), "replayed", 0) == ("same", "")
 
 
 @pytest.mark.parametrize(

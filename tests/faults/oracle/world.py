@@ -1,7 +1,8 @@
 """The steps and exceptions that generated programs use.
 
 Every step appends to `effects`, so that two executions of a program can be compared. This module
-does not import `raft`, because it also serves plain Python and the sources of a release.
+does not import `raft`, because it also serves plain Python. The runs in tests/released refer
+to its steps and classes by name, so do not rename them.
 """
 
 import asyncio
