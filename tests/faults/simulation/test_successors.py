@@ -1,9 +1,12 @@
 """Test that leadership goes to a voter that can serve at once."""
 
+import re
 from itertools import repeat
 
 import pytest
 
+from raft.engine.roles.leadership.transfer import LeadershipTransfers
+from raft.errors import LeadershipTransferError
 from raft.types import RaftState
 from tests.faults.simulation.combined.slow_hosts import Bottleneck
 from tests.faults.simulation.programs.world import (
@@ -84,7 +87,10 @@ def test_a_handover_passes_over_a_voter_that_replays(replaying, current):
 
 @pytest.mark.usefixtures("_without_catch_up_snapshots")
 @pytest.mark.parametrize(("seconds", "terms"), [(6.0, 3), (1.0, 2)], ids=["long", "short"])
-def test_a_new_leader_hands_over_only_if_its_replay_is_long(seconds, terms):
+def test_a_new_leader_hands_over_only_if_its_replay_is_long(seconds, terms, monkeypatch):
+    # The transfer stands in for an election, which such a server can win.
+    monkeypatch.setattr(LeadershipTransfers, "check_backlog", lambda *_: None)
+
     def program(world):
         restart_with_replay(world, seconds, [FOLLOWER])
         world.scheduler.sleep(0.7)
@@ -94,6 +100,51 @@ def test_a_new_leader_hands_over_only_if_its_replay_is_long(seconds, terms):
     soon, later = run_program(program, Setup())
 
     assert (soon[:2], len(soon), later) == ([LEADER, FOLLOWER], terms, soon[-1:])
+
+
+@pytest.mark.usefixtures("_without_catch_up_snapshots")
+def test_a_transfer_to_a_voter_with_a_long_replay_is_refused_until_that_has_ended():
+    errors = []
+
+    def program(world):
+        restart_with_replay(world, 6.0, [FOLLOWER])
+        world.scheduler.sleep(0.7)
+        target = world.hosts[FOLLOWER].node._core.local_id
+
+        def transfer(node):
+            errors.append(node.leadership_transfer_to_server(target, f"{target}:1").exception())
+
+        world.spawn(LEADER, transfer)
+        during = leaders_within(world, 6.0)
+        world.spawn(LEADER, transfer)
+        return during, leaders_within(world, 2.0)
+
+    assert run_program(program, Setup()) == ([LEADER], [LEADER, FOLLOWER])
+    refusal, success = errors
+    assert isinstance(refusal, LeadershipTransferError)
+    assert re.search(r"is about [345]\.\d s behind", str(refusal))
+    assert success is None
+
+
+@pytest.mark.usefixtures("_without_catch_up_snapshots")
+@pytest.mark.parametrize(
+    "leave",
+    [lambda node: node.leadership_transfer(), lambda node: node.shutdown(transfer=True)],
+    ids=["transfer", "shutdown"],
+)
+def test_a_leader_that_names_no_successor_hands_over_although_all_others_replay(leave):
+    def program(world):
+        restart_with_replay(world, 6.0, [FOLLOWER, OTHER_FOLLOWER])
+        world.scheduler.sleep(0.7)
+        core = world.hosts[LEADER].node._core
+        assert min(i.replay_seconds for i in core.leadership.heartbeat_reports().values()) > 2
+        world.spawn(LEADER, leave)
+        leaders = leaders_within(world, core.config.heartbeat_timeout / 2)  # before any timeout
+        world.stop(LEADER)
+        world.start_again(LEADER)
+        return leaders
+
+    assert run_program(program, Setup())[1] in (FOLLOWER, OTHER_FOLLOWER)
 
 
 @pytest.mark.usefixtures("_without_catch_up_snapshots")

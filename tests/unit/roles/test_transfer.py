@@ -1,5 +1,7 @@
 """Test leadership transfer (thesis 3.10) with scripted peers."""
 
+from dataclasses import replace
+
 import pytest
 
 from raft.engine.inbox_messages import Apply, NewerTermSeen
@@ -238,6 +240,7 @@ def test_a_target_that_does_not_catch_up_in_time_ends_the_transfer():
     harness.runtime.advance(0.02)
 
     assert "leadership transfer timeout" in str(future.error(0))
+    assert "entries that it lacks: 1" in str(future.error(0))
     assert harness.node.apply(b"y").result(0) == 3
     assert timeout_now(harness) == []
 
@@ -328,3 +331,49 @@ def test_a_transfer_passes_over_a_preferred_voter_that_is_far_behind():
     harness.transfer()
 
     assert [call.server_id for call in timeout_now(harness)] == ["n3"]
+
+
+def with_backlogs(own, others):
+    """Return a leader whose state machine, and those of its peers, are so many seconds behind."""
+    harness = ready()
+    respond = harness.transport.respond
+
+    def report_backlog(call):
+        response = respond(call)
+        return response and replace(response, replay=int(1000 * others))
+
+    harness.transport.respond = report_backlog
+    harness.core.startup_replay.remaining_seconds = lambda: own
+    harness.runtime.advance(0.05)
+    return harness
+
+
+def test_a_transfer_to_a_voter_that_is_far_behind_is_refused_and_holds_up_no_command():
+    harness = with_backlogs(own=1.0, others=13.5)
+
+    error = harness.transfer("n2", "n2:1").error(0)
+
+    assert isinstance(error, LeadershipTransferError)
+    assert "n2 is about 12.5 s behind" in str(error)
+    assert harness.node.apply(b"x").result(0) == 2
+    assert timeout_now(harness) == []
+
+
+@pytest.mark.parametrize(("own", "others"), [(0.0, 1.9), (30.0, 31.0)], ids=["busy", "all behind"])
+def test_a_transfer_goes_ahead_if_the_target_is_about_as_far_as_the_leader(own, others):
+    harness = with_backlogs(own, others)
+
+    harness.transfer("n2", "n2:1")
+    settle(harness)
+
+    assert [call.server_id for call in timeout_now(harness)] == ["n2"]
+
+
+def test_the_leaders_own_choice_of_a_successor_is_never_refused_for_a_backlog():
+    """A caretaker and a switch of releases cannot go on without that successor."""
+    harness = with_backlogs(own=0.0, others=30.0)
+
+    harness.leader.transfers.transfer_to(harness.core.peers()[0], "runs release new")
+    settle(harness)
+
+    assert [call.server_id for call in timeout_now(harness)] == ["n2"]

@@ -19,6 +19,7 @@ from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.transfer import (
+    MIN_BACKLOG_SECONDS,
     LeadershipTransfers,
     is_ready_to_lead,
     slowness_rank,
@@ -39,9 +40,6 @@ _HEALTH_RETRY_TIMEOUTS = 10.0
 # A handover fails the `apply` calls on the leader, so it needs a replay of more seconds than this,
 # and of more than an election timeout.
 _MIN_REPLAY_SECONDS = 1.0
-# The same for the backlog of a server that was running. A voter reports none below a second, so it
-# may be nearly as far behind as a leader with just over a second.
-_MIN_BACKLOG_SECONDS = 2.0
 
 # Attempts to replace an unreadable snapshot are at least this many election timeouts apart.
 _SNAPSHOT_RETRY_TIMEOUTS = 10.0
@@ -228,7 +226,7 @@ class HealthHandover:
         if replay.is_replaying():
             limit = _MIN_REPLAY_SECONDS
         elif has_backlog and core.fsm.restores.is_ready():
-            limit = _MIN_BACKLOG_SECONDS
+            limit = MIN_BACKLOG_SECONDS
         else:
             return False
         return replay.remaining_seconds() > max(limit, core.config.election_timeout)

@@ -32,6 +32,10 @@ from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
 
 _WRITES_PER_PHASE = 3  # for a write in progress, the awaited one, and a margin
 _SPEED_STEP = 0.01  # seconds; smaller differences between the voters' answers are noise
+# A state machine is far behind if its backlog takes more seconds than this, and more than an
+# election timeout. A voter reports none below a second, so it may be nearly as far behind as a
+# leader with just over a second.
+MIN_BACKLOG_SECONDS = 2.0
 
 
 def most_up_to_date_voter(
@@ -146,6 +150,25 @@ class LeadershipTransfers:
         if self._current is None:
             return None
         return LeadershipTransferInProgressError("leadership transfer in progress")
+
+    def check_backlog(self, server_id: ServerID) -> None:
+        """Raise `LeadershipTransferError` if a voter's state machine is far behind the leader's.
+
+        That voter would win its election, and hand over again at once (`HealthHandover`). Only a
+        target that a user has named is checked. The leader's own choice is the best there is, and
+        a shutdown or a switch of releases needs a successor, however slow.
+
+        A lagging log is no reason, because a number of entries does not tell how long they take.
+        """
+        core, report = self._core, self._peers.heartbeat_reports().get(server_id)
+        if report is None or report.error or not core.membership.latest.has_vote(server_id):
+            return
+        lag = report.replay_seconds - core.startup_replay.remaining_seconds()
+        if lag > max(MIN_BACKLOG_SECONDS, core.config.election_timeout):
+            raise LeadershipTransferError(
+                f"the state machine of {server_id} is about {lag:.1f} s behind the leader's. Wait"
+                " until it has caught up, or transfer leadership without naming a server"
+            )
 
     def begin(self, message: TransferLeadership) -> None:
         """Start a transfer. Raise `LeadershipTransferError` if there is no valid target."""
@@ -287,9 +310,15 @@ class LeadershipTransfers:
         """Fail the transfer if the target is down, or has not taken over by the deadline."""
         current = self._current
         if current is not None and now >= current.deadline:
-            self._fail(current, f"leadership transfer timeout: {current.phase.value}")
+            self._fail(current, f"leadership transfer timeout: {self._describe_delay(current)}")
         elif current is not None and self._peers.is_down(current.target.id, current.started_at):
             self._fail(current, f"{current.target.id} accepts no connection, so it cannot lead")
+
+    def _describe_delay(self, transfer: _Transfer) -> str:
+        lags = {peer.id: peer.lag for peer in self._peers.states()}
+        if transfer.phase is _Phase.CATCHING_UP and (lag := lags.get(transfer.target.id)):
+            return f"{transfer.phase.value} (entries that it lacks: {lag:,})"
+        return transfer.phase.value
 
     def transfer_to(self, peer: Peer, reason: str) -> None:
         """Start a transfer to `peer` on the leader's own initiative, and log `reason`."""
