@@ -7,7 +7,8 @@ import pytest
 
 from raft.encoding import sql_control
 from raft.engine.diagnostics.explain import is_ready, update_advertised_health
-from raft.engine.fsm.releases import OtherReleaseError, Report
+from raft.engine.fsm.releases import OtherReleaseError, Report, UnreadableStateError
+from raft.engine.fsm.sql_entries import MissedAbortError
 from raft.engine.fsm.versions import Versions
 from raft.errors import TooOldError
 from raft.status.findings import Finding, Kind
@@ -181,4 +182,24 @@ def test_the_finding_of_each_component_reaches_the_operator(path):
 def test_a_server_reports_its_part_in_a_switch(facts, report):
     core = follower(facts | {"features.release.own": "new"})
     core.advertise_release()
-    assert Report.decode(core.header.release) == Report("new", *report)
+    assert Report.decode(core.header.release)._replace(restore="") == Report("new", *report)
+
+
+@pytest.mark.parametrize("release", ["", "new"])
+@pytest.mark.parametrize(
+    ("failure", "requested", "state"),
+    [
+        (None, None, ""),
+        (None, object(), "pending"),
+        (OSError(), object(), "failed"),
+        (MissedAbortError(), None, "pending"),
+        (OtherReleaseError(), None, ""),
+        (OtherReleaseError(), object(), "pending"),
+        (UnreadableStateError(), None, "failed"),
+    ],
+)
+def test_a_server_reports_whether_it_has_restored_its_snapshot(release, failure, requested, state):
+    facts = {"fsm.restores.failure": failure, "fsm.restores.requested": requested}
+    core = follower(facts | {"features.release.own": release})
+    core.advertise_release()
+    assert Report.decode(core.header.release).restore == state

@@ -233,6 +233,7 @@ def test_a_wiped_voter_catches_up_without_a_vote_and_then_counts(catch_up):
 
     assert (future.done(), members(leader).server("n3").suffrage) == (False, ServerSuffrage.STAGING)
     leader.store("n3")
+    leader.runtime.advance(0.01)  # a heartbeat shows that n3 has no restore pending
     assert (future.result(0), members(leader), counts(leader, "n3")) == (None, THREE, True)
 
 

@@ -202,7 +202,7 @@ def caught_up_while_another_change_is_under_way(leader, **options):
     leader.change(ChangeKind.ADD_NONVOTER, "n5", "n5:1")
     last = leader.change(ChangeKind.ADD_NONVOTER, "n6", "n6:1")
     leader.leader.commitment.match("n4", NOOP + 1)
-    leader.runtime.run()
+    leader.runtime.advance(0.01)  # a heartbeat shows that n4 has no restore pending
     assert not promoted.done()
     return promoted, last
 

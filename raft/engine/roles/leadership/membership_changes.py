@@ -3,8 +3,12 @@
 Changes are made one at a time (thesis 4.1), and a new server can catch up as a non-voter before it
 gets a vote (thesis 4.2.1). A change that depends on the server's response waits in
 `held_changes.py`.
+
+A server acknowledges a snapshot once it is on its disk, and restores it afterwards. That restore
+may stall the server or fail, so a promotion also waits for it.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -12,6 +16,7 @@ from dataclasses import dataclass, replace
 from raft.codec import encode_configuration
 from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import readmission_mark
+from raft.engine.fsm.releases import RESTORE_FAILED, Report
 from raft.engine.inbox_messages import Apply, ChangeConfiguration
 from raft.engine.membership.configurations import next_configuration
 from raft.engine.replication.commitment import Commitment
@@ -43,6 +48,7 @@ from raft.types import (
 # A new server fails to catch up after this many rounds of replication that each took longer than an
 # election timeout.
 _MAX_CATCH_UP_ROUNDS = 10
+_MIN_POLL_INTERVAL = 0.002  # seconds before the leader looks for the response to a heartbeat
 _VOTE_REMOVING_KINDS = (ChangeKind.REMOVE_SERVER, ChangeKind.DEMOTE_VOTER)
 
 
@@ -54,6 +60,9 @@ class _CatchUp:
     round_started_at: float  # start time of the current round
     target_index: int  # the leader's last log index at the start of the current round
     rounds: int = 1
+    round_ended_at: float | None = None  # set while the leader waits for the server's restore
+    check_at: float = math.inf  # when to look at the server's report again
+    is_restoring: bool = False  # the server has reported a pending restore since the round ended
 
 
 def _run_or_fail(
@@ -200,7 +209,9 @@ class MembershipChanges:
         last_contacts = self._peers.last_contacts()
         now = self._core.runtime.monotonic()
         for server_id, entry in list(self._catching_up.items()):
-            if entry.message.deadline.is_over():
+            if entry.message.deadline.is_over() and entry.is_restoring:
+                self._fail_catch_up(server_id, "did not restore its snapshot in time", "none")
+            elif entry.message.deadline.is_over():
                 self._fail_catch_up(server_id, "did not catch up in time")
             elif (
                 self._core.seconds_since_contact(
@@ -209,15 +220,19 @@ class MembershipChanges:
                 > timeout
             ):
                 self._fail_catch_up(server_id, "does not answer")
+            elif entry.round_ended_at is not None and now >= entry.check_at:
+                self._promote_if_restored(server_id, entry, entry.round_ended_at)
+        if self._promotions:
+            self.advance()
 
     def deadlines(self) -> list[float]:
         """Return the deadlines of the queued and held changes, and of the catch-ups in progress."""
         if not self._queue and not self._catching_up and not self._held.probes:
             return []
         waiting = [*self._queue, *(entry.message for entry in self._catching_up.values())]
-        return [
-            m.deadline.at for m in waiting if m.deadline.at is not None
-        ] + self._held.deadlines()
+        timeouts = [m.deadline.at for m in waiting if m.deadline.at is not None]
+        checks = [entry.check_at for entry in self._catching_up.values()]
+        return timeouts + checks + self._held.deadlines()
 
     def reject_queued(self, error: RaftError) -> None:
         """Fail all queued changes with `error`. Catch-ups in progress continue."""
@@ -362,7 +377,7 @@ class MembershipChanges:
         self._peers.kick()
 
     def on_peer_reached_index(self, server_id: ServerID, index: int) -> None:
-        """Finish a catch-up round, and promote the server if the round was fast enough.
+        """Finish a catch-up round, and prepare the promotion if the round was fast enough.
 
         A round that took at most one election timeout shows that the server can keep up.
         """
@@ -374,6 +389,41 @@ class MembershipChanges:
         if header and (lacking := self._upgrades.missing_on_peer(header)):
             self._fail_catch_up(server_id, f"applies nothing, because its program lacks {lacking}")
         elif now - entry.round_started_at <= self._core.config.election_timeout:
+            entry.round_ended_at = now
+            self._promote_if_restored(server_id, entry, now)
+        else:
+            self._begin_next_round(server_id, entry)
+
+    def _begin_next_round(self, server_id: ServerID, entry: _CatchUp) -> None:
+        if entry.rounds == _MAX_CATCH_UP_ROUNDS:
+            self._fail_catch_up(server_id, "is too slow to catch up")
+            return
+        now, goal = self._core.runtime.monotonic(), self._core.raft_log.last_index()
+        self._catching_up[server_id] = _CatchUp(entry.message, now, goal, entry.rounds + 1)
+        self._watch_catch_up(server_id, goal)
+
+    def _promote_if_restored(self, server_id: ServerID, entry: _CatchUp, since: float) -> None:
+        """Queue the promotion of a server that has had the log `since` then, once it has the state.
+
+        An earlier report would not do, because it may date from before the server's snapshot. A Go
+        server reports nothing, but acknowledges a snapshot only after its restore.
+        """
+        now = self._core.runtime.monotonic()
+        # Responses to heartbeats wake nobody, so poll for them at growing intervals.
+        interval = min(max(_MIN_POLL_INTERVAL, now - since), self._core.config.commit_timeout)
+        entry.check_at = now + interval
+        header = self._peers.header_since(server_id, since)
+        if header is None:
+            self._peers.heartbeat_peer(server_id)
+            return
+        restore = Report.decode(header.release).restore
+        if restore == RESTORE_FAILED:
+            self._fail_catch_up(server_id, "cannot restore the state", "see its log")
+        elif restore:
+            entry.is_restoring = True
+        elif entry.is_restoring:  # the restore may have left its log behind
+            self._begin_next_round(server_id, entry)
+        else:
             del self._catching_up[server_id]
             # The request's `prev_index` and deadline applied to adding the server as a non-voter.
             # They do not apply to its promotion.
@@ -384,18 +434,10 @@ class MembershipChanges:
                 catch_up=False,
             )
             self._promotions.append(promotion)
-            self.advance()
-        elif entry.rounds == _MAX_CATCH_UP_ROUNDS:
-            self._fail_catch_up(server_id, "is too slow to catch up")
-        else:
-            entry.rounds += 1
-            entry.round_started_at = now
-            entry.target_index = self._core.raft_log.last_index()
-            self._watch_catch_up(server_id, entry.target_index)
 
-    def _fail_catch_up(self, server_id: ServerID, reason: str) -> None:
+    def _fail_catch_up(self, server_id: ServerID, reason: str, error: str = "") -> None:
         entry = self._catching_up.pop(server_id)
-        last_error = self._peers.last_error(server_id) or "none"
+        last_error = error or self._peers.last_error(server_id) or "none"
         entry.message.fail(
             CatchUpError(
                 f"{server_id} {reason} (last error: {last_error}), so it was not promoted and"
