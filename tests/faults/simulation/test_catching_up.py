@@ -174,6 +174,29 @@ def test_no_snapshot_is_installed_once_a_held_call_has_been_sent(setup, installe
     assert (run_program(program, setup).successes(), installed) == (1, [])
 
 
+@pytest.mark.quick
+def test_a_held_call_is_sent_only_once_the_snapshot_has_arrived(installed, monkeypatch):
+    store, appended = SnapshotReceiver._store, []
+
+    def program(world):
+        leader = world.hosts[LEADER].node
+
+        def store_slowly(*arguments):
+            before = leader.last_index()
+            world.scheduler.sleep(1.0)
+            appended.append(leader.last_index() - before)
+            return store(*arguments)
+
+        monkeypatch.setattr(SnapshotReceiver, "_store", store_slowly)
+        offer(world, 0.8, 5.0)
+        restart(world, after=6.0)
+        return world.burst(FOLLOWER, [COST], 60.0)
+
+    call = run_program(program, Setup(is_exactly_once=False))
+
+    assert (call.successes(), len(installed), appended) == (1, 1, [0])
+
+
 def test_a_running_follower_that_falls_behind_gets_no_snapshot(installed):
     def program(world):
         world.hosts[FOLLOWER].machine.slowness = 10.0

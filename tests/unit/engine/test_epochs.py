@@ -62,6 +62,19 @@ def test_no_run_begins_until_the_leader_has_sent_its_records(has_met_a_former_le
     assert node.core.epochs.latest() == 0
 
 
+def test_no_run_begins_under_a_non_member_whose_records_were_ignored():
+    """Its records may reveal an old copy, but are not checked until it is a known voter."""
+    node = ScriptedNode(config={"heartbeat_timeout": 0.1})
+    node.runtime.advance((LEADERLESS_TRUST_TIMEOUTS + 1) * node.core.config.heartbeat_timeout)
+    asked = Asked(AppendEntriesRequest(header("n9"), 2, notes=(note_on(node, 0),)))
+
+    node.play(Follower, asked, DEADLINE)
+    node.runtime.run()
+
+    assert asked.response.success
+    assert node.core.epochs.latest() == 0
+
+
 @pytest.mark.parametrize(
     ("seconds", "commit", "begins"), [(61, 1, True), (59, 1, False), (61, 0, False)]
 )

@@ -9,6 +9,7 @@ from raft.engine.fsm.versions import make_release_entry
 from raft.errors import NotLeaderError, ShutdownNotAppliedError
 from raft.futures import REMOTE, Future
 from raft.messages import RelayRequest
+from raft.runtime import Deadline
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, entries, header
 from raft.types import Log
@@ -137,3 +138,59 @@ def test_cheap_commands_are_not_limited_to_one_for_each_slow_query():
     node.runtime.run()
 
     assert queries[-1].result(0) > 200
+
+
+class SlowCounter(RecordingFSM):
+    """Answers with the number of its commands, and waits for `door` before that."""
+
+    def query(self, question):
+        self.door.wait()
+        return len(self.commands())
+
+
+@pytest.fixture
+def busy():
+    """A follower whose queries wait for `fsm.door`, and whose entry 2 is not committed yet."""
+    node = ScriptedNode(fsm=SlowCounter(), log=entries(2, terms=[1]))
+    node.fsm.door = node.runtime.event()
+    node.runtime.run()
+    return node
+
+
+@pytest.mark.parametrize("end", ["stop", "abandon"])
+def test_a_stop_fails_the_queries_that_an_overload_has_passed_over(busy, end):
+    ask(busy, b"count")
+    expired, *patient = futures = [Future() for _ in range(4)]
+    for future, timeout in zip(futures, [0.5, 60, 60, 60], strict=True):
+        busy.core.fsm.queries.submit(b"count", future, Deadline(busy.runtime, timeout))
+    busy.runtime.advance(1.0)
+    expired.fail(TimeoutError())
+    door, busy.fsm.door = busy.fsm.door, busy.runtime.event()
+    door.set()
+    busy.runtime.advance(1.0)  # the machine has noticed the timeout, and runs one patient query
+
+    getattr(busy.core.fsm, end)()
+    busy.fsm.door.set()
+    busy.runtime.run()
+
+    assert all(future.done() for future in patient)
+    assert sum(isinstance(i.exception(0), ShutdownNotAppliedError) for i in patient) >= 2
+
+
+def test_a_query_waits_for_a_write_that_a_peer_has_acknowledged_during_the_round(busy):
+    """It arrives in a round that has already begun, and takes the turn of a caller that left."""
+    queries = busy.core.fsm.queries
+    queries.submit(b"count", first := Future())
+    queries.submit(b"count", abandoned := Future())
+    busy.runtime.run()
+    abandoned.fail(TimeoutError())
+
+    queries.raise_floor(2)
+    after_write = ask(busy, b"count")
+    busy.fsm.door.set()
+    busy.runtime.run()
+    assert (first.result(0), after_write.done()) == (0, False)
+
+    busy.core.apply_committed(2)
+    busy.runtime.run()
+    assert after_write.result(0) == 1

@@ -5,8 +5,12 @@ from types import SimpleNamespace
 import pytest
 
 from raft import Config
+from raft.engine.roles.leader import Leader
 from raft.engine.silences import Silences
+from raft.engine.state import HardState
+from raft.errors import PeerUnreachableError
 from raft.testing.manual import ManualRuntime
+from raft.testing.script import ScriptedNode
 
 
 @pytest.mark.parametrize(("seconds", "taken_over"), [(1.0, 38.0), (5.0, 0.0)])
@@ -21,3 +25,20 @@ def test_counts_end_when_heartbeats_no_longer_repeat_them(seconds, taken_over):
     silences.begin_term()
 
     assert silences.seconds("n4") == taken_over
+
+
+def test_a_new_leader_reports_an_inherited_silence_only_once_its_own_call_has_failed():
+    """The member may have returned during the election, and must not be removed as dead."""
+    node = ScriptedNode(hard_state=HardState(2, "n1", "n1:1"))
+    node.core.silences.learn(b'{"n3": 38.0}')
+
+    def silence():
+        return next(peer.last_contact for peer in node.core.peers() if peer.id == "n3")
+
+    node.start(Leader)
+    assert silence() == 0.0
+
+    for call in node.transport.open_calls():
+        call.answer(PeerUnreachableError("connection refused"))
+    node.runtime.run()
+    assert silence() == 38.0

@@ -468,3 +468,19 @@ def test_the_refusal_of_a_used_address_advises_removing_only_a_silent_member(kin
     assert "duplicate address" in str(error)
     advice = f"{holder} does not answer. If its host is gone, run `raft remove {holder}`"
     assert (advice in str(error)) == (holder == "n3")
+
+
+def test_a_removed_nonvoter_soon_learns_that_its_removal_is_committed():
+    """It shuts down only then, and the leader's batches for non-voters no longer include it."""
+    leader = LeaderHarness(ENTERED, storing=["n2", "n3", "n4"])
+    leader.runtime.advance(0.05)
+    leader.storing = {"n4"}
+    removal = leader.change(REMOVE, "n4")
+    assert (NOOP + 1, TERM) in leader.sent_to("n4")
+    assert not removal.done()
+
+    leader.store("n2", "n3")
+    leader.runtime.advance(2 * leader.core.config.commit_timeout)
+
+    sent = [call.request for call in leader.transport.calls if call.server_id == "n4"]
+    assert max(request.leader_commit for request in sent) == removal.index() == NOOP + 1
