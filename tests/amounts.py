@@ -3,23 +3,11 @@
 import argparse
 import os
 import re
-import subprocess
-from pathlib import Path
 
 
 def amount[T](default: T, *, full: T) -> T:
     """Return `full` if RAFT_TEST_FULL is set, as by `make check-full`, and otherwise `default`."""
     return full if os.environ.get("RAFT_TEST_FULL") else default
-
-
-def commit_number() -> int:
-    """Return the number that chooses samples: the start of RAFT_TEST_COMMIT, or of HEAD's id."""
-    commit = os.environ.get("RAFT_TEST_COMMIT")
-    if not commit:
-        command = ["git", "rev-parse", "--verify", "--quiet", "HEAD"]
-        head = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
-        commit = head.stdout or "0"
-    return int(commit[:7], 16)
 
 
 def parse_part(text: str) -> slice:

@@ -1,8 +1,4 @@
-"""The tests' launcher of nodes and other programs as processes, which a test can kill.
-
-Programs in tests/released import this module with the `raft` of a release, so it may use only names
-that those have.
-"""
+"""The tests' launcher of nodes and other programs as processes, which a test can kill."""
 
 import os
 import signal
@@ -129,10 +125,9 @@ class Host(Process):
         program: str = "raft.shared:make_node",
         *,
         command: Sequence[str] = (),
-        sources: Path = ROOT,
         **more: str,
     ) -> None:
-        """Start the process, which imports `raft` from `sources`.
+        """Start the process. Do not wait for it.
 
         `command` holds the arguments of Python, in place of `-m raft serve PROGRAM`. `more` holds
         additional environment variables.
@@ -143,16 +138,10 @@ class Host(Process):
             "MEMBERS": members or f"{name}={free_address()}",
             "FOLDER": str(folder / name),
             "RAFT_SOCKET": self.address,
-            "PYTHONPATH": _python_path(sources),
+            "PYTHONPATH": str(ROOT),
         }
         arguments = command or ["-m", "raft", "serve", program]
         super().__init__(folder, name, arguments, environment | more)
-
-    def start(self, sources: Path | None = None, **more: str) -> None:
-        """Start the process, with any changed sources and variables. Do not wait for it."""
-        if sources:
-            self.environment["PYTHONPATH"] = _python_path(sources)
-        super().start(**more)
 
     def until[T](self, request: Callable[[RaftClient], T], what: str) -> T:
         """Like `wait_for`, for a request that takes a client of this node."""
@@ -173,17 +162,11 @@ class Host(Process):
         return done.stdout
 
 
-def _python_path(sources: Path) -> str:
-    return str(ROOT) if sources == ROOT else f"{sources}:{ROOT}"
-
-
-def start_hosts(
-    folder: Path, program: str = "raft.shared:make_node", sources: Path = ROOT, **more: str
-) -> list[Host]:
+def start_hosts(folder: Path, program: str = "raft.shared:make_node", **more: str) -> list[Host]:
     """Start a three-node cluster, and return its hosts."""
     names = ["n1", "n2", "n3"]
     members = ",".join(f"{name}={free_address()}" for name in names)
-    return [Host(folder, name, members, program, sources=sources, **more) for name in names]
+    return [Host(folder, name, members, program, **more) for name in names]
 
 
 def read_members() -> dict[str, str]:
