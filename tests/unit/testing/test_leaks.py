@@ -45,7 +45,7 @@ def test_a_leak_is_blamed_on_the_test_that_leaked_once(tmp_path: Path) -> None:
 
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", "."]
     ran = subprocess.run(
-        [*command, str(tmp_path)],
+        [*command, "-o", "markers=full", str(tmp_path)],
         cwd=ROOT,
         capture_output=True,
         text=True,
