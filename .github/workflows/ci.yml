@@ -39,7 +39,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [tests, rounds, simulation, explorer, crash, fuzz, clusters, bugs, mutants, oracles, released, environments, suites]
+        part: [tests, rounds, simulation, explorer, crash, fuzz, clusters, bugs, mutants, oracles, environments, suites]
     steps:
       - uses: actions/checkout@v6
       - *go

@@ -138,7 +138,7 @@ def test_a_node_that_cannot_run_says_why_in_one_line(tmp_path: Path) -> None:
 @pytest.mark.timeout(90)
 @pytest.mark.parametrize("release", ["", "v1"])
 @pytest.mark.parametrize("framework", ["readme", "flask", "django"])
-@pytest.mark.full(keep=2)
+@pytest.mark.full(keep=1)
 def test_no_view_fails_while_the_leader_hands_over(framework: str, release: str) -> None:
     with tempfile.TemporaryDirectory() as folder:  # its path is short enough for a socket file
         module = "tests.e2e.examples.views_in_transfers"

@@ -116,6 +116,7 @@ def test_a_name_with_quotes_is_stored_unchanged(hosts: list[Host]) -> None:
     assert stock(hosts[1], """Earl's "best"; --""") == 3
 
 
+@pytest.mark.full
 def test_no_order_is_lost_or_doubled_when_the_leader_is_killed(hosts: list[Host]) -> None:
     deliver(hosts[0], "coffee", 50)
     with RaftClient(hosts[0].socket) as client:

@@ -462,6 +462,7 @@ def eventually(host, check, *arguments):
 @needs_promtool
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("incident", TABLE)
+@pytest.mark.full(keep=3)
 def test_tools_agree(incident, hosts, capsys, tmp_path):
     row = TABLE[incident]
     row.cause(*hosts)

@@ -53,6 +53,7 @@ def run(program: str) -> None:
 
 
 @pytest.mark.parametrize("name", ONE_NAME_PER_MODULE)
+@pytest.mark.full(keep=2)
 def test_a_child_can_use_a_name_that_another_thread_was_importing(name):
     run(f"use_on_a_thread({name!r}); fork_and_use({name!r})")
 

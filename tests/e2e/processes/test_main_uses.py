@@ -122,6 +122,7 @@ def project(request):
         yield project
 
 
+@pytest.mark.full(keep=1)
 def test_the_test_of_the_view_passes(project):
     assert project.success in project.run(*project.test)
 
@@ -150,7 +151,7 @@ def test_a_cluster_grows_loses_its_majority_and_recovers_with_its_sales(project)
     assert project.sell_on(n2) == 7
 
 
-@pytest.mark.full(keep=1)
+@pytest.mark.full
 def test_the_repair_command_begins_an_empty_cluster(project):
     host = project.start("n1")
     host.stop()

@@ -77,6 +77,7 @@ for task in ("a task", "a task", "another task"):
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.full
 def test_a_celery_task_that_runs_twice_counts_once(hosts: list[str], tmp_path: Path) -> None:
     assert sell(hosts[0]) == 1
     (tmp_path / "queue").mkdir()

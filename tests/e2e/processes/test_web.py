@@ -20,7 +20,7 @@ def test_no_request_fails_or_counts_twice_while_nodes_are_killed_and_rolled(tmp_
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("app", ["flask_app.app:app", "django_app.wsgi:application"])
-@pytest.mark.full(keep=1)
+@pytest.mark.full
 def test_a_write_on_one_host_shows_on_all_hosts(tmp_path: Path, app: str) -> None:
     with three_hosts(tmp_path, "waitress", "--listen={http}", f"examples.{app}") as hosts:
         visitor = Visitor()

@@ -142,6 +142,7 @@ def test_other_commands_start_no_node(hosts):
 
 
 @pytest.mark.parametrize("options", ["", "--debug --no-reload", "--reload"])
+@pytest.mark.full(keep=1)
 def test_flask_starts_one_node_with_any_reloader_option(hosts, options):
     host, _ = hosts
 
@@ -221,6 +222,7 @@ def test_gunicorn_survives_a_reload_during_a_request_that_outlasts_the_new_worke
         "uvicorn --interface wsgi --port {port} wsgi:app",
     ],
 )
+@pytest.mark.full(keep=1)
 def test_a_sole_node_accepts_its_next_release_after_sigterm(hosts, command):
     host, _ = hosts
     (host.folder / "asgi.py").write_text(LIFESPAN)

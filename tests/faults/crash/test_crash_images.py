@@ -66,7 +66,7 @@ def recordings(needs_strace):
     ],
 )
 @pytest.mark.timeout(60)  # a recording, and some hundred images
-@pytest.mark.full(keep=2)
+@pytest.mark.full
 def test_no_image_has_lost_anything(recordings, name, images):
     # A quarter would be too few: it takes 137 images of the log to notice a missing sync.
     images = amount(max(60, images // 2), full=images)
@@ -79,7 +79,7 @@ def test_no_image_has_lost_anything(recordings, name, images):
 
 @pytest.mark.parametrize("sync", SYNCS)
 @pytest.mark.timeout(30)
-@pytest.mark.full(keep=1)
+@pytest.mark.full
 def test_without_one_kind_of_sync_something_is_lost(recordings, sync):
     """Each sync is needed, and its absence noticed."""
     scenario, _ = SYNCS[sync]

@@ -14,6 +14,7 @@ from tests.faults.simulation.campaign.releases import fewer_heartbeats
 
 
 @pytest.mark.parametrize("name", STORIES)
+@pytest.mark.full(keep=1)
 def test_a_story_passes_without_a_fault_and_has_points_to_interrupt(name, caplog):
     caplog.set_level(logging.CRITICAL, "raft")
     calm = Run(Case(name))

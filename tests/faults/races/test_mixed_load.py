@@ -37,6 +37,7 @@ def test_the_load_holds_and_no_lock_is_missing(run_load):
     assert run.returncode == 0, run.stdout
 
 
+@pytest.mark.full
 def test_the_load_holds_when_threads_switch_often(run_load):
     run = run_load("--switch-interval=1e-5")
 

@@ -83,6 +83,7 @@ def test_a_host_with_a_long_replay_gets_one_snapshot_and_serves_soon(setup, shar
 
 @with_and_without_sessions
 @pytest.mark.parametrize("latency", [0.001, 0.05])
+@pytest.mark.full(keep=2)
 def test_the_calls_of_a_starting_host_keep_their_results(setup, latency, installed):
     def program(world):
         others = offer(world, 0.5, 20.0)

@@ -27,6 +27,7 @@ def averages(text):
 @pytest.mark.timeout(
     180
 )  # a quarter of a minute on two quiet cores; `make faults NAME=simulate` runs more
+@pytest.mark.full
 def test_seeds_in_two_processes_hold_every_invariant():
     count, seconds = amount((4, 32), full=(8, scenario.DEFAULT_FAULT_SECONDS))
     code, text = output(simulate("--count", count, "--seconds", seconds, "--jobs", 2))
@@ -54,6 +55,7 @@ def test_seeds_give_the_same_traces_under_two_hash_seeds():
 
 
 @pytest.mark.timeout(120)  # three whole runs, beside other tests
+@pytest.mark.full
 def test_a_seed_gives_the_same_trace_whenever_garbage_is_collected(request):
     request.addfinalizer(partial(gc.set_threshold, *gc.get_threshold()))
     run = partial(run_seed, seconds=amount(4.0, full=15.0))

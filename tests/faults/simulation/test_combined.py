@@ -38,6 +38,7 @@ def test_each_seed_has_several_topics_and_all_meet_in_deployments():
     assert missing == [("persistent", "losing")]
 
 
+@pytest.mark.full
 def test_a_release_that_only_a_minority_runs_fails_the_run(monkeypatch):
     def newest_release(self, voters):
         return max(each.name for each in voters.values())
@@ -54,6 +55,7 @@ def test_a_release_that_only_a_minority_runs_fails_the_run(monkeypatch):
         deploy_until_a_seed_fails("minority: entry")
 
 
+@pytest.mark.full
 def test_a_detail_that_is_erased_without_a_rollback_fails_the_run(monkeypatch):
     erase = release_checks._erase_later_details
     monkeypatch.setattr(release_checks, "_erase_later_details", lambda _, logs: erase(0, logs))
@@ -75,6 +77,7 @@ def run_one_trial(monkeypatch, topic, name, seeds):
             run_scenario(CombinedScenario(seed, [topic]), "")
 
 
+@pytest.mark.full
 def test_a_restore_of_a_snapshot_that_the_replay_has_passed_fails_the_run(monkeypatch):
     monkeypatch.setattr(FsmRunner, "_skip_passed_snapshot", lambda _: False)
 
@@ -82,6 +85,7 @@ def test_a_restore_of_a_snapshot_that_the_replay_has_passed_fails_the_run(monkey
         run_one_trial(monkeypatch, "slow", "store_catch_up_snapshot_slowly", range(100))
 
 
+@pytest.mark.full
 def test_a_cost_that_never_becomes_stale_fails_the_run(monkeypatch):
     run_one_trial(monkeypatch, "overload", "slow_spell", [0])
     monkeypatch.setattr(Window, "is_idle", lambda _: False)
@@ -100,6 +104,7 @@ def test_a_failed_seed_prints_the_command_that_repeats_it(monkeypatch, capsys):
     assert capsys.readouterr().out.endswith(f"failed: {COMMAND} --first 8\n")
 
 
+@pytest.mark.full
 def test_a_header_with_an_unbounded_error_text_fails_the_run(monkeypatch):
     monkeypatch.setattr("raft.codec.sendable_text", ascii)
     monkeypatch.setattr("raft.engine.snapshotting.writer.safe_repr", repr, raising=False)

@@ -9,6 +9,7 @@ from tests.faults.simulation.campaign.scenario import SeedFailedError, run_seed
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.full
 def test_runs_about_releases_reach_every_stage_and_kind_of_deployment():
     missing = {*STAGES, "roll_out", "stop_all", "adoption", "turning_off", "rollback", "advice"}
 
@@ -20,6 +21,7 @@ def test_runs_about_releases_reach_every_stage_and_kind_of_deployment():
     assert not missing
 
 
+@pytest.mark.full
 def test_a_switch_that_waits_for_a_dead_host_fails_the_run(monkeypatch):
     monkeypatch.setattr(Peers, "alive", lambda peers: list(peers.heartbeat_reports()))
     monkeypatch.setattr(ReleaseTrials, "roll_out", ReleaseTrials.kill_in_switch)

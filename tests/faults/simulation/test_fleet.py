@@ -69,6 +69,7 @@ def test_an_idle_nonvoter_gets_at_most_four_messages_a_second():
 
 
 @pytest.mark.parametrize("idle_seconds", [0.0, 0.07, 5.0])
+@pytest.mark.full(keep=1)
 def test_a_nonvoter_applies_a_write_within_a_quarter_of_a_second(idle_seconds):
     def story(fleet):
         node = fleet.nodes[fleet.nonvoters[0]]
@@ -175,6 +176,7 @@ def seconds_to_stop(fleet, names, *, transfer):
 @pytest.mark.parametrize("size", [SMALL, FLEET])
 @pytest.mark.parametrize("transfer", [False, True])
 @pytest.mark.parametrize("order", ["together", "leader first", "leader last"])
+@pytest.mark.full(keep=2)
 def test_a_stop_of_all_voters_leaves_the_nonvoters_with_the_last_write(size, transfer, order):
     def story(fleet):
         voters = [fleet.leader, *fleet.followers]
@@ -389,6 +391,7 @@ def transfer(fleet, name):
 
 
 @pytest.mark.parametrize("running_seconds", [0.8, 1.1, 1.4, 20.0])
+@pytest.mark.full(keep=1)
 def test_a_silence_that_ends_during_a_change_of_leader_is_forgotten(running_seconds):
     def story(fleet):
         name, (second, third) = fleet.nonvoters[0], fleet.followers

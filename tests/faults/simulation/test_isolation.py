@@ -20,6 +20,7 @@ pytestmark = pytest.mark.fresh
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.full
 def test_seeds_pass_and_give_the_same_traces_under_two_hash_seeds():
     arguments = "--count", 2, "--seconds", amount(5, full=15), "--service", "--verify-determinism"
 

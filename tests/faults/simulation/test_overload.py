@@ -68,6 +68,7 @@ def test_a_burst_of_calls_keeps_the_cluster_useful(scheduler, factor, is_exactly
 
 @pytest.mark.parametrize(("factor", "is_exactly_once"), [(2, False), (10, True)])
 @simulated
+@pytest.mark.full
 def test_a_burst_of_calls_keeps_a_batching_machine_useful(scheduler, factor, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once, has_batches=True) as load:
         expect_useful_burst(load, Stream(load.hosts, 1 / COST, COST), factor)
@@ -75,6 +76,7 @@ def test_a_burst_of_calls_keeps_a_batching_machine_useful(scheduler, factor, is_
 
 @pytest.mark.parametrize(("factor", "is_exactly_once"), [(2, False), (10, True)])
 @simulated
+@pytest.mark.full(keep=1)
 def test_callers_that_retry_twice_keep_the_cluster_useful(scheduler, factor, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         expect_useful_burst(load, Stream(load.hosts, 1 / COST, COST, retries=2), factor)
@@ -82,7 +84,7 @@ def test_callers_that_retry_twice_keep_the_cluster_useful(scheduler, factor, is_
 
 @pytest.mark.parametrize(("factor", "is_exactly_once"), [(2, True), (10, False)])
 @simulated
-@pytest.mark.full(keep=1)
+@pytest.mark.full
 def test_a_long_burst_with_the_default_timeout_keeps_the_cluster_useful(
     scheduler, factor, is_exactly_once
 ):
@@ -93,6 +95,7 @@ def test_a_long_burst_with_the_default_timeout_keeps_the_cluster_useful(
 @on_leader_and_follower
 @pytest.mark.parametrize("factor", GOODPUT)
 @simulated
+@pytest.mark.full(keep=1)
 def test_a_burst_of_queries_keeps_its_host_useful(scheduler, factor, place):
     with three_servers(scheduler) as load:
         capacity = Stream([load.hosts[place]], 1 / COST, COST, is_query=True)
@@ -105,6 +108,7 @@ def test_a_burst_of_queries_keeps_its_host_useful(scheduler, factor, place):
 
 @on_leader_and_follower
 @simulated
+@pytest.mark.full(keep=1)
 def test_cheap_writes_succeed_beside_a_burst_of_slow_queries(scheduler, place):
     with three_servers(scheduler) as load:
         queries = Stream([load.hosts[place]], 1 / COST, COST, is_query=True)
@@ -118,6 +122,7 @@ def test_cheap_writes_succeed_beside_a_burst_of_slow_queries(scheduler, place):
 
 @with_and_without_sessions
 @simulated
+@pytest.mark.full(keep=1)
 def test_a_slow_leader_appends_a_command_about_once(scheduler, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         capacity = Stream(load.hosts, 10.0, 0.0, timeout=10.0)
@@ -167,6 +172,7 @@ def test_a_slower_host_refuses_its_calls_and_holds_up_no_other(scheduler, place,
 
 @on_leader_and_follower
 @simulated
+@pytest.mark.full(keep=1)
 def test_a_host_that_is_too_far_behind_to_serve_its_callers_is_not_ready(scheduler, place):
     with three_servers(scheduler, is_exactly_once=True) as load:
         slow = load.hosts[place]
@@ -197,6 +203,7 @@ def test_a_slow_host_fails_no_call_of_hosts_that_keep_up(scheduler):
 
 @with_and_without_sessions
 @simulated
+@pytest.mark.full(keep=1)
 def test_calls_succeed_beside_an_import_with_a_backlog_of_six_seconds(scheduler, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         leader, is_over = load.hosts[LEADER], False
@@ -223,6 +230,7 @@ def test_calls_succeed_beside_an_import_with_a_backlog_of_six_seconds(scheduler,
 @with_and_without_sessions
 @pytest.mark.parametrize("places", [[0], [1], [0, 1, 2]], ids=["leader", "follower", "all"])
 @simulated
+@pytest.mark.full(keep=1)
 def test_a_burst_that_just_fits_into_the_timeout_succeeds(scheduler, places, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         load.offer(1.0, Stream(load.hosts, 0.5 / COST, COST))
@@ -258,6 +266,7 @@ def run_pools(load, workers, seconds):
 
 @uneven_pools
 @simulated
+@pytest.mark.full(keep=1)
 def test_pools_of_workers_that_wait_for_most_of_their_timeout_succeed(scheduler, workers):
     with three_servers(scheduler, is_exactly_once=True) as load:
         load.offer(1.0, Stream(load.hosts, 0.5 / POOL_COST, POOL_COST))
@@ -284,6 +293,7 @@ def test_such_pools_succeed_again_after_an_overload(scheduler, workers):
 @with_and_without_sessions
 @on_leader_and_follower
 @simulated
+@pytest.mark.full(keep=1)
 def test_one_slow_command_fails_no_quick_one(scheduler, place, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         quick = Stream(load.hosts, 30.0, QUICK)
@@ -297,6 +307,7 @@ def test_one_slow_command_fails_no_quick_one(scheduler, place, is_exactly_once):
 
 @with_and_without_sessions
 @simulated
+@pytest.mark.full(keep=1)
 def test_quick_calls_with_a_short_timeout_succeed_right_after_a_slow_one(
     scheduler, is_exactly_once
 ):
@@ -312,6 +323,7 @@ def test_quick_calls_with_a_short_timeout_succeed_right_after_a_slow_one(
 @with_and_without_sessions
 @on_leader_and_follower
 @simulated
+@pytest.mark.full(keep=1)
 def test_calls_succeed_during_a_slow_snapshot(scheduler, place, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         host, calls = load.hosts[place], Stream(load.hosts, 15.0, 0.01, timeout=4.0)
@@ -328,6 +340,7 @@ def test_calls_succeed_during_a_slow_snapshot(scheduler, place, is_exactly_once)
 
 @with_and_without_sessions
 @simulated
+@pytest.mark.full(keep=1)
 def test_calls_succeed_during_a_slow_restore(scheduler, is_exactly_once):
     with three_servers(scheduler, is_exactly_once=is_exactly_once) as load:
         leader, calls = load.hosts[LEADER], Stream(load.hosts, 9.0, 0.01, timeout=10.0)
@@ -348,6 +361,7 @@ def test_calls_succeed_during_a_slow_restore(scheduler, is_exactly_once):
 
 @with_and_without_sessions
 @simulated
+@pytest.mark.full(keep=1)
 def test_calls_succeed_during_a_switch_of_releases(scheduler, is_exactly_once):
     old, new = Program(code=1, release="r1"), Program(code=2, release="r2")
     with three_servers(scheduler, is_exactly_once=is_exactly_once, program=old) as load:

@@ -33,6 +33,7 @@ def discard_all_results(state: PersistentState, _snapshots: object) -> None:
     state.store_position()
 
 
+@pytest.mark.full
 def test_a_run_with_lost_and_older_states_passes():
     missing = {"lose_state", "put_older_state_back"}
     for seed in range(40):
@@ -88,6 +89,7 @@ def test_a_voter_that_is_promoted_just_after_its_wipe_counts():
         ("before_snapshot", discard_all_results, "crash_in_snapshot", "which it has discarded"),
     ],
 )
+@pytest.mark.full
 def test_a_node_that_breaks_the_contract_fails_a_seed(monkeypatch, method, broken, fault, message):
     monkeypatch.setattr(PersistentState, method, broken)
     # Inject only the fault that reveals the breach, so that most seeds do.

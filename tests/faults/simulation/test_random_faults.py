@@ -33,6 +33,7 @@ def test_the_command_injects_every_fault_that_simulate_promises():
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 5])
+@pytest.mark.full(keep=1)
 def test_a_seed_gives_the_same_run_twice(nodes):
     first = run_seed(1, nodes, 3.0)
 

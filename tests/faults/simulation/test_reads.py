@@ -6,6 +6,7 @@ from tests.faults.simulation.campaign.reads import ReadTrials
 from tests.faults.simulation.campaign.scenario import SeedFailedError, run_seed
 
 
+@pytest.mark.full
 def test_a_run_about_reads_contains_the_case_of_every_trial():
     usual = run_seed(0, seconds=0.1).strikes
 

@@ -73,6 +73,7 @@ def has_committed_its_log(cluster):
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("count", "fast"), [(3, 0), (3, 1), (5, 0), (5, 1)])
+@pytest.mark.full(keep=2)
 def test_an_election_finishes_although_disks_need_seconds_for_each_write(count, fast, seed):
     def story(cluster, leader):
         cluster.scheduler.sleep(3.0)

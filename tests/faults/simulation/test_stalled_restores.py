@@ -72,6 +72,7 @@ def world(request, monkeypatch):
 
 
 @pytest.mark.parametrize("stalls", [(1, 3), (3, 3), (8, 1)])
+@pytest.mark.full(keep=2)
 def test_a_switch_needs_one_restore_on_each_host(world, stalls):
     def story():
         world.begin_switch(*stalls)
@@ -83,6 +84,7 @@ def test_a_switch_needs_one_restore_on_each_host(world, stalls):
 
 
 @pytest.mark.parametrize("first_stall", [0.1, 2])
+@pytest.mark.full(keep=1)
 def test_a_switch_does_not_wait_for_a_host_that_vanishes_in_its_restore(world, first_stall):
     def story():
         _, lost, old = world.hosts
@@ -117,6 +119,7 @@ def test_a_switch_that_was_given_up_backs_off_across_elections(world, monkeypatc
 
 
 @pytest.mark.parametrize("stalls", [(3, 3, 3), (8, 0.3, 1), (0.3, 25, 25)])
+@pytest.mark.full(keep=2)
 def test_a_backup_is_loaded_once_on_each_host(world, stalls):
     def story():
         hosts = world.elect()
@@ -205,6 +208,7 @@ def test_a_restore_outlasts_stalls_that_begin_once_its_snapshot_is_committed(wor
 @pytest.mark.parametrize(
     ("fate", "limit"), [("killed", 3), ("cut off", 3), ("stepped down", 4), ("hung", 33)]
 )
+@pytest.mark.full(keep=2)
 def test_a_leader_that_is_lost_during_its_load_is_replaced(world, fate, limit):
     def story():
         leader, *others = world.elect()

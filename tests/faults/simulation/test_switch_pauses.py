@@ -58,6 +58,7 @@ def pause_after_kill(stage, victim, seed):
 
 
 @pytest.mark.parametrize(("stage", "victim"), CASES)
+@pytest.mark.full(keep=4)
 def test_writes_resume_within_two_election_timeouts_of_a_kill(stage, victim, monkeypatch):
     monkeypatch.setattr("raft.testing.simulation.runtime._STALL_PROBABILITY", 0.0)
 
@@ -69,6 +70,7 @@ def test_writes_resume_within_two_election_timeouts_of_a_kill(stage, victim, mon
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("errors", "attempts", "state"), [(2, 2, "active"), (100, 5, "failed")])
+@pytest.mark.full(keep=2)
 def test_a_restore_that_meets_an_io_error_is_tried_a_few_times(seed, errors, attempts, state):
     switch, found = Switch(seed), []
 

@@ -23,6 +23,7 @@ from tests.faults.sqlite_oracle.oracle import (
 
 @pytest.mark.parametrize("seed", range(amount(2, full=40)))
 @pytest.mark.parametrize("name", CORPUS)
+@pytest.mark.full(keep=8)
 def test_an_application_behaves_as_on_plain_sqlite(tmp_path, name, seed):
     with closing(Comparison(tmp_path, f"{name} {seed}")) as comparison:
         comparison.run(read_stages(name), commands_per_stage=120)

@@ -159,6 +159,7 @@ def serve(stack, address, **options):
 
 
 @pytest.mark.parametrize("scheme", ["unix", "tcp"])
+@pytest.mark.full(keep=1)
 def test_an_imported_client_keeps_an_address_that_the_test_serves(project, scheme):
     served = "'own.sock'" if scheme == "unix" else f"'tcp://{free_address()}', secret=b'ab' * 16"
     more = f"""{OWN_NODE}
@@ -364,6 +365,7 @@ def test_with_a_variable(monkeypatch):
 
 
 @pytest.mark.parametrize("autouse", [False, True])
+@pytest.mark.full(keep=1)
 def test_a_wide_fixture_that_comes_too_late_is_refused(project, autouse):
     tests = f"""
 import pytest, raft
@@ -519,7 +521,7 @@ class Second(First):
         ("pytest -p pytest_django.plugin tests.py", "Shop", "fork"),
     ],
 )
-@pytest.mark.full(keep=3)
+@pytest.mark.full(keep=2)
 def test_each_test_starts_with_the_data_of_its_class(project, command, name, start_method):
     settings = f"""{SETTINGS}{RUNNER}
 INSTALLED_APPS += ["django.contrib.contenttypes"]

@@ -32,6 +32,7 @@ def visit(*arguments):
 
 
 @pytest.mark.parametrize("store", STORES)
+@pytest.mark.full(keep=4)
 def test_a_value_is_refused_or_survives_a_query_a_restart_and_a_backup(store):
     assert visit(store, os.environ.get("RAFT_TEST_SEED", "0")) == 0
 
