@@ -65,6 +65,18 @@ def test_a_replay_changes_only_the_objects_of_its_own_execution(get_outbox):
     assert (driver.finish().result, get_outbox(), driver.findings) == ([{"to": "ann"}], [], [])
 
 
+def test_a_replay_repeats_a_change_to_a_list_inside_a_frozendict():
+    def send(boxes):
+        boxes["mail"]["sent"].append("ann")
+
+    def function():
+        step(send, boxes := frozendict(limit=1, mail=frozendict(sent=[])))
+        sleep(1)
+        return boxes["mail"]["sent"]
+
+    assert Driver().execute(function).result == ["ann"]
+
+
 def test_a_replay_warns_and_leaves_alone_a_shared_list_that_it_had_to_create():
     driver = Driver()
 

@@ -157,10 +157,13 @@ def _form_of_leaf(value: Any) -> Any:
 
 
 def _held_objects(value: Any) -> list[Any]:
-    """Return the objects that a step can change through a view, an iterator or a callback."""
+    """Return the objects that a step can change through a view, a callback and the like."""
     cls = type(value)
     if cls is partial:
         return [value.func, *value.args, *value.keywords.values()]
+    if cls is frozendict:  # it has no form, because that would change the digests of stored steps
+        values = value.values()
+        return [i for i in values if type(i) is frozendict or _read_content(i) is not None]
     if cls in _METHOD_TYPES:
         return [] if _read_content(value.__self__) is None else [value.__self__]
     if issubclass(cls, _DICT_VIEW_TYPES):
