@@ -11,7 +11,7 @@ try:
     cbor2.loads(b"\xf6", strict_hashable_types=True)
 except TypeError:
     raise ImportError(
-        "raft requires cbor2 6.2 or later; with the installed version, valid records would appear"
+        "raft requires cbor2 6.4 or later; with the installed version, valid records would appear"
         " corrupt. Run: pip install --upgrade cbor2"
     ) from None
 

@@ -17,8 +17,6 @@ from raftsqlite.fsm.schema import quote
 
 _MAX_COLUMNS = 999  # sqlite-utils refuses more
 _ONLY_STR = frozenset({str})
-# Before sqlite-utils 4.2, which also added `checks`, `transform` runs the ON DELETE actions.
-_TRANSFORM_CASCADES = not hasattr(Table, "checks")
 
 
 class StateTable(Table):
@@ -85,8 +83,6 @@ class StateTable(Table):
         for user, sql in users:
             _check_columns(user, sql, [*options["drop"], *(options.get("rename") or ())])
         try:
-            if _TRANSFORM_CASCADES and self._has_delete_actions():
-                raise TransactionError(f"transform() of {self.name} would change other tables")
             with self.db.atomic():
                 for name, _ in triggers:
                     self.db.execute(f"DROP TRIGGER {quote(name)}")
@@ -99,13 +95,6 @@ class StateTable(Table):
             self.db.execute("PRAGMA foreign_keys = OFF")  # makes the command start again
             raise
         return self
-
-    def _has_delete_actions(self) -> bool:
-        """Return True if dropping this table would delete or change the rows that refer to it."""
-        keys = (key for table in self.db.tables for key in table.foreign_keys)
-        actions = {key.on_delete for key in keys if key.other_table.lower() == self.name.lower()}
-        is_enforced = bool(self.db.execute("PRAGMA foreign_keys").fetchone()[0])
-        return is_enforced and bool(actions & {"CASCADE", "SET NULL", "SET DEFAULT"})
 
     def _check_definition(self, before: Definition, options: dict[str, Any]) -> None:
         """Raise if `transform` has changed something that its caller did not name."""
