@@ -141,7 +141,7 @@ class Schema:
 
     def add_default(self, default: object, place: str) -> None:
         """Declare a sentinel that is a default, even if no annotation names it."""
-        if type(default) is sentinel and default is not MISSING:
+        if default is not MISSING and type(default) is sentinel:
             self.add(default, place)
 
     def _add_class(self, kind: type, tag: str, member_names: Iterable[str]) -> None:

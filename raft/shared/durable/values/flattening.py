@@ -159,7 +159,7 @@ def _flatten_leaf(value: Any, path: str) -> Any:
             f"{path} is a secret, and everyone who can see the run could read it. Pass the name of"
             " the secret, and look it up inside the step"
         )
-    base = built_in_base(cls)
+    base = dict if cls is frozendict else built_in_base(cls)
     base = {OrderedDict: dict, deque: list}.get(base, base)
     advice = conversion_advice(cls) or (
         f"Convert it with {base.__name__}(...)"
