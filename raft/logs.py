@@ -15,7 +15,7 @@ import logging
 import os
 import sys
 import traceback
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from raft.runtime import THREADS, Event, LazyThread, SimpleQueue, can_run_signal_handlers
 
@@ -23,8 +23,8 @@ _MAX_QUEUED_RECORDS = 4096  # Log records are dropped while this many are waitin
 _EXIT_FLUSH_TIMEOUT = 2.0  # seconds to wait for queued records when the interpreter exits
 
 # As for `exc_info` in the standard library, True means the exception that is being handled.
-ErrorInfo: TypeAlias = bool | BaseException | None
-_ExcInfoTuple: TypeAlias = Any  # the tuple that `sys.exc_info` returns, or None
+type ErrorInfo = bool | BaseException | None
+type _ExcInfoTuple = Any  # the tuple that `sys.exc_info` returns, or None
 
 
 class _QueuedRecord(NamedTuple):

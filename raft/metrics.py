@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
 from types import TracebackType
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from raft.logs import get_logger
 from raft.messages import AppendEntriesRequest, Request
@@ -25,7 +25,7 @@ from raft.util.lockfree import CombiningQueue, drain
 
 _log = get_logger(__name__)
 
-Labels: TypeAlias = tuple[tuple[str, str], ...]
+type Labels = tuple[tuple[str, str], ...]
 """The (name, value) pairs that identify one series of a metric, ordered as in `Metric.labels`."""
 
 NO_LABELS: Labels = ()
@@ -537,7 +537,7 @@ def thread_saturation(metrics: Metrics | None, thread: str) -> Saturation | None
 
 # ---- in-memory sink ----
 
-Key: TypeAlias = tuple[str, Labels]
+type Key = tuple[str, Labels]
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from raft.logs import get_logger
 from raft.messages import RequestPreVoteRequest, RequestVoteRequest
@@ -103,7 +103,7 @@ class ReplicaDivergedObservation:
     index: int
 
 
-ObservationData: TypeAlias = (
+ObservationData = (
     RaftState
     | LeaderObservation
     | PeerObservation

@@ -12,7 +12,6 @@ values are available with the `peer_id` label.
 
 from collections.abc import Mapping, Set
 from copy import copy
-from typing import TypeAlias
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
@@ -20,7 +19,7 @@ from raft.errors import InvalidConfigError
 from raft.metrics import BUCKETS, METRICS, NO_LABELS, Kind, Labels, Metric, Unit, snake_case
 from raft.types import ServerID
 
-Family: TypeAlias = Counter | Gauge | Histogram
+type Family = Counter | Gauge | Histogram
 
 NODE_LABEL = "node_id"
 """The label that distinguishes several nodes in one process."""

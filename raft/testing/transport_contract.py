@@ -26,7 +26,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from raft.errors import (
     RemoteError,
@@ -54,7 +54,7 @@ from raft.runtime import QueueEmpty
 from raft.testing.contract_base import WAIT_TIMEOUT, InBackground
 from raft.types import Configuration, Log, LogType, Server
 
-Pair: TypeAlias = tuple[Any, Any]
+type Pair = tuple[Any, Any]
 """The two transports under test, for servers `a` and `b`."""
 
 BRIEF = 0.1  # timeout in seconds for calls that are expected to time out

@@ -15,7 +15,7 @@ same holds if the leader runs Go, has lost its own record, or is more than 32 te
 import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from raft.codec import (
     MAX_TERM_RANGES,
@@ -36,7 +36,7 @@ COMMIT_RECORD_KEY = b"CommitRecord"
 
 _CRC_BYTES = 4
 
-TermRanges: TypeAlias = tuple[TermRange, ...]
+type TermRanges = tuple[TermRange, ...]
 
 
 class Conflict(NamedTuple):

@@ -7,7 +7,7 @@ yield further faults that it can tolerate.
 import io
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from raft.engine.disk_loss.incarnations import IncarnationVerdict
 from raft.node import Raft
@@ -31,8 +31,8 @@ class Scene(NamedTuple):
     may_stall: bool = False  # True if some faults rightly leave the cluster without a leader
 
 
-Steps: TypeAlias = Iterator[Scene]
-Story: TypeAlias = Callable[[World], Steps]
+type Steps = Iterator[Scene]
+type Story = Callable[[World], Steps]
 STORIES: dict[str, Story] = {}
 
 

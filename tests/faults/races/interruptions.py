@@ -27,7 +27,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeAlias
+from typing import Any
 
 from raft import Config, InmemSink, Log, Observer, Raft, RaftError, SnapshotMeta
 from raft.client import RaftClient
@@ -89,7 +89,7 @@ class World:
         return public - NOT_CALLS - {name.partition(" ")[0] for name in self.calls}
 
 
-Make: TypeAlias = Callable[[ExitStack, Path], World]
+type Make = Callable[[ExitStack, Path], World]
 
 
 @dataclass

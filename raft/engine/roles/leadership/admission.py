@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias, cast
+from typing import cast
 
 from raft._deadlines import OVERLOADED, ExpiringFuture
 from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse, Progress
@@ -39,7 +39,7 @@ _COMMAND = LogType.COMMAND
 
 # A waiting call is a request with a single command, whose response becomes a receipt. It is checked
 # only when its turn comes, so its wait is like a delay in the network.
-Command: TypeAlias = Apply | Forwarded
+type Command = Apply | Forwarded
 
 
 class Admission:

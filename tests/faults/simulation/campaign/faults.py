@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.runtime import SimRuntime, SimTask
@@ -15,9 +14,9 @@ from tests.faults.simulation.campaign.fault_limits import (
 )
 
 # A fault returns False if it could not be injected in the cluster's current state.
-Fault: TypeAlias = Callable[[], bool | None]
+type Fault = Callable[[], bool | None]
 # (weight, fault) pairs to choose from at random.
-WeightedFaults: TypeAlias = list[tuple[int, Fault]]
+type WeightedFaults = list[tuple[int, Fault]]
 
 _STORM_SECONDS = 3.0
 _TIMER_SYNC_PAUSE = 0.8  # seconds; long enough for every election timer to expire

@@ -3,7 +3,7 @@
 At the end of a run it repairs every fault, and rebuilds lost servers as an operator would.
 """
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.runtime import SimulationError
@@ -31,7 +31,7 @@ from tests.faults.simulation.campaign.rogue_servers import RogueServerFaults
 from tests.faults.simulation.campaign.state_faults import StateFaults
 from tests.faults.simulation.campaign.upgrades import UpgradeTrials
 
-Topic: TypeAlias = Literal[
+Topic = Literal[
     "",
     "service",
     "forgetting",
