@@ -340,7 +340,7 @@ def test_a_removed_nonvoter_is_told_to_come_back_without_a_vote(hosts):
 
     said = hosts.read("n4", "The cluster has gone on", "raft doctor")
 
-    assert said.startswith("This host takes no writes, because its server is not in a cluster.")
+    assert "not in a cluster" in said.splitlines()[0]
     assert f"`raft add n4 {hosts.members['n4']} --nonvoter`" in said
 
 

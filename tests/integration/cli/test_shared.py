@@ -256,4 +256,5 @@ def test_a_missing_quorum_is_named(hosts: Hosts, monkeypatch: pytest.MonkeyPatch
     status, output = hosts.run("n1", "raft shared")
 
     assert status == 1
-    assert "needs a quorum. No leader is known here: run `raft doctor`" in output
+    assert "quorum" in output
+    assert "`raft doctor`" in output

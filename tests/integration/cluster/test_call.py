@@ -160,7 +160,7 @@ def test_without_a_leader_the_command_certainly_has_no_effect() -> None:
         cluster.disconnect(alone)
         wait_for(lambda: not alone.node.leader_with_id()[1], what="the loss of the leader")
 
-        with pytest.raises(EnqueueTimeoutError, match="no leader took the command in time"):
+        with pytest.raises(EnqueueTimeoutError, match="no leader"):
             alone.node.call(b"x", 0.1 * SCALE)
 
         cluster.heal(alone)

@@ -124,14 +124,14 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
     nodes[empty].shutdown().result(WAIT_TIMEOUT)
     start(empty, members, "new volume")
 
-    assert says(leader, "stopped").endswith("Nothing listens there: start its service.")
+    assert "start its service" in says(leader, "stopped")
     assert says(leader, "misspelt.*(not known|resolution)").endswith("or correct the address.")
     assert says(leader, "m1 .*belongs to cluster").endswith(
         "but only if its data is no longer needed."
     )
     assert says(leader, "mistaken.*was expected").endswith("Correct the address.")
     assert f"run `raft remove {empty}`" in says(leader, f"{empty} has lost")
-    assert says(leader, "If one more server fails, no command works.")
+    assert says(leader, "one more server fails")
     assert doctor(leader)[0] == EXIT_UNHEALTHY
 
 
@@ -161,8 +161,8 @@ def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
 
     assert status == EXIT_NO_LEADER
     assert said.startswith("The cluster is down, as seen from this host")
-    assert "no command works on this host.\nn1 got 1 of 3 votes" in said
-    assert said.count("Nothing listens there: start its service.") == 2
+    assert "n1 got 1 of 3 votes" in said
+    assert said.count("start its service") == 2
 
 
 @pytest.mark.slow

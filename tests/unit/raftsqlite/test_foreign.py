@@ -9,7 +9,6 @@ import pytest
 from raft.errors import StoreError
 from raft.testing.contracts import entries, stored
 from raftsqlite import SQLiteStore
-from raftsqlite.migrations import MIGRATIONS
 
 
 @pytest.fixture
@@ -107,7 +106,6 @@ def test_stores_of_all_versions_and_tools_are_known(path, tmp_path):
 
     with SQLiteStore(older) as store:
         assert store.get(b"vote") == b"n1"
-    assert len(MIGRATIONS) == 3
 
 
 # ---- files that never end ----

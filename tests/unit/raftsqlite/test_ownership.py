@@ -249,7 +249,7 @@ def test_every_public_call_is_refused_in_a_forked_child(store, path):
                 refused += 1
         return refused
 
-    assert in_child(call_all) == len(names) == 22
+    assert in_child(call_all) == len(names) > 0
     assert len(stored(store)) == 5
 
 

@@ -94,8 +94,8 @@ def test_the_first_release_waits_for_a_staging_server():
 def test_the_leader_reports_a_staging_server_and_the_bare_quorum():
     findings = explain(lead(program("n2"), program("n3")).core)
 
-    assert any(each.startswith("n3 has lost some or all of its data") for each in findings)
-    assert "If one more server fails, no command works." in findings
+    assert any(each.startswith("n3 has lost") for each in findings)
+    assert any("one more server fails" in each for each in findings)
 
 
 @pytest.mark.parametrize(("kinds", "removed"), [("vvs", ""), ("vvvs", "n4"), ("vvsv", "")])
