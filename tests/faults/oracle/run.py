@@ -241,7 +241,9 @@ def _run_job(options: argparse.Namespace, job: int) -> tuple[Counter[str], list[
 
 def main() -> int:
     """Run the oracle as the command line says."""
-    parser = argparse.ArgumentParser(prog="make oracle", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="make faults NAME=oracle", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--programs", type=int, default=2000)
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed")
     parser.add_argument(
