@@ -127,6 +127,7 @@ class Waited(Total):
 
 @pytest.mark.parametrize("waited_seconds", [0.01, 9.0])
 @pytest.mark.parametrize("is_transferred", [False, True])
+@pytest.mark.full(keep=1)
 def test_a_long_poll_on_a_nonvoter_waits_for_no_batch(waited_seconds, is_transferred):
     def story(fleet):
         name = fleet.nonvoters[0]
