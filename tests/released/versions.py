@@ -9,13 +9,12 @@ from typing import Any, BinaryIO
 import cbor2
 
 import raft
-from raft.backup import open_backup, restore_backup, save_backup
+from raft.backup import restore_backup, save_backup
 from raft.shared import Shared
-from raftsqlite import SQLiteStore
 from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT, wait_until
 
-# The entry that raises a version is a barrier without the shared parts, and a command with them.
+# Up to 0.9.0, the entry that raises a version is a command if the shared parts are in use.
 KINDS = {"plain": {"by": "open_node"}, "shared": {"by": "open_node", "shared": True}}
 _TOKEN_STEP = 2**59  # far ahead of any clock, so that only `above` explains such tokens
 
@@ -39,12 +38,8 @@ class Tally(raft.VersionedFSM):
         self.counts = json.loads(reader.read())
 
 
-def record(folder: Path, how: dict[str, Any]) -> dict[str, Any]:
-    """Deploy versions 0, 1 and 2, with a snapshot and a backup at version 1.
-
-    Returns the bytes that tell other servers about versions: the entries that raise them, and the
-    header of the snapshot.
-    """
+def record(folder: Path, how: dict[str, Any]) -> None:
+    """Deploy versions 0, 1 and 2, with a snapshot and a backup at version 1."""
     for version in range(3):
         machine = Tally(version)
         with running(folder / "n1", how, machine) as node:
@@ -58,19 +53,6 @@ def record(folder: Path, how: dict[str, Any]) -> dict[str, Any]:
                 node.call(b"\0raft.shared 2\n" + above, TIMEOUT)
             if version == 1:
                 save_backup(node, folder / "backup.raft")
-    with SQLiteStore(folder / "n1" / "raft.db") as store:
-        logs = [store.get_log(i) for i in range(store.first_index(), store.last_index() + 1)]
-    with open_backup(folder / "backup.raft") as (_, reader):
-        header = b"\n".join(reader.read().split(b"\n")[:2])
-    return {
-        "entries": [
-            f"{log.type.name} {log.data!r} {log.extensions!r}"
-            for log in logs
-            # When the leader announces version 1 of the shared parts depends on timing.
-            if log.extensions.startswith(b"version") and log.extensions != b"version 1 0"
-        ],
-        "snapshot": repr(header),
-    }
 
 
 def reopen(folder: Path, how: dict[str, Any]) -> dict[str, Any]:
@@ -92,8 +74,5 @@ def reopen(folder: Path, how: dict[str, Any]) -> dict[str, Any]:
 def check_versions(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
         stored = unpack(state / "versions.tar.xz", Path(temp))
-        found = {
-            kind: {"written": record(Path(temp) / kind, how), "read": reopen(stored / kind, how)}
-            for kind, how in KINDS.items()
-        }
-    yield from differences(promised, found)
+        for kind, how in KINDS.items():
+            yield from differences(promised[kind]["read"], reopen(stored / kind, how), kind)
