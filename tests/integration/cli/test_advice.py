@@ -655,12 +655,17 @@ def read_manual(hosts, advice):
     return json.loads(hosts.succeed(advice.host, f"{advice.find('help')[1]} --json"))["text"]
 
 
+def read_lost_writes_page(hosts, advice):
+    """Return the steps to which the section "Lost writes" of the advised page leads."""
+    section = read_manual(hosts, advice).partition("\n## Lost writes\n")[2].partition("\n## ")[0]
+    return read_manual(hosts, Message(hosts, "n2", section))
+
+
 def repeat_lost_writes(hosts):
     """Run the manual's call on the lost commands in the file that doctor names, and move it."""
     advice = message(hosts, "n2", "saved them in")
     path = Path(re.search(r"saved them in (\S+jsonl)", advice.text)[1])
-    section = read_manual(hosts, advice).partition("\n## Lost writes\n")[2].partition("\n## ")[0]
-    steps = read_manual(hosts, Message(hosts, "n2", section))
+    steps = read_lost_writes_page(hosts, advice)
     (call,) = re.findall(r"`lost` and the `type` `command`, call `(.*?)`", steps)
     with RaftClient(hosts.socket("n2")) as client:
         for entry in map(json.loads, path.read_text().splitlines()):
@@ -674,7 +679,9 @@ def back_up_and_rebuild(hosts, lost):
     advice = message(hosts, "n1", "n1 does not follow")
     host, command = advice.find("backup")
     hosts.read(host, "may be stale", command)
-    steps = read_manual(hosts, advice).partition("## Rebuilding a server\n")[2].replace("n3", "n1")
+    link = re.search(r"\[rebuild it\]\((.*?)\)", read_lost_writes_page(hosts, advice))[1]
+    steps = json.loads(hosts.succeed("n2", f"raft help messages.md{link} --json"))["text"]
+    steps = steps.replace("n3", "n1")
     steps = Message(hosts, "n2", steps.replace("10.0.0.3:7000", hosts.members["n1"]))
     steps.run("remove")
     hosts.stop("n1")
