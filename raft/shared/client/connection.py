@@ -327,12 +327,12 @@ class SharedConnection:
         self._check_open()
         return self.query(name, *arguments, is_consistent=is_consistent)
 
-    def require_version_4(self) -> None:
+    def require_version_4(self, *, within: float | None = None) -> None:
         """Enable version 4 of the commands. A restore may undo that, so the answer soon expires."""
         if (asked_at := THREADS.elapsed()) >= self._version_4_until:
             try:
                 if not self.query_runs("v4", is_consistent=False):
-                    self.apply_run_command(EnableV4())
+                    self.apply_run_command(EnableV4(), within=within)
             except ResultTimeoutError as error:
                 raise EnqueueTimeoutError(
                     f"timed out before the request was sent: {error}"

@@ -21,8 +21,9 @@ from raft.shared import (
 )
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
+from raft.testing.fsm import RecordingFSM
 from raft.types import Configuration
-from tests.integration.cluster.programs import cluster_of
+from tests.integration.cluster.programs import cluster_of, deploy
 from tests.integration.shared.versions import TIMEOUT, active_version
 
 pytestmark = pytest.mark.slow
@@ -314,3 +315,15 @@ def test_a_function_starts_although_a_voter_has_never_run():
         first.node.bootstrap_cluster(voters).result(TIMEOUT)
         with closing(Shared(cluster.leader().node, timeout=TIMEOUT)) as shared:
             assert shared.durable(idle).start().cancel()
+
+
+def test_a_worker_runs_functions_while_a_voter_holds_version_4_back():
+    with cluster_of(SharedMachine) as cluster:
+        node = cluster.leader().node
+        with closing(Shared(node, timeout=None)) as shared:
+            run = shared.durable(idle).start()
+            deploy(cluster, cluster.followers()[0], RecordingFSM)
+
+            with shared.work(1):
+                assert run.result(TIMEOUT) is None
+            assert active_version(node).startswith("3")

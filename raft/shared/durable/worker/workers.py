@@ -51,6 +51,9 @@ _WORKER_LEASE_TTL = 15.0  # seconds without a heartbeat after which a worker cou
 # run, and that worker may be paused.
 _RUN_POLL_TIMEOUT = 5.0
 _RETRY_DELAY = 0.2  # seconds to wait before retrying a failed request to the node
+# Seconds to wait for version 4. The leader holds that command while a voter objects, and the next
+# heartbeat must still be in time.
+_ACTIVATION_TIMEOUT = 2.0
 _DEREGISTER_TIMEOUT = 2.0  # seconds that a stopping worker spends trying to deregister
 _WARNING_INTERVAL = 10.0  # minimum seconds between warnings that the cluster is unavailable
 # Seconds before a suspect begins, in which the other threads give their suspects back.
@@ -295,7 +298,7 @@ class Worker:
     def _check_version(self) -> None:
         """Enable version 4, and let the courier send batches again after one has failed."""
         with suppress(RaftError, TimeoutError):  # single commands serve until the next heartbeat
-            self._connection.require_version_4()
+            self._connection.require_version_4(within=_ACTIVATION_TIMEOUT)
             self._courier.may_batch = True
 
     def _wait_for_next_heartbeat(self) -> None:
