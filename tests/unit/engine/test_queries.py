@@ -122,13 +122,16 @@ def test_a_read_that_begins_on_standby_fails_even_if_its_index_is_applied(node):
     assert is_standby_error(read.exception(0))
 
 
-def test_cheap_commands_are_not_limited_to_one_for_each_slow_query():
+@pytest.mark.parametrize(
+    "config", [{}, {"max_append_entries": 1}], ids=["default", "small batches"]
+)
+def test_cheap_commands_are_not_limited_to_one_for_each_slow_query(config):
     class Slow(RecordingFSM):
         def query(self, _):
             node.runtime.now += 0.08
             return len(self.commands())
 
-    node = ScriptedNode(fsm=Slow(), log=entries(2, terms=[1] * 400))
+    node = ScriptedNode(fsm=Slow(), log=entries(2, terms=[1] * 400), config=config)
     node.core.fsm.has_waiting_commands = True
     queries = [Future() for _ in range(20)]
     for query in queries:
