@@ -64,7 +64,7 @@ def simulate(
 
     This first runs the same commands in two interpreters (see `check_interpreters`). It then
     simulates crashes, restarts, message loss, snapshots and leadership transfers. The call blocks;
-    a seed of ten virtual seconds takes about half a second.
+    a seed of ten virtual seconds takes about a second.
 
     `make_fsm` returns a new, empty state machine. `commands` returns one command, generated from
     the `random.Random` that it is given. `check` is called with the state machine after each
