@@ -13,7 +13,7 @@ BUGS = (
     ),
     bug(
         "asker counts without a term",
-        "a request from 0.2.0 does not say whether its sender has voted since",
+        "a request without a term does not say whether its sender has voted since",
         "Leader.on_read_index",
         "request.seen_term == self.term",
         "request.seen_term <= self.term",
