@@ -133,7 +133,7 @@ def test_a_child_that_gets_no_session_does_not_use_that_of_its_parent(holding, m
     def refuse(_):
         raise InvalidConfigError("too many sessions")
 
-    monkeypatch.setattr(holding.endpoint, "check_session", refuse)
+    monkeypatch.setattr(holding.endpoint._admission, "check_session", refuse)
     add = "shared.counter('calls').add()"
     holding.execute(f"pid = os.fork(); pid or ({add}, os._exit(0)); os.waitpid(pid, 0); {add}")
 
