@@ -34,9 +34,11 @@ def _read_clocks() -> tuple[float, ...]:
     return _process_time(), times.children_user + times.children_system, _monotonic()
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> None:
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
+    # The runner of seeded bugs bypasses the hook `pytest_runtest_protocol`.
     item.stash[_STARTED] = _read_clocks()
+    return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
