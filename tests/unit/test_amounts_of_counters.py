@@ -1,13 +1,14 @@
 """Test that a short decimal with a huge exponent does not stall a worker or a node."""
 
-import time
 from decimal import Decimal
 
 import pytest
 
 from raft.encoding.values import dump_value
 from raft.shared.client.validation import check_amount
+from raft.shared.fsm import keyspace as keyspace_module
 from raft.shared.fsm.keyspace import Keyspace, LogClock
+from tests.support.spies import record_calls
 
 
 def test_a_huge_decimal_is_refused_before_it_is_converted():
@@ -21,13 +22,13 @@ def test_a_decimal_within_the_limit_is_accepted(text):
 
 
 @pytest.mark.slow
-def test_a_stored_huge_decimal_is_incremented_quickly_and_as_released():
+def test_a_stored_huge_decimal_is_incremented_quickly_and_as_released(monkeypatch):
     keyspace = Keyspace(LogClock(), 1)
     keyspace.set_value("dict/cache", "n", dump_value(Decimal("-1e999999")), 0)
-    began = time.process_time()
+    fractions = record_calls(monkeypatch, keyspace_module, "Fraction")
 
     total = keyspace.increment("dict/cache", "n", 1, None, must_exist=True)
 
-    assert time.process_time() - began < 3.0
+    assert len(fractions) == 1  # `int` needs quadratic time for a decimal
     is_same = total == -(10**999999)  # the sum is rounded to 28 digits
     assert is_same

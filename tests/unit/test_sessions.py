@@ -5,8 +5,7 @@ import hashlib
 import io
 import pickle
 import random
-import time
-import timeit
+from collections import OrderedDict
 
 import pytest
 
@@ -442,27 +441,26 @@ def test_a_lifetime_beyond_the_encoding_does_not_depend_on_the_replica(lifetime,
         assert (replica.do(b"5", 1) == 5) is is_kept
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_expired_operation_ids_do_not_slow_commands_down(is_restored):
-    replica = Replica(lifetime=60)
+def test_a_command_visits_only_the_oldest_operation_id(is_restored):
+    replica, visits = Replica(lifetime=60), []
     replica.open()
     replica = replica.restarted() if is_restored else replica
 
-    def write(key=""):
-        assert isinstance(replica.do(b"1", replica.index, replica.index, key), int)
+    class Record(tuple):
+        def __iter__(self):
+            visits.append(self)
+            return super().__iter__()
 
-    def cost():
-        return min(timeit.repeat(write, timer=time.thread_time, number=5000, repeat=3))
+    for number in range(100):
+        replica.do(b"1", replica.index, replica.index, f"order-{number}")
+    table = replica.fsm._operation_ids
+    table.update({key: Record(record) for key, record in table.items()})
 
-    for number in range(100_000):
-        write(f"order-{number}")
-    before = cost()
-    for key in ("recent", "latest"):
-        replica.now += 40 * SECOND
-        write(key)
-
-    assert cost() < 4 * max(before, 0.016)  # one tick of the clock on Windows
+    assert replica.do(b"1", replica.index, replica.index) == 101
+    assert len(visits) == 1
+    # To find its first item, a plain dict would scan the slots of all expired ones.
+    assert type(table) is OrderedDict
 
 
 def hash_random_history(seed):

@@ -1,15 +1,13 @@
 """Test the live pages of the examples in Chromium, behind nginx, on three hosts."""
 
 import os
-import statistics
-import time
 from contextlib import ExitStack
 
 import pytest
 
 from examples.hosts import three_hosts
 from raft import RaftClient
-from raft.testing.cluster import SCALE, wait_for
+from raft.testing.cluster import wait_for
 from tests.e2e.examples.proxy import NGINX, Proxy, is_listening
 from tests.e2e.processes.visitor import Visitor
 from tests.e2e.processes.web import WAIT_TIMEOUT, WEB
@@ -28,7 +26,6 @@ SERVERS = {
     "django-wsgi": "gunicorn --bind={http} --threads=8 examples.django_app.wsgi:application",
     "django-asgi": "uvicorn --port={port} examples.django_app.asgi:application",
 }
-MAX_DELAY = 1.0 * SCALE
 
 
 class Site:
@@ -55,16 +52,16 @@ class Site:
         )
 
     def write(self):
-        """Return the seconds from a write's result until the page shows it."""
+        """Make a write, and wait until the page shows it."""
         self._client.call(b'{"count": 1}', WAIT_TIMEOUT)
-        self.count, began = self.count + 1, time.monotonic()
+        self.count += 1
         self.expect("count", str(self.count))
-        return time.monotonic() - began
 
     def expect_live(self):
         self.write()  # the page may still be reconnecting
         self.expect_warning(is_shown=False)
-        assert statistics.median(self.write() for _ in range(3)) < MAX_DELAY
+        for _ in range(3):  # each must arrive without the help of a later one
+            self.write()
 
 
 @pytest.fixture

@@ -6,12 +6,14 @@ produce a part of that evidence while the leader runs. A `sleep` is the duration
 
 import itertools
 import json
+import re
 import resource
 import signal
 import socket
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
@@ -137,10 +139,22 @@ def cluster():
 
 
 @pytest.mark.parametrize("start", [Cluster.start, Cluster.start_behind_proxies])
-def test_a_killed_leader_is_replaced_well_before_the_heartbeat_timeout(cluster, start):
+def test_a_killed_leader_is_replaced_before_the_heartbeat_timeout(cluster, start):
     start(cluster)
 
-    assert any(cluster.kill_leader() < TIMEOUT / 2 for _ in cluster.attempts())
+    def reasons_to_campaign():
+        logs = "".join(host.output() for host in cluster.followers)
+        return Counter(re.findall("the leader hung up|heartbeat timeout reached", logs))
+
+    def is_replaced_early():
+        before = reasons_to_campaign()
+        cluster.kill_leader()
+        reasons = cluster.followers[0].wait_for(
+            lambda: reasons_to_campaign() - before, "a follower logged why it campaigned"
+        )
+        return list(reasons) == ["the leader hung up"]
+
+    assert any(is_replaced_early() for _ in cluster.attempts())
 
 
 def test_the_lease_promises_to_a_killed_leader_are_waited_out(cluster):

@@ -73,22 +73,19 @@ def test_a_killed_owner_s_lock_is_free_at_once(node: Host, tmp_path: Path) -> No
 
 @pytest.mark.timeout(90)
 def test_a_stopped_owner_loses_the_lock_after_its_time_and_knows_it(
-    node: Host, tmp_path: Path
+    node: Host, tmp_path: Path, monkeypatch
 ) -> None:
-    ttl = 2.0
-    with Owner(node, tmp_path, ttl) as owner:
+    # Only the expiry of the lock can end the wait for it in time.
+    monkeypatch.setattr("raft.shared.client.connection._ACQUIRE_RETRY_INTERVAL", 3600.0)
+    with Owner(node, tmp_path, 2.0) as owner:
         owner.process.send_signal(signal.SIGSTOP)
-        stopped_at = time.monotonic()
 
         with Shared(node.address, timeout=WAIT_TIMEOUT).lock("job") as lock:
-            waited = time.monotonic() - stopped_at
             assert write_token(owner.resource, lock.token)
             owner.process.send_signal(signal.SIGCONT)
             said, _ = owner.process.communicate("\n", timeout=WAIT_TIMEOUT)
 
-    print(f"ttl={ttl} the next owner after {waited:.2f} s")
     assert said.split() == ["refused", "lost"]
-    assert waited < ttl + 0.5
 
 
 @pytest.mark.timeout(60 + 20 * ROUNDS)

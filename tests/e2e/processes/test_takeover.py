@@ -68,7 +68,8 @@ def test_a_store_that_stays_open_is_refused_in_time(path, holder):
     with pytest.raises(StoreLockedError, match=r"waited 0\.2 s"):
         SQLiteStore(path, lock_timeout=0.2)
 
-    assert 0.2 <= time.monotonic() - began < 5
+    assert time.monotonic() - began >= 0.2
+    assert holder.poll() is None
 
 
 def test_a_process_that_goes_on_waiting_is_told_the_cause_and_the_cure(path, holder):

@@ -38,7 +38,8 @@ _earlier_tasks: list[manual.ManualTask] = []  # must stay alive, as in `manual._
 class Costs:
     """The largest costs of all inputs that were measured."""
 
-    def __init__(self) -> None:
+    def __init__(self, stall_limit: float = LONGEST_STALL) -> None:
+        self.stall_limit = stall_limit  # seconds
         self.longest_stall = 0.0  # seconds
         self.stalled_by = ""
         self.peak_memory = 0  # bytes, of one input

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 
-from tests.faults.fuzz.costs import LONGEST_STALL, MEMORY_BASE, MEMORY_FACTOR, Costs
+from tests.faults.fuzz.costs import MEMORY_BASE, MEMORY_FACTOR, Costs
 from tests.faults.fuzz.grpc_calls import GRPCInputs, GRPCTarget
 from tests.faults.fuzz.hashicorp import HashicorpInputs, HashicorpTarget
 from tests.faults.fuzz.inputs import Inputs
@@ -81,7 +81,7 @@ def feed_measured(feed: Callable[[bytes], bool], data: bytes, number: int, costs
     if number % MEASURED_EVERY == 1:
         with costs.measuring_time():
             halted = feed(data)
-        if costs.longest_stall > LONGEST_STALL:
+        if costs.longest_stall > costs.stall_limit:
             raise ViolationError(f"{len(data)} bytes stood all threads still: {costs}")
         return halted
     return feed(data)

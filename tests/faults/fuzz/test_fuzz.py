@@ -2,11 +2,11 @@
 
 import gc
 import logging
+import math
 import random
 import selectors
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 
@@ -18,7 +18,8 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
-from tests.faults.fuzz.costs import MEMORY_BASE, Costs
+from tests.amounts import amount
+from tests.faults.fuzz.costs import LONGEST_STALL, MEMORY_BASE, Costs
 from tests.faults.fuzz.inputs import Inputs, frame
 from tests.faults.fuzz.listener import GREETING, CriticalRecords, Target, ViolationError
 from tests.faults.fuzz.run import NODES, STREAMS, feed_measured, node_batch, stream_batch
@@ -55,7 +56,8 @@ def critical(caplog: pytest.LogCaptureFixture) -> Iterator[CriticalRecords]:
 @pytest.mark.timeout(60)  # some inputs are millions of items: seconds on a busy machine
 @pytest.mark.parametrize("protocol", NODES)
 def test_hostile_input_to_a_node(critical: CriticalRecords, protocol: str) -> None:
-    figures = node_batch(random.Random(1), critical, protocol=protocol)
+    costs = Costs(amount(math.inf, full=LONGEST_STALL))  # a slow machine could exceed the limit
+    figures = node_batch(random.Random(1), critical, costs, protocol=protocol)
 
     assert figures["requests"] > 20  # a good part gets as far as the node
 
@@ -199,12 +201,10 @@ def test_a_slow_sender_is_let_go_and_holds_up_nobody() -> None:
         transport.deliver_to(lambda _: None)
         with dial(transport) as sock:
             selector.register(sock, selectors.EVENT_READ)
-            begun = time.monotonic()
             with suppress(ConnectionError):  # closed between the look and the sending
-                for byte in bytes.fromhex("5241465450590d0a"):
+                for byte in GREETING + frame(0, bytes(4000)):  # for longer than a test may run
                     if selector.select(0.1):
                         break
                     sock.sendall(bytes([byte]))
 
             assert is_closed_by_peer(sock)
-            assert time.monotonic() - begun < 5

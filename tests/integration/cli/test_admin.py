@@ -5,7 +5,6 @@ import os
 import platform
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,13 +21,13 @@ from raft.cli.watch import StatusSample, format_table
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import CatchUpInProgressError, EnqueueTimeoutError, SnapshotError
-from raft.ipc.protocol import HANDSHAKE_TIMEOUT
 from raft.service.operations import advise_on_socket
 from raft.status.findings import Finding, Kind
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.invariants import Invariants
 from raft.types import ReplicaComparison, ServerSuffrage
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
+from tests.support.spies import record_connect_timeouts
 
 
 @pytest.fixture
@@ -682,12 +681,11 @@ def test_a_command_ends_soon_where_no_node_runs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", 0.1)
-    before = time.monotonic()
+    timeouts = record_connect_timeouts(monkeypatch)
 
     assert main([command, "--socket", f"unix://{tmp_path}/none.sock"]) == EXIT_FAILED
 
-    assert time.monotonic() - before < HANDSHAKE_TIMEOUT  # for which a client waits
-
+    assert max(timeouts) <= 0.1
     assert "no node serves" in capsys.readouterr().err
 
 

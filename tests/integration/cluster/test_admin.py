@@ -1,6 +1,5 @@
 """Test that a follower forwards its clients' admin requests to the leader."""
 
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -230,16 +229,13 @@ def test_a_membership_change_waits_for_the_next_leader_once_the_endpoint_has_clo
 def test_a_leader_that_keeps_leading_without_its_endpoint_refuses_membership_changes(
     cluster: Cluster, client: RaftClient, tmp_path: Path, monkeypatch
 ) -> None:
-    monkeypatch.setattr("raft.ipc.admin._LEADER_RETRY_TIMEOUT", 20.0)
+    monkeypatch.setattr("raft.ipc.admin._LEADER_RETRY_TIMEOUT", 3600.0)  # must not be awaited
     monkeypatch.setattr("raft.ipc.admin._SHUTDOWN_GRACE_PERIOD", 0.0)
     leader = cluster.leader()
     Endpoint(leader.node, f"unix://{tmp_path}/leader.sock").close()
-    started = time.monotonic()
 
     with pytest.raises(NotLeaderError):
         client.demote_voter(leader.id)
-
-    assert time.monotonic() - started < 20.0, "the follower waited for another leader"
 
 
 def test_to_hand_leadership_to_the_leader_is_done_already(cluster: Cluster, tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 import re
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,13 +14,16 @@ from werkzeug.test import Client
 
 from raft.client import RaftClient
 from raft.contrib.web import make_page
+from raft.contrib.web.cluster import QUERY_TIMEOUT
 from raft.endpoint import Endpoint
+from raft.ipc.connection import ClientConnection
 from raft.shared import Run, Shared, SharedMachine, step
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.page_forms import buttons, operator, press, read, words
 from tests.integration.cluster.page_login import HOST, NASTY, TOKEN
 from tests.integration.cluster.shop import shop
+from tests.support.spies import record_calls
 
 Runs = dict[str, Run[Any]]
 
@@ -308,7 +310,9 @@ def test_a_form_leads_back_to_its_view_and_nowhere_else(client: RaftClient) -> N
 
 
 @pytest.mark.slow
-def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_path: Path) -> None:
+def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(
+    tmp_path: Path, monkeypatch
+) -> None:
     address = f"unix://{tmp_path}/raft.sock"
     with Cluster(2, make_fsm=SharedMachine) as cluster:
         leader, (follower,) = cluster.leader(), cluster.followers()
@@ -319,12 +323,20 @@ def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_pa
             before = visitor.get(f"/runs/{run.number}").text
             cluster.stop(follower)
             wait_for(lambda: not client.leader_with_id()[1])
-            began = time.monotonic()
+            requests = record_calls(
+                monkeypatch,
+                ClientConnection,
+                "request",
+                lambda _, deadline, method, *__: (method, deadline.remaining()),
+            )
 
             pages = [visitor.get(path).text for path in ("/", "/locks", f"/runs/{run.number}")]
             refusal = press(visitor, before, "Cancel run")
 
-            assert time.monotonic() - began < 8.0  # one call of a client waits for ten seconds
+            may_need_leader = {"call", "timed_call", "query", "of_leader"}
+            assert (
+                max(left for method, left in requests if method in may_need_leader) <= QUERY_TIMEOUT
+            )
     assert all("The cluster is down" in page and "may be out of date" in page for page in pages)
     assert [buttons(page) for page in pages] == [["Take a snapshot here"], [], []]
     assert "New server id" not in pages[0]

@@ -18,6 +18,7 @@ from raft.contrib import cache_base
 from raft.contrib.cachelib import RaftCache
 from raft.shared import Shared
 from raft.shared.fsm import machine as shared_machine
+from tests.support.spies import record_connect_timeouts
 
 pytestmark = pytest.mark.slow
 
@@ -160,13 +161,15 @@ def test_parts_of_a_number_are_not_counted(node: Raft) -> None:
 # ---- a node that does not answer ----
 
 
-def test_a_silent_node_is_waited_for_once(tmp_path: Path) -> None:
-    address, began = f"unix://{tmp_path}/raft.sock", time.monotonic()
+def test_a_silent_node_is_waited_for_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("raft.contrib.cache_base._TIMEOUT_BACKOFF", 3600.0)
+    timeouts = record_connect_timeouts(monkeypatch)
     for _ in range(100):  # objects: frameworks make one for each request
         with pytest.raises(TimeoutError):
-            RaftCache(address, wait=0.2).get("menu")
+            RaftCache(f"unix://{tmp_path}/raft.sock", wait=0.2).get("menu")
 
-    assert 0.2 <= time.monotonic() - began < 2.0
+    assert len(timeouts) == 1
+    assert timeouts[0] <= 0.2
 
 
 def test_a_silent_cache_may_count_as_empty(

@@ -3,7 +3,6 @@
 `tests.integration.contrib.suites` runs that package's own storage tests against the backend.
 """
 
-import time
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from raft.contrib.limits import RaftStorage
 from raft.errors import InvalidConfigError
 from raft.shared.client.connection import SharedConnection, get_client
 from raft.shared.fsm.commands import HitMovingWindow
+from tests.support.spies import record_connect_timeouts
 
 TWO = parse("2 per hour")
 
@@ -32,12 +32,13 @@ def test_a_node_that_does_not_run_is_not_healthy(tmp_path: Path) -> None:
     assert RaftStorage(f"raft://{tmp_path}/raft.sock").check() is False
 
 
-def test_a_call_waits_for_as_long_as_the_option_says(tmp_path: Path) -> None:
-    began = time.monotonic()
+def test_a_call_waits_for_as_long_as_the_option_says(tmp_path: Path, monkeypatch) -> None:
+    timeouts = record_connect_timeouts(monkeypatch)
     with pytest.raises(TimeoutError):
         RaftStorage(f"raft://{tmp_path}/raft.sock", timeout="0.2").get("a")
 
-    assert time.monotonic() - began < 2.0
+    assert sum(timeouts) <= 0.2
+    assert timeouts
 
 
 def test_all_storages_of_a_process_have_one_client(address: str, storage: RaftStorage) -> None:

@@ -219,15 +219,16 @@ def test_each_wait_for_one_answer_has_its_own_time(shared, acts, act):
 @pytest.mark.slow
 def test_sleep_and_delay_are_never_too_short_and_take_no_thread(shared):
     @shared.durable
-    def nap():
-        sleep(timedelta(seconds=0.2))
+    def nap(seconds):
+        sleep(timedelta(seconds=seconds))
 
-    began = time.monotonic()
     with shared.work(1):
-        for run in [nap.using(delay=0.1).start() for _ in range(20)]:
+        for _ in range(10):
+            nap.start(3600)
+            nap.using(delay=3600).start(0.2)
+        for run in [nap.using(delay=0.1).start(0.2) for _ in range(5)]:
             run.result(WAIT_TIMEOUT)
             assert (run.look().since - run.look().started).total_seconds() >= 0.3
-    assert time.monotonic() - began < 20 * 0.2
 
 
 def test_children_start_once_and_their_parent_waits_without_a_thread(shared):

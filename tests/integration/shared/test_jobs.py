@@ -2,7 +2,6 @@
 
 import os
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
@@ -81,14 +80,13 @@ def test_an_item_comes_back_after_an_exception_and_after_its_lease(shared: Share
             slow.done()
 
 
-def test_a_waiting_consumer_gets_a_new_item_promptly(shared: Shared) -> None:
+def test_a_waiting_consumer_gets_a_new_item_promptly(shared: Shared, monkeypatch) -> None:
+    monkeypatch.setattr("raft.shared.client.connection._ACQUIRE_RETRY_INTERVAL", 3600.0)
     mails = shared.queue("mails")
     threading.Timer(0.2, mails.put, ("a",)).start()
 
-    began = time.monotonic()
-    with mails.take(wait=WAIT_TIMEOUT) as mail:
+    with mails.take(wait=3600.0) as mail:  # only a notification ends the wait in time
         assert mail.value == "a"
-    assert time.monotonic() - began < 5.0
 
 
 @pytest.mark.parametrize(("end", "left"), [("done", []), ("put_back", ["a"])])

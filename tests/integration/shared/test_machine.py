@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raft.encoding import values as encoding
 from raft.encoding.values import dump_value, load_value
 from raft.engine.fsm.faults import is_machine_fault
 from raft.engine.fsm.state_machine import Applier
@@ -22,6 +23,7 @@ from raft.types import Log, LogType
 from tests.amounts import amount
 from tests.faults.simulation.worlds import simulate_eventfully
 from tests.integration.shared.tables import SECOND, packed
+from tests.support.spies import record_calls
 
 
 class Machine:
@@ -264,15 +266,15 @@ def test_a_question_that_nobody_answers_fails_as_it_does_without_the_parts() -> 
 
 
 @pytest.mark.parametrize("rest", [dump_value(["conjure", "p"]), b"bad", b"", b"\x81" * (7 << 20)])
-def test_a_command_that_nobody_knows_harms_its_caller_alone(rest: bytes) -> None:
+def test_a_command_that_nobody_knows_harms_its_caller_alone(rest: bytes, monkeypatch) -> None:
     """One client could halt all servers for good, or hold them up for twelve seconds."""
     machine = SharedFSM()
-    began = time.process_time()
+    scanned = record_calls(monkeypatch, encoding, "_read_item_header")
     with pytest.raises((ValueError, TypeError, RaftError)) as caught:
         machine.apply(Log(1, 1, LogType.COMMAND, V1_PREFIX + rest, b"", SECOND))
 
     assert not is_machine_fault(caught.value)
-    assert time.process_time() - began < 3.0
+    assert len(scanned) <= 1000
 
 
 # ---- watching ----

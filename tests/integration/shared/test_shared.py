@@ -2,7 +2,6 @@
 
 import pickle
 import threading
-import time
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import closing
@@ -236,22 +235,24 @@ def test_one_owner_at_a_time_and_tokens_rise(hosts: list[Shared]) -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_a_waiter_acquires_the_lock_soon_after_its_release(hosts: list[Shared]) -> None:
-    got_at = []
+def test_a_waiter_acquires_the_lock_soon_after_its_release(
+    hosts: list[Shared], monkeypatch
+) -> None:
+    monkeypatch.setattr("raft.shared.client.connection._ACQUIRE_RETRY_INTERVAL", 3600.0)
+    acquired = threading.Event()
 
     def wait() -> None:
-        with hosts[1].lock("soon"):
-            got_at.append(time.monotonic())
+        with hosts[1].lock("soon", ttl=3600.0):
+            acquired.set()
 
-    with hosts[0].lock("soon"):
-        waiting = threading.Thread(target=wait)
+    with hosts[0].lock("soon", ttl=3600.0):
+        waiting = threading.Thread(target=wait, daemon=True)
         waiting.start()
         with pytest.raises(LockTakenError, match=r"could not acquire lock/soon within 0\.2 s"):
             hosts[2].lock("soon", wait=0.2).__enter__()
-    left_at = time.monotonic()
-    waiting.join()
 
-    assert got_at[0] - left_at < 2.0
+    assert acquired.wait(WAIT_TIMEOUT)
+    waiting.join()
 
 
 def test_a_semaphore_has_so_many_places(hosts: list[Shared]) -> None:

@@ -12,18 +12,21 @@ import secrets
 import sqlite3
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from raft import AnswerLostError, CommandTooLargeError, RaftClient
 from raft.contrib.cachelib import RaftCache
+from raft.encoding import guard
 from raft.shared import RunNotFoundError, Shared, step, wait_for
 from raft.testing.cluster import wait_for as wait_until
 from raftsqlite import execute_sql, reading
 from tests.integration.values import samples
 from tests.integration.values.machines import Documents
 from tests.platforms.development.project import free_addresses
+from tests.support.spies import record_calls
 
 MACHINES = "tests.integration.values.machines"
 REFUSALS = (ValueError, TypeError, OverflowError, RecursionError, sqlite3.Error)
@@ -301,15 +304,16 @@ def check_troublesome(kind, values):
 
 
 def check_oversized(kind):
-    """Each value is refused or stored in a second, by processes that have 1 GiB each."""
+    """Each value is refused or stored after a bounded walk, by processes that have 1 GiB each."""
     resource.setrlimit(resource.RLIMIT_DATA, (1 << 30, 1 << 30))
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     with serving(kind, members) as store:
         for number, sample in enumerate(samples.oversized()):
-            began, used, stored = time.monotonic(), time.process_time(), {}
-            is_stored = send(store, key := f"key-{number}-", sample, stored)
-            print(f"{is_stored=} after {time.monotonic() - began:.2f} s")
-            assert time.process_time() - used < 1.0  # the wall clock also counts other tests
+            with pytest.MonkeyPatch.context() as patch:
+                visited, stored = record_calls(patch, guard, "_children"), {}
+                is_stored = send(store, key := f"key-{number}-", sample, stored)
+            print(f"{is_stored=} after {len(visited):,} containers")
+            assert len(visited) < 500_000  # as many as the deepest value has
             if is_stored:
                 assert "decimal" in sample.name  # some stores keep it as a text or a float
                 assert_kept(store, stored)

@@ -1,12 +1,11 @@
 """A development node and its clients."""
 
 import json
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raft import InvalidConfigError, RaftClient, open_node
+from raft import Config, InvalidConfigError, RaftClient, RaftState, open_node
 from raft.endpoint import Endpoint
 from raft.service.dev_node import open_dev_node
 from raft.shared import SharedMachine
@@ -104,19 +103,27 @@ def test_a_node_does_not_replace_another_file_with_its_socket(project: Project) 
     assert (project.folder / "notes.txt").read_text() == "important"
 
 
-def test_closing_waits_for_no_timeout(project: Project) -> None:
-    def seconds_to_close() -> float:
-        with (
-            open_node(project.folder / "data", SharedMachine(), "n1", {"n1": address}) as node,
-            Endpoint(node, project.socket),
-            RaftClient(project.socket) as client,
-        ):
-            node.wait_for_leader(TIMEOUT)
-            for _ in range(20):
-                client.barrier().result(TIMEOUT)
-            began = time.monotonic()
-        return time.monotonic() - began
+def test_closing_waits_for_no_timeout(project: Project, monkeypatch) -> None:
+    for name in (
+        "endpoint._DRAIN_TIMEOUT",
+        "endpoint._CLOSE_TIMEOUT",
+        "endpoint._SOCKET_CHECK_INTERVAL",
+        "ipc.client_futures._CLOSE_TIMEOUT",
+        "ipc.connection._CLOSING_DRAIN_TIMEOUT",
+        "transport.listener._ACCEPT_TIMEOUT",
+        "transport.network._CLOSE_TIMEOUT",
+        "engine.lifecycle.threads._THREAD_EXIT_GRACE",
+    ):
+        monkeypatch.setattr(f"raft.{name}", 3600.0)
+    members, config = {"n1": free_addresses(1)[0]}, Config("n1", shutdown_timeout=3600.0)
 
-    (address,) = free_addresses(1)
-    # The shortest timeout is half a second. A busy machine may delay some of the attempts.
-    assert any(seconds_to_close() < 0.3 for _ in range(5))
+    with (
+        open_node(project.folder / "data", SharedMachine(), "n1", members, config=config) as node,
+        Endpoint(node, project.socket),
+        RaftClient(project.socket) as client,
+    ):
+        node.wait_for_leader(TIMEOUT)
+        for _ in range(20):
+            client.barrier().result(TIMEOUT)
+
+    assert node.state() is RaftState.SHUTDOWN

@@ -10,6 +10,7 @@ import pytest
 
 import raftsqlite.database
 from raft.errors import StoreClosedError
+from raft.testing.cluster import wait_for
 from raft.testing.contracts import entries, stored
 from raftsqlite import SQLiteStore
 from raftsqlite.database import Database
@@ -38,30 +39,6 @@ def slow_store(store):
     return store
 
 
-class Ticker:
-    """A thread that does nothing but notice how long it was kept from running."""
-
-    def __init__(self):
-        self.longest = 0.0
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-
-    def _run(self):
-        last = time.monotonic()
-        while not self._stopped.wait(0.001):
-            now = time.monotonic()
-            self.longest = max(self.longest, now - last)
-            last = now
-
-    def __enter__(self):
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_):
-        self._stopped.set()
-        self._thread.join()
-
-
 def run_in_thread(action):
     """Start a function on a thread; return a function that waits for it and says when it ended."""
     ended = []
@@ -80,27 +57,41 @@ def run_in_thread(action):
     return join
 
 
-@pytest.mark.slow
-def test_a_slow_commit_stops_nobody_who_does_not_need_the_store(slow_store):
-    inside = threading.Event()
+def test_a_slow_commit_stops_nobody_who_does_not_need_the_store(store, monkeypatch):
+    """Without our lock, a reader would wait for SQLite's while it holds the interpreter's."""
+    store.store_logs(entries(1, 10))
+    database, inside, go_on = store._database, threading.Event(), threading.Event()
+    waiting = []
 
-    def write():
+    class WatchedLock:
+        def __enter__(self):
+            waiting.append(threading.current_thread())
+            return lock.__enter__()
+
+        def __exit__(self, *error):
+            return lock.__exit__(*error)
+
+    def hold():
         inside.set()
-        slow_store.store_logs(entries(SLOW_INDEX, SLOW_INDEX))
+        go_on.wait()
 
-    def read():
-        inside.wait()
-        slow_store.get_log(1)
-
-    with Ticker() as ticker:
-        begun = time.monotonic()
-        readers = [run_in_thread(read) for _ in range(4)]
-        written = run_in_thread(write)()
-        for reader in readers:
-            reader()
-
-    # Without the lock of ours a reader waits for SQLite's, with the interpreter's in its hand.
-    assert ticker.longest < (written - begun) / 3
+    with database.lock, database.writing("slow down") as connection:
+        connection.create_function("hold", 0, hold)
+        connection.execute(
+            "CREATE TEMP TRIGGER slow AFTER INSERT ON batches BEGIN SELECT hold(); END"
+        )
+    writer = run_in_thread(lambda: store.store_logs(entries(11, 11)))
+    try:
+        assert inside.wait(10)
+        lock = database.lock
+        monkeypatch.setattr(Database, "lock", WatchedLock())
+        readers = [run_in_thread(lambda: store.get_log(1)) for _ in range(4)]
+        wait_for(lambda: len(waiting) == 4)
+        assert database._lock.locked()
+    finally:
+        go_on.set()
+    for join in writer, *readers:
+        join()
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 import socket
 import threading
-import time
 from contextlib import contextmanager
 
 import msgpack.fallback
@@ -74,12 +73,11 @@ def test_an_answer_that_trickles_in_ends_by_the_timeout():
 
         thread = threading.Thread(target=trickle)
         thread.start()
-        began = time.monotonic()
 
+        # With a timeout for each read, the whole response would arrive.
         with pytest.raises(RPCTimeoutError):
             ours.receive_response(AppendEntriesResponse, 0.1)
 
-        assert time.monotonic() - began < 1.0
         is_over.set()
         thread.join()
 
