@@ -1,4 +1,4 @@
-"""Run in-memory clusters in virtual time, and give the other cluster tests a longer timeout."""
+"""Run in-memory clusters in virtual time, and give the cluster tests a longer timeout."""
 
 import inspect
 import os
@@ -15,14 +15,13 @@ from tests.integration.cluster import helpers, stores
 
 _SECONDS = 60
 _HERE = Path(__file__).parent
+_EARLIER_THREADS = pytest.StashKey[set[threading.Thread]]()
 
-# The tests of these files run on the simulator's scheduler, unless they are marked `real_time`.
-_VIRTUAL_TIME = {
-    *("call", "departures", "elections", "exactly_once", "failing_commands", "failing_disk"),
-    *("forgetful_voters", "isolation", "lost_snapshots", "membership", "peers", "preferred_leader"),
-    *("replication", "restart", "result_checks", "snapshots_of_users", "transfer", "user_restore"),
-    *("releases", "standby_hosts"),
-}
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "virtual_time: never gets real threads, even in the full tier"
+    )
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -33,15 +32,27 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    item.stash[_EARLIER_THREADS] = _node_threads()
+
+
+def _node_threads() -> set[threading.Thread]:
+    return {each for each in threading.enumerate() if each.name.startswith("raft-")}
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a test in virtual time, where a busy machine cannot cause an election.
 
-    A test must pass with every RAFT_TEST_SEED. Virtual time hides data races between threads, so
-    `make check-full` uses real threads.
+    A test that needs threads, sockets, processes or a fixture's nodes has the mark `real_time`. The
+    others must pass with every RAFT_TEST_SEED. Virtual time hides data races between threads, so
+    `make check-full` uses real threads, except for tests with the mark `virtual_time`.
     """
-    is_listed = pyfuncitem.path.stem.removeprefix("test_") in _VIRTUAL_TIME
-    if not is_listed or pyfuncitem.get_closest_marker("real_time") or os.getenv("RAFT_TEST_FULL"):
+    wants_threads = os.getenv("RAFT_TEST_FULL") or pyfuncitem.get_closest_marker("real_time")
+    if wants_threads and not pyfuncitem.get_closest_marker("virtual_time"):
         return None
+    if _node_threads() - pyfuncitem.stash[_EARLIER_THREADS]:
+        pytest.fail("a fixture has started real threads: mark the test `real_time`")
     scheduler = Scheduler(int(os.environ.get("RAFT_TEST_SEED", "0")))
     runtime = SimRuntime(scheduler, "test")
     clock = SimpleNamespace(monotonic=runtime.monotonic, sleep=scheduler.sleep)

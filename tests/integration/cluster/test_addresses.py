@@ -14,6 +14,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.real_time
+
 NO_ADDRESSES = [
     "10.0.0.2",
     "10.0.0.2:70000",

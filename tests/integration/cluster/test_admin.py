@@ -16,6 +16,8 @@ from raft.testing.cluster import Cluster, Member, wait_for
 from raft.transport import InmemTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, header_of
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:

@@ -30,7 +30,7 @@ from raft.shared.durable.call_lists import check_id
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 class Tickets:

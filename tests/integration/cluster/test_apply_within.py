@@ -25,6 +25,8 @@ from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.support.spies import record_connect_timeouts
 from tests.unit.sole_server import raiser
 
+pytestmark = pytest.mark.real_time
+
 WITHIN = 0.1 * SCALE
 
 

@@ -17,7 +17,7 @@ from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.backups import take_snapshot
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 def test_a_backup_can_be_restored_in_another_cluster(tmp_path: Path) -> None:

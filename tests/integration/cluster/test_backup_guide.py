@@ -11,6 +11,8 @@ from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.transport import InmemTransport
 
+pytestmark = pytest.mark.real_time
+
 GUIDE = Path(__file__).parents[3] / "docs" / "backup.md"
 ADDRESS = "10.0.0.1:7000"  # nothing dials it, because the transport is in memory
 

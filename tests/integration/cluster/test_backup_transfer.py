@@ -15,7 +15,7 @@ from raft.ipc import backup_client, backup_transfer
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 @pytest.fixture

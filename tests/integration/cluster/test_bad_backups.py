@@ -76,6 +76,7 @@ def test_a_refused_backup_leaves_a_leader_while_another_server_is_down() -> None
         apply_count(cluster.leader(), 1)
 
 
+@pytest.mark.real_time
 def test_a_flipped_bit_is_found_before_the_machine_sees_anything() -> None:
     with snapshot_of_five(1) as (_cluster, leader, meta, data):
         flipped = bytes([data[0] ^ 1]) + data[1:]
@@ -124,6 +125,7 @@ def test_a_follower_that_alone_cannot_read_a_backup_costs_no_majority() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 def test_a_leader_deposed_while_its_machine_tries_a_backup_goes_back() -> None:
     with Cluster(3, make_fsm=RefusingFSM) as cluster:
         leader = cluster.leader()

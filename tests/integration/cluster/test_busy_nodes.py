@@ -14,7 +14,7 @@ from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.clients import blocked
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 BRIEFLY = 0.2  # seconds that a request gets to show that it waits
 
 

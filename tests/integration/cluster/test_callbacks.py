@@ -16,6 +16,8 @@ from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.real_time
+
 
 class Pausable(RecordingFSM):
     def __init__(self):

@@ -19,6 +19,8 @@ from raft.transport import MutualTLS, TLSTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.transport.certificates import Authority
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def stack():

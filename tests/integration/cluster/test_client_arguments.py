@@ -10,7 +10,7 @@ from raft.contrib.django import call_on_commit
 from raft.contrib.testing import FreshNode
 from raft.testing.fsm import RecordingFSM
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 ID = UUID(int=1)
 

@@ -24,7 +24,7 @@ from raft.testing import Cluster
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 class Shop(RecordingFSM):

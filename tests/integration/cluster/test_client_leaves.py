@@ -1,10 +1,14 @@
 """Test that a node logs no warning when a client process exits."""
 
+import pytest
+
 from raft.codec import dumps
 from raft.endpoint import Endpoint
 from raft.ipc.protocol import Address, frame
 from raft.testing.cluster import Cluster, wait_for
 from raft.util import system
+
+pytestmark = pytest.mark.real_time
 
 
 def test_a_client_that_leaves_an_answer_unread_is_not_logged(tmp_path, caplog):

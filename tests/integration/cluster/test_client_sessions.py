@@ -13,6 +13,8 @@ from raft.testing.cluster import Cluster, Member
 from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Member]:

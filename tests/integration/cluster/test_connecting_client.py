@@ -6,10 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from types import SimpleNamespace
 
+import pytest
+
 from raft.ipc.client_sessions import RESUME_SESSIONS
 from raft.ipc.connection import ClientConnection
 from raft.runtime import THREADS, Deadline
 from raft.transport.stream import SocketStream
+
+pytestmark = pytest.mark.real_time
 
 
 class StallingStream(SocketStream):

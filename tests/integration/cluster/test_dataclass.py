@@ -20,6 +20,8 @@ from raft.testing import Cluster
 from tests.unit.state.graphs import entry, restored
 from tests.unit.state.versions import load
 
+pytestmark = pytest.mark.real_time
+
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/dataclasses.md").read_text()
 STORE, BUY, FLAGS = (

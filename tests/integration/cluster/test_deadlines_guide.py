@@ -17,6 +17,8 @@ from raft import ExactlyOnce, RaftError
 from raft.state import command, query
 from raft.testing.cluster import Cluster, wait_for
 
+pytestmark = pytest.mark.real_time
+
 TIMEOUT = 30.0
 
 

@@ -3,6 +3,8 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from raft import RaftState
 from raft.futures import wait_override
 from raft.testing.cluster import Cluster, wait_for
@@ -15,6 +17,7 @@ class Echo(RecordingFSM):
         return question
 
 
+@pytest.mark.real_time
 def test_a_query_on_a_deposed_leader_waits_for_the_next_one():
     with Cluster(3, make_fsm=Echo) as cluster, ThreadPoolExecutor() as pool:
         leader = cluster.leader()

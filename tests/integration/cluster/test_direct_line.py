@@ -20,7 +20,7 @@ from raft.testing.fsm import RecordingFSM
 from tests.faults.races.interruptions import interrupt, raise_interrupted
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 class Machine(RecordingFSM):

@@ -139,6 +139,7 @@ def test_comparison_reports_an_unreachable_replica_and_both_sides_of_a_tie(
     assert caplog.text.count("Find out whose state is right") == 2
 
 
+@pytest.mark.real_time
 def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     address = f"unix://{tmp_path}/raft.sock"
     with Cluster(3, make_fsm=DigestFSM) as cluster, Endpoint(cluster.leader().node, address):
@@ -152,6 +153,7 @@ def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture
         assert json.loads(capsys.readouterr().out)["different"] == [odd.id]
 
 
+@pytest.mark.real_time
 def test_a_comparison_waits_for_a_slow_digest_but_not_for_a_server_that_is_down(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

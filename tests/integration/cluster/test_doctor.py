@@ -28,6 +28,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.types import Peer, ServerSuffrage
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, setting
 
+pytestmark = pytest.mark.real_time
+
 Doctor = Callable[..., tuple[int, str]]
 
 

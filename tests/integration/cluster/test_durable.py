@@ -18,7 +18,7 @@ from raftsqlite import SQLiteStore
 from tests.amounts import amount
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 START_STOP_ROUNDS = amount(10, full=100)
 SLOW_SECONDS = 3.0

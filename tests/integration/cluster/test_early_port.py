@@ -10,6 +10,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport.listening import listen, reserve, split_address
 from raftsqlite import SQLiteStore
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def address(tmp_path, monkeypatch):

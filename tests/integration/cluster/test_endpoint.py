@@ -57,7 +57,7 @@ from raft.testing.fsm import RecordingFSM
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.transport.certificates import Authority
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 class ShopError(Exception):

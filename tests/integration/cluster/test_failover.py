@@ -24,6 +24,8 @@ from tests.integration.cluster.clients import SECRET, Machine, blocked, node_of
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.names import NameServer
 
+pytestmark = pytest.mark.real_time
+
 
 class Port:
     """A member's TCP endpoint behind a relay, which can lose data as a vanished host does."""

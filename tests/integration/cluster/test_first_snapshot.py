@@ -3,9 +3,13 @@
 import threading
 from dataclasses import replace
 
+import pytest
+
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from tests.integration.cli.hosts import WAIT_TIMEOUT
 from tests.integration.stopped_hosts import hosts_after
+
+pytestmark = pytest.mark.real_time
 
 
 def test_a_wiped_voter_says_that_it_waits_for_the_leader(tmp_path, monkeypatch):

@@ -29,6 +29,8 @@ from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.names import NameServer
 
+pytestmark = pytest.mark.real_time
+
 Start = Callable[..., Raft]
 QUICK = Config("any", heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 

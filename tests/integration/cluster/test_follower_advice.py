@@ -13,6 +13,8 @@ from raft.endpoint import Endpoint
 from raft.testing import Cluster
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def follower():
@@ -53,7 +55,6 @@ def client_of(node):
         yield client
 
 
-@pytest.mark.real_time
 @pytest.mark.parametrize("is_member", [False, True])
 def test_an_admin_request_on_a_new_host_says_that_it_needs_a_voter(is_member, monkeypatch):
     monkeypatch.setattr("raft.ipc.admin._LEADER_RETRY_TIMEOUT", 0.0)
@@ -70,7 +71,6 @@ def test_an_admin_request_on_a_new_host_says_that_it_needs_a_voter(is_member, mo
     assert raised.value.leader_id == (leader.id if is_member else "")
 
 
-@pytest.mark.real_time
 def test_a_wait_for_a_leader_ends_with_a_timeout_that_is_a_raft_error():
     with Cluster(1, bootstrap=False) as cluster:
         node = cluster.members["n1"].node

@@ -10,6 +10,8 @@ from raft import StoreLockedError
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteStore
 
+pytestmark = pytest.mark.real_time
+
 FIRST_IMPORT = """
 from freezegun import freeze_time
 

@@ -17,6 +17,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.real_time
+
 HUGE = 1 << 20_000  # Python refuses to write so many digits
 
 

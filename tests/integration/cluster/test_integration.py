@@ -25,7 +25,7 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import HEARTBEAT, WAIT_TIMEOUT, compact
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 Configure = Callable[[Config], None]
 

@@ -20,7 +20,7 @@ from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.page_login import TOKEN, log_in
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 DELETED = [f"deleted-{number:02}" for number in range(24)]
 

@@ -35,6 +35,7 @@ from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import HEARTBEAT, WAIT_TIMEOUT, apply_count
 
 
+@pytest.mark.real_time
 def test_repr_shows_the_live_state(tmp_path: Path) -> None:
     """In a debugger one line must tell what a node, a transport or a store is."""
     transport = TCPTransport("127.0.0.1:0")
@@ -128,6 +129,7 @@ def test_the_configuration_can_be_read_with_its_index() -> None:
             assert offline == future.configuration()
 
 
+@pytest.mark.real_time
 def test_both_channels_tell_when_leadership_comes_and_goes() -> None:
     """LIF-07: each holds the latest value, and the node never waits for its reader (row 13)."""
     notify = LatestValue()
@@ -156,6 +158,7 @@ def test_a_configuration_of_something_else_than_servers_is_refused(other: Any) -
         assert node.bootstrap_cluster(Configuration([own])).error(WAIT_TIMEOUT) is None
 
 
+@pytest.mark.real_time
 def test_bootstrapping_with_something_else_than_a_configuration_is_refused_at_once() -> None:
     """The main thread never sees it: it would halt on it."""
     with Cluster(1, bootstrap=False) as cluster:
@@ -188,6 +191,7 @@ def test_a_cluster_id_that_no_handshake_can_carry_is_refused_at_once(cluster_id:
             member.stable.get(RECOVERY_KEY)
 
 
+@pytest.mark.real_time
 def test_a_transport_that_fails_to_close_keeps_no_thread_and_no_caller() -> None:
     with Cluster(1) as cluster:
         member = cluster.leader()
@@ -232,6 +236,7 @@ class OwnRuntime:
         return getattr(THREADS, name)
 
 
+@pytest.mark.real_time
 def test_a_node_leads_with_a_runtime_of_the_program() -> None:
     store, transport = InmemStore(), TCPTransport("127.0.0.1:0")
     runtime: Any = OwnRuntime()
@@ -268,6 +273,7 @@ def threads_of(server_id: str) -> list[str]:
 @pytest.mark.parametrize(
     "name", ["shutdown", "events", "disk", "fsm", "snapshots", "main", "accept"]
 )
+@pytest.mark.real_time
 def test_a_node_that_cannot_start_leaves_nothing_running(name: str) -> None:
     """What runs on would vote and lead over stores that may be given to another node."""
     runtime, store, snapshots = Scarce(name), InmemStore(), InmemSnapshotStore()
@@ -291,6 +297,7 @@ def test_a_node_that_cannot_start_leaves_nothing_running(name: str) -> None:
     wait_for(lambda: threads_of("scarce") == [], what="the end of the one that has shut it down")
 
 
+@pytest.mark.real_time
 def test_a_node_shuts_down_without_a_thread_for_it() -> None:
     runtime, store = Scarce(), InmemStore()
     transport = TCPTransport("127.0.0.1:0", runtime=runtime)

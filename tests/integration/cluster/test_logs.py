@@ -13,6 +13,8 @@ from raft import RaftState, logs
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, setting
 
+pytestmark = pytest.mark.real_time
+
 RAFT = logging.getLogger("raft")
 
 

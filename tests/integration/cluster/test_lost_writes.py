@@ -16,6 +16,8 @@ from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport.inmem import InmemTransport
 
+pytestmark = pytest.mark.real_time
+
 MEMBERS = {name: f"{name}:1" for name in ("n1", "n2", "n3")}
 QUICK = Config("any", heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.2)
 REPORT = "Acknowledged writes are lost"

@@ -22,6 +22,8 @@ from raft.types import RaftState
 from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, hand_over, setting
 
+pytestmark = pytest.mark.real_time
+
 WITH_LEGACY_NAMES = [  # what the original has for each peer
     "raft.replication.appendEntries.rpc",
     "raft.replication.appendEntries.logs",

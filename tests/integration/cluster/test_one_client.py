@@ -39,7 +39,7 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 @dataclass

@@ -18,7 +18,7 @@ from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 MEMBERS = Configuration([Server("n1", "n1:1")])
 

@@ -34,7 +34,7 @@ from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in, press
 from tests.integration.cluster.shop import sell, shop
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 def wait_longer(config: Config) -> None:

@@ -25,6 +25,8 @@ from tests.integration.cluster.page_login import HOST, NASTY, TOKEN
 from tests.integration.cluster.shop import shop
 from tests.support.spies import record_calls
 
+pytestmark = pytest.mark.real_time
+
 Runs = dict[str, Run[Any]]
 
 

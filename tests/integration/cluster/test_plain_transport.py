@@ -26,6 +26,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.real_time
+
 IDS = ("n1", "n2", "n3")
 
 

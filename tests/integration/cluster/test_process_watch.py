@@ -23,6 +23,8 @@ from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.util.system import raise_open_file_limit
 
+pytestmark = pytest.mark.real_time
+
 SELECTABLE = 1024  # `select` takes no descriptor from there on
 PEER_PIDFD = 77
 

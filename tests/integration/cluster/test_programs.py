@@ -40,6 +40,8 @@ from tests.integration.cluster.programs import (
     with_parts,
 )
 
+pytestmark = pytest.mark.real_time
+
 ABOVE = b"\0raft.shared 2\n" + dump_value(["above", 0])
 SHORT = 0.25 * SCALE  # seconds for a call that is to be refused
 

@@ -21,6 +21,8 @@ from raft.stores import InmemStore, LogCache, SegmentLog
 from raft.testing.fsm import RecordingFSM
 from raftsqlite import SQLiteStore
 
+pytestmark = pytest.mark.real_time
+
 OLD = Configuration([Server(f"n{n}", f"n{n}:1") for n in (1, 2, 3)])
 NEW = Configuration([Server("n1", "n1:1")])
 

@@ -10,7 +10,7 @@ from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
 from tests.integration.cli.hosts import QUICK, WAIT_TIMEOUT, Ledger
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 MEMBERS = {"n1": "db1:7000"}
 

@@ -18,6 +18,8 @@ from raft.ipc.node_internals import internals_of
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:

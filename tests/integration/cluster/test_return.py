@@ -16,7 +16,7 @@ from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.clients import SECRET, Machine, blocked, node_of
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 class Servers:

@@ -10,6 +10,8 @@ import pytest
 from raft import RaftError, ReloadableConfig
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
 
+pytestmark = pytest.mark.real_time
+
 ELECTION = 5.0 * SCALE  # seconds that a cluster waits at least before it misses its leader
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from raft.testing.cluster import SCALE
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 PREAMBLE = """
 import faulthandler, random, signal, sys

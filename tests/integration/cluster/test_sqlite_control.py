@@ -23,6 +23,8 @@ from raftsqlite import SQLiteFSM
 from raftsqlite.fsm import budget
 from raftsqlite.plain_files import Settings
 
+pytestmark = pytest.mark.real_time
+
 USERS = "create table users (mail)"
 UNIQUE = "create unique index one_mail on users (mail)"
 ENDLESS = "with recursive n(i) as (select 1 union all select i from n) select count(*) from n"

@@ -11,6 +11,8 @@ from raft.sessions import ExactlyOnce
 from raft.testing.cluster import fast_config, wait_for
 from raftsqlite import SQLiteFSM, reading
 
+pytestmark = pytest.mark.real_time
+
 MIGRATIONS = ["create table users (id integer primary key, name unique)"]
 
 

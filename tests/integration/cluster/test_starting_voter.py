@@ -14,6 +14,8 @@ from raft.messages import RequestPreVoteRequest, RPCHeader
 from raft.transport import MutualTLS, TLSTransport
 from raft.transport.hashicorp import HashicorpTransport
 
+pytestmark = pytest.mark.real_time
+
 ANY_PORT = "127.0.0.1:0"
 
 

@@ -20,7 +20,7 @@ from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, Cluster, fast_config, wait_for
 from raft.transport import InmemTransport
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 WAIT = 10 * SCALE
 ALONE = raft.Configuration([raft.Server("n1", "n1:1")])

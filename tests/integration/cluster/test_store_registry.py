@@ -40,6 +40,7 @@ def test_a_store_that_a_node_uses_is_refused_and_stays_as_it_is(wrap):
         apply_count(member, 10)
 
 
+@pytest.mark.real_time
 def test_a_store_is_free_once_its_node_is_down_or_could_not_start():
     class Broken(InmemStore):
         def last_index(self) -> int:

@@ -16,7 +16,7 @@ from raft.transport.network import NetworkTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.transport.certificates import Authority
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 
 class Trio:

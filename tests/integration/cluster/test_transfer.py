@@ -1,20 +1,18 @@
 """Test leadership transfer on live nodes (scenario area XFR)."""
 
 import threading
-import time
-from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 
 from raft import (
-    Config,
     InvalidConfigError,
     LeadershipLostError,
     LeadershipTransferInProgressError,
     Log,
     NotLeaderError,
 )
+from raft.metrics import InmemSink
 from raft.testing.cluster import SCALE, Cluster, Member
 from tests.integration.cluster.helpers import (
     HEARTBEAT,
@@ -24,6 +22,7 @@ from tests.integration.cluster.helpers import (
     leave_behind_snapshot,
     setting,
 )
+from tests.support.spies import record_calls
 
 
 def transfer(cluster: Cluster, target: Member) -> None:
@@ -179,35 +178,24 @@ def test_the_leader_keeps_its_followers_with_a_shorter_heartbeat_timeout() -> No
 # ---- handing over on the way out ----
 
 
-def slow_to_campaign(config: Config) -> None:
-    """Whoever leads soon after a leader has gone was told to."""
-    config.heartbeat_timeout = config.election_timeout = 3.0 * SCALE
-
-
-@pytest.fixture
-def patient() -> Iterator[Cluster]:
-    with Cluster(3, configure=slow_to_campaign) as cluster:
-        yield cluster
-
-
-@pytest.mark.timeout(90)  # the first election may have to wait for the long timeouts
-@pytest.mark.slow
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("leave", ["shutdown", "with"])
-@pytest.mark.real_time
-def test_a_leader_that_is_shut_down_hands_over_first(patient: Cluster, leave: str) -> None:
-    leader = patient.leader(20)
-    apply_count(leader, 10)
-    others = [member for member in patient.running() if member is not leader]
+def test_a_leader_that_is_shut_down_hands_over_first(leave: str, monkeypatch) -> None:
+    sink = InmemSink()
+    with Cluster(3, configure=setting(metrics=sink)) as cluster:
+        leader, others = cluster.leader(), cluster.followers()
+        apply_count(leader, 10)
+        counters = record_calls(monkeypatch, sink, "incr_counter", lambda *given: given[:2])
 
-    if leave == "with":
-        with leader.node:
-            pass
-    else:
-        leader.node.shutdown(transfer=True).result(WAIT_TIMEOUT)
-    began = time.monotonic()
-    patient.wait_for(lambda: any(m.is_leader() for m in others))
+        if leave == "with":
+            with leader.node:
+                pass
+        else:
+            leader.node.shutdown(transfer=True).result(WAIT_TIMEOUT)
+        cluster.wait_for(lambda: any(m.is_leader() for m in others))
 
-    assert time.monotonic() - began < 1.5 * SCALE
+        assert counters
+        assert ("raft.unplannedElections", 1) not in counters
 
 
 def test_a_leader_without_anybody_else_is_shut_down_at_once() -> None:

@@ -48,6 +48,7 @@ class WaitingFSM(RecordingFSM):
         return super().apply(log)
 
 
+@pytest.mark.real_time
 def test_fsm_code_that_applies_does_not_wait_for_room() -> None:
     """Room is made by the FSM thread alone, which is the one that would wait."""
     inner: list[Any] = []
@@ -107,12 +108,12 @@ def test_fsm_code_that_restores_its_own_cluster_is_told_so_before_anything_happe
         Restoring.given[1].close()
 
 
-@pytest.mark.slow
+@pytest.mark.virtual_time
 def test_an_fsm_that_blocks_delays_answers_but_no_heartbeat_and_no_shutdown(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    WaitingFSM.go_on.clear()
-    with Cluster(3, configure=setting(shutdown_timeout=0.5), make_fsm=WaitingFSM) as cluster:
+    monkeypatch.setattr(WaitingFSM, "go_on", threading.Event())
+    with Cluster(3, configure=setting(shutdown_timeout=3.0), make_fsm=WaitingFSM) as cluster:
         leader = cluster.leader()
         term = leader.node.current_term()
         stuck = leader.node.apply(b"wait for ever")
@@ -125,7 +126,7 @@ def test_an_fsm_that_blocks_delays_answers_but_no_heartbeat_and_no_shutdown(
         began = time.monotonic()
         cluster.stop(leader)
 
-        assert time.monotonic() - began < 5
+        assert time.monotonic() - began < 2 * 3.0  # all steps of a stop share one timeout
         assert isinstance(later.error(WAIT_TIMEOUT), OutcomeUnknownError | RaftShutdownError)
         assert stuck.done()
         assert f"raft-{leader.id}-fsm" in caplog.text
@@ -133,6 +134,7 @@ def test_an_fsm_that_blocks_delays_answers_but_no_heartbeat_and_no_shutdown(
 
 
 @pytest.mark.parametrize("error", [ValueError("callback on fire"), GeneratorExit()])
+@pytest.mark.real_time
 def test_a_callback_runs_on_the_events_thread_and_may_fail(error: BaseException) -> None:
     with Cluster(1) as cluster:
         node = cluster.leader().node
@@ -149,6 +151,7 @@ def test_a_callback_runs_on_the_events_thread_and_may_fail(error: BaseException)
         assert node.apply(b"y").result(WAIT_TIMEOUT) == 2
 
 
+@pytest.mark.real_time
 def test_an_events_thread_that_ends_all_the_same_is_no_secret() -> None:
     with Cluster(1) as cluster:
         member = cluster.leader()
@@ -162,6 +165,7 @@ def test_an_events_thread_that_ends_all_the_same_is_no_secret() -> None:
         cluster.wait_for(lambda: member.node.failure is error)
 
 
+@pytest.mark.real_time
 def test_a_callback_that_halts_the_node_keeps_none_behind_it_waiting() -> None:
     """Else what `asyncio.wrap_future` made of a future that is answered is never done."""
     with Cluster(1) as cluster:
@@ -220,6 +224,7 @@ def test_a_command_that_is_no_bytes_is_a_type_error() -> None:
         lambda node: node.restore(SnapshotMeta("x", 5.0, 1, EMPTY_CONFIGURATION, 1), None),
     ],
 )
+@pytest.mark.real_time
 def test_an_argument_of_the_wrong_type_raises_in_the_calling_thread(
     call: Callable[[Any], object],
 ) -> None:
@@ -234,6 +239,7 @@ def test_an_argument_of_the_wrong_type_raises_in_the_calling_thread(
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # that a fork is risky
+@pytest.mark.real_time
 def test_a_forked_child_is_told_the_cure_and_the_parent_goes_on() -> None:
     with Cluster(1) as cluster:
         node = cluster.leader().node
@@ -286,6 +292,7 @@ print(node.apply(b"x").result(5), flush=True)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["", "sys.exit(3)", "raise SystemExit(3)"])
+@pytest.mark.real_time
 def test_an_interpreter_that_ends_with_a_live_node_does_not_hang(ending: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM + ending],

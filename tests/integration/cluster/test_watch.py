@@ -17,7 +17,7 @@ from raft.watching import poller
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.unit.state.versions import load
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
 SOURCE = """
 @dataclass
