@@ -162,7 +162,8 @@ class CombinedNemesis(Nemesis):
         cluster, operations = self._cluster, self._operations
         cluster.make_transport = DialingTransport
         self._groups += (SlowTrials(cluster, operations, self.end, self._inject_plain_fault),)
-        self._groups += (CatchUpTrial(cluster, operations, self.end, self._paused_writers),)
+        if "leaving" not in self._topics:  # only an application has slow commands
+            self._groups += (CatchUpTrial(cluster, operations, self.end, self._paused_writers),)
         self._founding = SlowFounding(cluster, operations, self.repair)
 
     def _add_overload(self) -> None:
