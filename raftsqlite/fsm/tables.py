@@ -62,12 +62,7 @@ class StateTable(Table):
         def adapted(value: object) -> object:
             return adapt_field(fn(value))
 
-        # Before 4.2.2, sqlite-utils would call an earlier function that had the same name.
-        registered, self.db._registered_functions = self.db._registered_functions, set()
-        try:
-            return super().convert(columns, adapted, *arguments, **options)
-        finally:
-            self.db._registered_functions |= registered
+        return super().convert(columns, adapted, *arguments, **options)
 
     def transform(self, **options: Any) -> Table:
         """Rebuild the table, and create its triggers again, which sqlite-utils would lose."""
