@@ -57,6 +57,7 @@ def send_bad_image(host):
 
 
 @pytest.mark.parametrize("fault", [SEGFAULT, "os._exit(3)", "os.kill(os.getpid(), signal.SIGKILL)"])
+@pytest.mark.full(keep=1)
 def test_a_crash_names_its_entry_and_a_second_one_blames_it(tmp_path, fault):
     write_shop(tmp_path, fault)
     with Host(tmp_path, program="shop:Shop", **VARIABLES) as host:
@@ -114,6 +115,7 @@ def test_a_command_that_holds_the_gil_can_be_found(tmp_path):
 
 
 @pytest.mark.parametrize("fault", [SEGFAULT, HANG])
+@pytest.mark.full(keep=1)
 def test_the_procedure_of_the_manual_repairs_a_cluster(tmp_path, fault):
     write_shop(tmp_path, fault)
     manual = (ROOT / "docs/messages.md").read_text()
