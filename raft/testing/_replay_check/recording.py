@@ -100,7 +100,7 @@ class Recording:
 
         def record_query(question: bytes) -> Any:
             is_repeated = [step.request for step in self._steps[-1:]] == [question]
-            is_shared = type(question) is bytes and question.startswith(_LIBRARY_PREFIX)
+            is_shared = question.startswith(_LIBRARY_PREFIX)
             is_skipped = is_repeated or is_shared or question == DESCRIBE
             return self._record([] if is_skipped else [question], lambda: query(question))
 

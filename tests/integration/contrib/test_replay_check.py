@@ -19,7 +19,7 @@ from unittest import mock
 import pytest
 from freezegun import freeze_time
 
-from raft import ExactlyOnce, InvalidConfigError, RaftClient
+from raft import ExactlyOnce, InvalidConfigError
 from raft.contrib.testing import FreshNode
 from raft.shared import Shared, SharedMachine
 from raft.state import StateMachine, command, query
@@ -319,17 +319,6 @@ def test_a_side_effect_whose_mock_has_ended_never_happens(fake):
         node.call(b"a")
 
     assert SENT == []
-
-
-@pytest.mark.parametrize("question", [None, {"id": 1}, "text"])
-def test_a_question_need_not_be_bytes(question):
-    class Echo(Mailer):
-        def query(self, question):
-            return question
-
-    with checked(lambda _: Echo()) as node, RaftClient() as client:
-        node.call(b"a")
-        assert client.query(question) == question
 
 
 def test_retries_and_shared_commands_are_not_replayed():
