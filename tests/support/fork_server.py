@@ -114,8 +114,6 @@ def run(request: dict[str, Any]) -> None:
     open_streams(request["is_unbuffered"])
     sys.orig_argv, sys.argv = request["command"], request["argv"]
     sys.path[:0] = request["sys_path"]
-    # The library draws this at import time, to tell a process from its predecessors.
-    sys.modules["raft.shared.durable.worker.workers"]._PROCESS_NONCE += os.getpid()
 
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__builtins__ = builtins

@@ -92,3 +92,16 @@ def test_inner_steps_on_several_threads_get_different_keys():
         return step(count_keys)
 
     assert Driver().execute(task).result == 8000
+
+
+@pytest.mark.slow
+def test_a_forked_worker_does_not_pass_for_its_predecessor():
+    run_python("""
+import os
+from raft.shared.durable.worker.workers import _process_id
+
+before = _process_id()
+if not os.fork():
+    os._exit(_process_id() == before)
+assert os.wait()[1] == 0
+""")

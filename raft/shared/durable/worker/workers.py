@@ -62,11 +62,18 @@ _SUSPECT_DELAY = 0.2
 # not keep coinciding with the crash.
 _GIVE_BACK_DELAYS = 0.5, 1.5
 _MAX_SPARE_THREADS = 256  # threads that replace those whose steps wait in `Run.result`
-# A random id that distinguishes this process from earlier processes that ran the same node.
-_PROCESS_NONCE = 1 + int.from_bytes(os.urandom(7), "big")
+_IMPORT_NONCE = int.from_bytes(os.urandom(7), "big")
 
 BETWEEN_RUN_HOOKS: list[Callable[[], object]] = []
 """Hooks called on a run's thread before and after the run, like Django's request signals."""
+
+
+def _process_id() -> int:
+    """Return a number that tells this process from earlier ones that ran the same node.
+
+    Containers reuse process ids, and the workers of `gunicorn --preload` share one import.
+    """
+    return _IMPORT_NONCE + os.getpid()
 
 
 def _is_suspect(attempt: Attempt) -> bool:
@@ -253,7 +260,7 @@ class Worker:
 
     def _renew_lease(self) -> None:
         description = f"{socket.gethostname()} process {os.getpid()}"
-        node_process = _PROCESS_NONCE if isinstance(self._connection.node, Raft) else 0
+        node_process = _process_id() if isinstance(self._connection.node, Raft) else 0
         concurrency_limits = {name: each.most for name, each in self.functions.items()}
         command = RenewWorker(
             self._worker_id,
