@@ -72,15 +72,27 @@ class StartupReplay:
 
     def report(self) -> tuple[int, int]:
         """Return the fields `replay` and `wants_snapshot` of a response to a heartbeat."""
+        blocked = self._blocked_seconds()
         if not self.is_replaying():
             backlog = self.remaining_seconds() if self._fsm.restores.is_ready() else 0.0
+            backlog = max(backlog, blocked)
             return int(1000 * backlog) if backlog >= _MIN_REPLAY_SECONDS else 0, NO_INDEX
         seconds = self.remaining_seconds()
         if seconds and self._fsm.restores.is_ready():
             is_measured = self._now() >= self._replaying_since + _MEASURING_SECONDS
             self._has_asked |= is_measured and seconds >= _MIN_REPLAY_SECONDS
         is_asking = self._has_asked and self._can_skip() and self._goal < math.inf
-        return max(1, int(1000 * seconds)), int(self._goal) if is_asking else NO_INDEX
+        return max(1, int(1000 * max(seconds, blocked))), int(self._goal) if is_asking else NO_INDEX
+
+    def _blocked_seconds(self) -> float:
+        """Return for how long a restore or a query has held up this server's entries so far."""
+        fsm = self._fsm
+        if fsm.restores.failure is not None:  # as in a switch of releases, which all servers share
+            return 0.0
+        if (since := fsm.timings.running_since("restore")) is not None:
+            return self._now() - since
+        method, seconds = fsm.activity()
+        return seconds if method == "query" else 0.0
 
     def _can_skip(self) -> bool:
         is_state_small = self._fsm.timings.seconds["restore"] <= _MIN_REPLAY_SECONDS

@@ -13,7 +13,9 @@ from tests.faults.simulation.programs.world import (
     FOLLOWER,
     LEADER,
     OTHER_FOLLOWER,
+    Machine,
     Setup,
+    query,
     random_arrivals,
     run_program,
 )
@@ -124,6 +126,32 @@ def test_a_transfer_to_a_voter_with_a_long_replay_is_refused_until_that_has_ende
     assert isinstance(refusal, LeadershipTransferError)
     assert re.search(r"is about [345]\.\d s behind", str(refusal))
     assert success is None
+
+
+@pytest.mark.parametrize("method", ["query", "restore"])
+def test_a_transfer_to_a_voter_whose_state_machine_is_blocked_is_refused(method, monkeypatch):
+    errors = []
+    monkeypatch.setattr(Machine, "restore", lambda machine, _: machine._spend(6.0))
+
+    def program(world):
+        follower = world.hosts[FOLLOWER].node
+        if method == "query":
+            world.burst(FOLLOWER, [6.0], 10.0, query)
+        else:
+            world.spawn(FOLLOWER, lambda node: node.snapshot().result())
+            world.join()
+            follower._core.fsm.restore(follower._core.snapshots.list()[0])
+        world.scheduler.sleep(3.0)
+        target = follower._core.local_id
+
+        def transfer(node):
+            errors.append(node.leadership_transfer_to_server(target, f"{target}:1").exception())
+
+        world.spawn(LEADER, transfer)
+        return leaders_within(world, 4.0)
+
+    assert run_program(program, Setup()) == [LEADER]
+    assert re.search(r"is about [23]\.\d s behind", str(errors[0]))
 
 
 @pytest.mark.usefixtures("_without_catch_up_snapshots")
