@@ -49,6 +49,7 @@ from raft.types import (
 # election timeout.
 _MAX_CATCH_UP_ROUNDS = 10
 _MIN_POLL_INTERVAL = 0.002  # seconds before the leader looks for the response to a heartbeat
+_RESTORE_ADVICE = "see its log. It tries again within 30 s, or when you restart it"
 _VOTE_REMOVING_KINDS = (ChangeKind.REMOVE_SERVER, ChangeKind.DEMOTE_VOTER)
 
 
@@ -418,7 +419,7 @@ class MembershipChanges:
             return
         restore = Report.decode(header.release).restore
         if restore == RESTORE_FAILED:
-            self._fail_catch_up(server_id, "cannot restore the state", "see its log")
+            self._fail_catch_up(server_id, "cannot restore the state", _RESTORE_ADVICE)
         elif restore:
             entry.is_restoring = True
         elif entry.is_restoring:  # the restore may have left its log behind
