@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import cache
 from types import MappingProxyType
 
 import pytest
@@ -41,6 +42,11 @@ class Shop(StateMachine):
     def has(self, value: str) -> bool:
         return False
 """
+
+
+@cache
+def huge_key():
+    return TEXT * 40
 
 
 class Endless(Sequence):
@@ -204,13 +210,15 @@ def blob():
         lambda client, blob: client.query(blob),
         lambda client, blob: client.watch(blob).get(),
         lambda client, blob: Shared(client).dict("d").set("key", blob),
+        lambda client, blob: Shared(client).dict("d").get(huge_key()),
         lambda client, blob: Shared(client).queue("q").put({"pages": [TEXT] * 40}),
         lambda client, blob: execute_sql(client, "insert into t values (?)", [blob]),
         lambda client, blob: execute_sql(client, "insert into t values (?)", [[TEXT]] * 40),
     ],
-    ids=["call", "extensions", "query", "watch", "set", "put", "sql", "rows"],
+    ids=["call", "extensions", "query", "watch", "set", "key", "put", "sql", "rows"],
 )
 def test_a_client_refuses_an_oversized_value_without_copying_it(client, blob, send):
+    huge_key()
     with without_copies(), pytest.raises(CommandTooLargeError, match="max_command_bytes"):
         send(client, blob)
     assert client.call(b"1") == [0]

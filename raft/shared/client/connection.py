@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, cast
 
 from raft.client import RaftClient
 from raft.encoding.exceptions import NOT_RESTORED_YET
-from raft.encoding.values import dump_value
+from raft.encoding.values import dump_request
 from raft.errors import (
     EnqueueTimeoutError,
     ForkedProcessError,
@@ -229,7 +229,7 @@ class SharedConnection:
         own state machine.
         """
         try:
-            query = V1_PREFIX + dump_value(["get", "", []])
+            query = V1_PREFIX + dump_request(["get", "", []])
             has_shared_fsm = node.query(query, self.timeout, is_consistent=False) == {}
         except FSMError, TypeError:  # a dataclass raises the latter for an unknown query
             has_shared_fsm = False
@@ -286,7 +286,7 @@ class SharedConnection:
 
         Wait for a restore to be committed, as for a leader: until the connection's timeout.
         """
-        query = V1_PREFIX + dump_value([name, *arguments])
+        query = V1_PREFIX + dump_request([name, *arguments])
         deadline = Deadline(THREADS, self.timeout)
         while True:
             try:
@@ -450,7 +450,7 @@ class SharedConnection:
             if query[0] not in KEY_QUERIES:
                 self._check_open()
             return self.node.query(
-                V1_PREFIX + dump_value(query), timeout, is_consistent=is_consistent
+                V1_PREFIX + dump_request(query), timeout, is_consistent=is_consistent
             )
 
         began = THREADS.monotonic()
