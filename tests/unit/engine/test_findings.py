@@ -10,7 +10,6 @@ import pytest
 
 from raft.encoding.health import ServerStatus
 from raft.encoding.refusals import Refusal
-from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.diagnostics.explain import find_problems, is_ready, publish_status
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.monitor import Monitor
@@ -18,13 +17,13 @@ from raft.engine.election_history import LostRound
 from raft.engine.fsm.releases import OtherReleaseError
 from raft.engine.roles.follower import Follower
 from raft.errors import ConnectionLostError, PeerUnreachableError, ProtocolError, RPCTimeoutError
-from raft.messages import AppendEntriesRequest, RPCHeader
+from raft.messages import AppendEntriesRequest
 from raft.service.crash_record import CrashRecord
 from raft.status.findings import Finding, Kind
 from raft.status.merged_findings import merge_findings
 from raft.testing.script import Asked, ScriptedNode, header, servers
 from raft.util.network_errors import RemoteConflictError, is_unreachable
-from tests.unit.engine.cores import leader_with, node_with
+from tests.unit.engine.cores import leader_with, node_with, receive
 
 
 def shown(core):
@@ -33,15 +32,6 @@ def shown(core):
 
 def kinds(core):
     return [(each.kind, each.servers) for each in shown(core)]
-
-
-def receive(core, peer, *findings, links=(), skew=0.0, **report):
-    """Give a leader the response of a peer whose calls to `links` failed two seconds ago."""
-    now = core.runtime.wall_time_ns() / 1e9
-    status = ServerStatus("9.9", True, findings, dict.fromkeys(links, (98.0, "refused")))
-    data = ServerStatus.add_times(status.encode(), 100.0, now + skew)
-    core.leadership.reports[peer] = HeartbeatReport(data, now, 0.0, 50.0)._replace(**report)
-    core.leadership.headers = [RPCHeader(each) for each in core.leadership.reports]
 
 
 def follower():
