@@ -110,6 +110,19 @@ MISSING = {
         "shop.py": "from rates import rate" + MACHINE,
         "rates.py": "import functools\nlazy import taxes\n@functools.cache\ndef rate(): pass",
     },
+    "behind a table of functions": {
+        "shop.py": "from rates import RULES" + MACHINE,
+        "rates.py": "lazy import taxes\nRULES = {'de': lambda: taxes.VAT}",
+    },
+    "behind a partial": {
+        "shop.py": "from rates import rate" + MACHINE,
+        "rates.py": "import functools\nlazy import taxes\nrate = functools.partial(print)",
+    },
+    "behind a table in another package": {
+        "shop.py": "from pricing.api import RULES" + MACHINE,
+        "pricing/api.py": "from .rates import RULES",
+        "pricing/rates.py": "lazy import taxes\nRULES = {}",
+    },
     "in an installed application": {
         "site-packages/shop/__init__.py": "lazy from . import rates" + MACHINE,
         "site-packages/shop/rates.py": "lazy import taxes",

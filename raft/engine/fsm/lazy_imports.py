@@ -4,15 +4,17 @@ An exception in `apply` is the result of that command. So a host that lacks a la
 package would stay ready, and skip writes that the other hosts apply. Halting on `ImportError`
 instead would let one misspelled import stop every server.
 
-The search begins at the machine's modules, and follows their global names through the project.
-Installed libraries are left alone, because they may import optional packages lazily.
+The search begins at the machine's modules, and follows their imports and global names through the
+project. Installed libraries are left alone, because they may import optional packages lazily.
 """
 
+import dis
 import inspect
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from importlib.util import resolve_name
 from operator import attrgetter
 from types import FunctionType, LazyImportType, MethodType, ModuleType
 from weakref import WeakSet
@@ -48,8 +50,26 @@ def resolve_lazy_imports(fsm: FSM) -> None:
             visited.add(module)
             _resolve_module(module)
             names += {_module_name(each) for each in list(vars(module).values())}
+            names += _imported_modules(module)
     if not any(is_being_imported(each.__name__) for each in visited):
         _resolved.update(visited)
+
+
+def _imported_modules(module: ModuleType) -> list[str]:
+    """Return the modules in the global import statements of `module`, if its code can be read.
+
+    An imported value need not lead back to its module, as with a dict of functions.
+    """
+    names, spec = list[str](), module.__spec__
+    with suppress(AttributeError, ImportError, OSError, SyntaxError):
+        code = vars(module)["__loader__"].get_code(spec.name if spec else module.__name__)
+        instructions = list(dis.get_instructions(code)) if code else []
+        instructions = [each for each in instructions if each.opname != "EXTENDED_ARG"]
+        # An import takes its level and its list of names from the two instructions before it.
+        for level, each in zip(instructions, instructions[2:], strict=False):
+            if each.opname == "IMPORT_NAME":
+                names.append(resolve_name("." * level.argval + each.argval, spec and spec.parent))
+    return names
 
 
 def _resolve_own_imports() -> None:
@@ -94,7 +114,7 @@ def _resolve(module: ModuleType, name: str) -> None:
                 f"{module.__name__} imports `{name}` lazily, and that fails on this host:"
                 f" {type(error).__name__}: {error}. The state machine could skip commands here."
                 " Install what is missing. If no command needs it, import it inside the function"
-                " that does"
+                " that does, or under TYPE_CHECKING"
             ) from error
 
 
