@@ -16,6 +16,7 @@ from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
 from raft.status.apply_marker import read_unfinished
 from raft.status.findings import Finding, Kind
+from raft.transport.connection import UPGRADE_ADVICE
 from raft.types import Configuration, Peer, one_line
 from raft.util.variables import read_variable
 
@@ -31,7 +32,7 @@ def advise_on_socket(error: Exception) -> str:
 def diagnose_socket(error: Exception) -> Finding:
     """Return the finding about a node that this process cannot use."""
     text = str(error)
-    if TOO_MANY_CLIENTS in text or _CREDENTIALS_ADVICE in text:
+    if any(each in text for each in (TOO_MANY_CLIENTS, _CREDENTIALS_ADVICE, UPGRADE_ADVICE)):
         return Finding(Kind.NO_CLIENTS, f"{text}.")
     # The client's own advice fits only a node that is not running.
     text, _, for_embedded_nodes = text.partition(". Start a node with `raft serve`")

@@ -25,6 +25,7 @@ from raft.service.operations import advise_on_socket
 from raft.status.findings import Finding, Kind
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.invariants import Invariants
+from raft.transport.connection import UPGRADE_ADVICE
 from raft.types import ReplicaComparison, ServerSuffrage
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 from tests.support.spies import record_connect_timeouts
@@ -630,6 +631,12 @@ def test_only_a_service_that_does_not_run_is_to_be_started(reason: str, advice: 
     said = advise_on_socket(EnqueueTimeoutError(f"no node serves x: {reason}"))
 
     assert said.startswith(f"no node serves x: {reason}. {advice}")
+
+
+def test_a_node_of_another_version_is_not_called_overloaded() -> None:
+    error = EnqueueTimeoutError(f"no common protocol version. {UPGRADE_ADVICE}")
+
+    assert advise_on_socket(error) == str(error)
 
 
 @pytest.mark.parametrize(
