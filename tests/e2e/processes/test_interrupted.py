@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raft.testing.cluster import wait_for
+from tests.amounts import amount
 
 pytestmark = pytest.mark.fresh
 
@@ -40,11 +41,13 @@ def test_nobody_is_left(tmp_path: Path) -> None:
             cwd=ROOT,
             stdout=log,
             stderr=log,
-            env=os.environ | {"TEST_RUN": mark},
+            # /proc shows the environment of the fork server, which keeps Python's variables.
+            env=os.environ | {"PYTHON_TEST_RUN": mark},
             start_new_session=True,
         )
     try:
-        wait_for(lambda: len(processes_of(mark)) >= 4, WAIT_TIMEOUT, "three members")
+        count = amount(5, full=4)  # with pytest, and its fork server if it has one
+        wait_for(lambda: len(processes_of(mark)) >= count, WAIT_TIMEOUT, "three members")
         os.killpg(run.pid, signal.SIGINT)  # as the keyboard does
         run.wait(WAIT_TIMEOUT)
 
