@@ -18,7 +18,7 @@ WAIT_TIMEOUT = 40.0  # seconds after which a test takes a process for hung
 _POLL_INTERVAL = 0.02
 
 
-def wait_for[T](predicate: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT) -> T:
+def wait_for[T](predicate: Callable[[], T | None], what: str, seconds: float = WAIT_TIMEOUT) -> T:
     """Return the first true result of `predicate`, or fail the test after `seconds`."""
     deadline = time.monotonic() + seconds
     while not (found := predicate()):
