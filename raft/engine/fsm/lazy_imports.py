@@ -61,14 +61,15 @@ def _imported_modules(module: ModuleType) -> list[str]:
     An imported value need not lead back to its module, as with a dict of functions.
     """
     names, spec = list[str](), module.__spec__
+    name, package = (spec.name, spec.parent) if spec else (module.__name__, None)
     with suppress(AttributeError, ImportError, OSError, SyntaxError):
-        code = vars(module)["__loader__"].get_code(spec.name if spec else module.__name__)
+        code = vars(module)["__loader__"].get_code(name)
         instructions = list(dis.get_instructions(code)) if code else []
         instructions = [each for each in instructions if each.opname != "EXTENDED_ARG"]
         # An import takes its level and its list of names from the two instructions before it.
         for level, each in zip(instructions, instructions[2:], strict=False):
             if each.opname == "IMPORT_NAME":
-                names.append(resolve_name("." * level.argval + each.argval, spec and spec.parent))
+                names.append(resolve_name("." * level.argval + each.argval, package))
     return names
 
 
