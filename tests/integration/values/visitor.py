@@ -14,6 +14,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from pickle import PicklingError
 
 import pytest
 
@@ -29,7 +30,7 @@ from tests.platforms.development.project import free_addresses
 from tests.support.spies import record_calls
 
 MACHINES = "tests.integration.values.machines"
-REFUSALS = (ValueError, TypeError, OverflowError, RecursionError, sqlite3.Error)
+REFUSALS = (ValueError, TypeError, OverflowError, RecursionError, sqlite3.Error, PicklingError)
 TIMEOUT = 30.0
 QUICK_START = "heartbeat_timeout=0.3 election_timeout=0.3 leader_lease_timeout=0.3"
 
