@@ -105,8 +105,9 @@ def test_a_failed_seed_prints_the_command_that_repeats_it(monkeypatch, capsys):
 
 
 @pytest.mark.full
-def test_a_header_with_an_unbounded_error_text_fails_the_run(monkeypatch):
-    monkeypatch.setattr("raft.codec.sendable_text", ascii)
+def test_a_status_with_an_unbounded_error_text_fails_the_run(monkeypatch):
+    monkeypatch.setattr("raft.status.findings.sendable_text", ascii)
+    monkeypatch.setattr("raft.encoding.health._MAX_STATUS_BYTES", 2**30)
     monkeypatch.setattr("raft.engine.snapshotting.writer.safe_repr", repr, raising=False)
 
     with pytest.raises(SeedFailedError, match="wire: "):
