@@ -1,1 +1,1 @@
-"""What web clients notice of rolling deployments with RAFT_RELEASE."""
+"""Measure how rolling deployments with RAFT_RELEASE affect web clients."""

@@ -43,7 +43,7 @@ class OversizedError(UnreadableError):
 
 
 class _Measure(NamedTuple):
-    """What the walk has found in a container."""
+    """The result of walking one container."""
 
     container: object  # keeps it alive, so that its id is not reused
     size: int

@@ -92,7 +92,7 @@ def open_streams(is_unbuffered: bool) -> None:
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         old = getattr(sys, name)
         is_raw = is_unbuffered and number > 0
-        binary = open(number, "wb" if number else "rb", 0 if is_raw else -1, closefd=False)  # noqa: SIM115
+        binary = open(number, "wb" if number else "rb", 0 if is_raw else -1, closefd=False)  # noqa: SIM115 - a standard stream stays open
         getattr(binary, "raw", binary).name = old.name
         stream = io.TextIOWrapper(
             binary,
