@@ -1,6 +1,7 @@
 """Test that freezegun controls entry timestamps, TTLs, sleeps and schedules."""
 
 import queue
+import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -84,6 +85,20 @@ def test_a_ttl_expires_when_the_clock_passes_it_and_not_before(shared, cluster, 
         clock.tick(DAY)
         assert offers.get("tea") is None
         assert not cluster.leader().node.compare_replicas(WAIT_TIMEOUT).different
+
+
+def test_the_clock_moves_before_the_leader_has_applied_the_first_shared_write(cluster, monkeypatch):
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    offers = Shared(follower.node, timeout=WAIT_TIMEOUT).dict("offers")
+    may_apply = threading.Event()
+    monkeypatch.setattr(leader.fsm.fsm, "apply", lambda _: may_apply.wait(WAIT_TIMEOUT))
+    follower.node.call(b"", WAIT_TIMEOUT)
+    with freeze_time("2001-01-01") as clock:
+        offers.set("tea", 3, ttl=DAY)
+        clock.tick(DAY)
+        found = offers.get("tea")
+        may_apply.set()
+    assert found is None
 
 
 def test_a_write_sees_that_the_clock_has_moved(shared):

@@ -65,7 +65,7 @@ class FrozenClock:
 
     def _advance(self, frozen: int | None) -> int:
         index, shared_fsm = NO_INDEX, self._core.features.shared_fsm
-        if shared_fsm is not None and shared_fsm.is_used():
+        if shared_fsm is not None and self._upgrades.uses_shared_parts():
             now = self._timers.real_now() if frozen is None else frozen
             command = shared_fsm.advance_clock(self._elapsed_since_sync(frozen), now)
             if command and not self._upgrades.admit_command(self._core.header, b"", command):
