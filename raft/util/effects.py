@@ -1,0 +1,77 @@
+"""Tracks whether a web request has changed anything, so that its error response is true.
+
+An error describes only the call that raised it. Whether the whole request had no effect depends on
+every command that it has sent. The web integrations begin a record for each request, and nodes and
+clients add their commands to it.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import ContextVar
+from functools import wraps
+from typing import Any
+
+from raft.errors import NotAppliedError
+
+
+class RequestEffects:
+    """The commands of one request. Its threads and tasks share this object, which takes no lock."""
+
+    def __init__(self) -> None:
+        self._has_effect = False
+        self._undecided: set[Future[Any]] = set()
+        self._prune_at = 1
+
+    def add_effect(self) -> None:
+        """Record a change that is certain."""
+        self._has_effect = True
+
+    def add_command(self, future: Future[Any]) -> None:
+        """Record a command, which counts as an effect unless it fails with `NotAppliedError`."""
+        if not self._has_effect:
+            self._undecided.add(future)
+            if len(self._undecided) > self._prune_at:  # an import must not keep all its results
+                self._prune()
+                self._prune_at = 2 * len(self._undecided)
+
+    def is_empty(self) -> bool:
+        """Return True if the request has certainly had no effect, and has no command pending."""
+        self._prune()
+        return not self._undecided and not self._has_effect
+
+    def _prune(self) -> None:
+        for future in self._undecided.copy():
+            if future.done():
+                if not isinstance(future.exception(0), NotAppliedError):
+                    self._has_effect = True
+                self._undecided.discard(future)
+
+
+CURRENT_REQUEST: ContextVar[RequestEffects | None] = ContextVar("raft.request", default=None)
+
+
+def note_command[F: Future[Any]](future: F) -> F:
+    """Add a command to the current request, if there is one. Call it on the sender's thread."""
+    if (effects := CURRENT_REQUEST.get()) is not None:
+        effects.add_command(future)
+    return future
+
+
+def noted_as_command[**P, R](send: Callable[P, R]) -> Callable[P, R]:
+    """Decorate a function that sends a command and waits for its result, like `note_command`."""
+
+    @wraps(send)
+    def send_and_note(*args: P.args, **kwargs: P.kwargs) -> R:
+        if CURRENT_REQUEST.get() is None:
+            return send(*args, **kwargs)
+        outcome = note_command(Future[None]())
+        try:
+            return send(*args, **kwargs)
+        except NotAppliedError:
+            outcome.set_exception(NotAppliedError())
+            raise
+        finally:
+            if not outcome.done():
+                outcome.set_result(None)
+
+    return send_and_note
