@@ -129,7 +129,7 @@ def main(
             logs = opened.enter_context(SegmentLog(options.folder / "log", store))
         snapshots = FileSnapshotStore(options.folder, retain=1)
         kind = HashicorpTransport if options.go else TCPTransport
-        transport = kind(addresses[options.node])
+        transport = kind(addresses[options.node], unprotected=True)  # as the Go servers are
         config = Config(
             options.node, lease_reads=options.lease_reads, max_inflight_appends=options.window
         )

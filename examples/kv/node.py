@@ -1,6 +1,7 @@
 """Run one node of the key-value service: `python -m examples.kv.node --help`."""
 
 import argparse
+import hashlib
 import http.client
 import json
 import logging
@@ -196,7 +197,8 @@ def main(arguments: list[str] | None = None) -> int:
         if (peers := options.data / "peers.json").exists():
             recover(config, store, snapshots, peers)
         is_new = not has_existing_state(store, store, snapshots)
-        transport = TCPTransport(options.raft)
+        # Whoever has the token may join, so the token also protects the traffic between nodes.
+        transport = TCPTransport(options.raft, secret=hashlib.sha256(token.encode()).digest())
         with Raft(config, machine, store, store, snapshots, transport) as node:
             if options.bootstrap and is_new:
                 bootstrap(node, options)

@@ -11,7 +11,7 @@ from raft.config import MIB
 from raft.errors import InvalidConfigError
 from raft.logs import get_logger
 from raft.transport.certificates import MutualTLS
-from raft.transport.secret import check_secrets, is_blank
+from raft.transport.secret import check_secrets
 from raft.types import ServerID
 from raft.util.files import read_limited, warn_if_secret_exposed
 from raft.util.variables import read_variable, split_list
@@ -21,10 +21,6 @@ _log = get_logger(__name__)
 _MAX_SECRET_BYTES = 16 * MIB
 _PUBLIC_TLS_FILES = ("server.crt", "authority.crt", "revoked.crl")
 STRAY_CHARACTER = re.compile(r"""[\s;,="']""")  # left by a wrong separator, or by quoting
-BLANK_SECRET_MESSAGE = (
-    "SECRET_FILE names a file that is blank, or nearly so, and protects nothing. Create a secret"
-    " with `openssl rand -hex 32`. For a running cluster, see `raft help change the secret`"
-)
 
 
 class Credentials(TypedDict):
@@ -39,9 +35,7 @@ def read_credentials(environment: Mapping[str, str], address: str) -> Credential
     """Return the credentials for a TCP endpoint or client. Raise `InvalidConfigError` if unset."""
     secret, tls = read_secret_or_tls(environment)
     names = split_list(read_variable(environment, "RAFT_AUTHORIZE"))
-    # These only warn: the cluster may be running with such a secret, or with such an id.
-    if any(map(is_blank, secret or ())):
-        _log.warning(BLANK_SECRET_MESSAGE)
+    # This only warns, because a certificate may have such an id.
     for name in filter(STRAY_CHARACTER.search, names):
         _log.warning("RAFT_AUTHORIZE has %r as a single id: separate ids with commas", name)
     if secret is None and tls is None:

@@ -21,6 +21,7 @@ from raft.errors import (
     WrongServerError,
 )
 from raft.interfaces import ServerAddressProvider
+from raft.logs import get_logger
 from raft.messages import (
     InstallSnapshotRequest,
     InstallSnapshotResponse,
@@ -32,6 +33,7 @@ from raft.messages import (
     SnapshotReader,
 )
 from raft.runtime import THREADS, Deadline, Runtime
+from raft.status.findings import Finding, Kind
 from raft.transport.connection import (
     MAX_FRAME,
     MAX_IDLE_BUFFER_BYTES,
@@ -54,9 +56,11 @@ from raft.transport.network import (
 )
 from raft.transport.snapshot_stream import CHUNK_SIZE, Wire
 from raft.transport.stream import Stream
-from raft.transport.tcp import TCPStreamLayer
+from raft.transport.tcp import TCPStreamLayer, is_loopback
 from raft.types import ServerAddress, ServerID, sanitize_for_log
 from raft.util.network_errors import UNEXPECTED_COMMAND
+
+logger = get_logger(__name__)
 
 _MAX_LISTS = 16  # maximum lists per message; a valid message has at most one, its entries
 _MAX_ITEMS = 16 * 1024  # maximum items per list or map; hashicorp/raft sends up to 1,024 entries
@@ -327,12 +331,28 @@ class _HashicorpStreamLayer(TCPStreamLayer):
     # taken over the IP address of a deleted name.
     _forgets_deleted_names = True
 
+    def _check_protection(self, host: str) -> None:
+        """Only warn outside loopback, because this protocol cannot have a secret."""
+        if not is_loopback(host):
+            self._finding = Finding(
+                Kind.SETTINGS,
+                f"Any machine that reaches {self._local_addr} can read, change and erase all data,"
+                " because plain TCP does not authenticate peers.",
+                steps=[
+                    "Once no Go server is left, use TLSTransport, or TCPTransport with secret=...",
+                    "If only the servers are on that network, pass unprotected=True.",
+                ],
+            )
+            self.doubt = str(self._finding)
+            logger.warning("%s", self.doubt)
+
 
 class HashicorpTransport(NetworkTransport):
     """A transport for clusters that include Go servers. See `TCPTransport` for the arguments.
 
     The address must match the cluster configuration exactly, because Go servers compare addresses
-    as strings. `Raft.call` and `Raft.read_barrier` work only on the leader.
+    as strings. `Raft.call` and `Raft.read_barrier` work only on the leader. It has no `secret`, so
+    outside loopback it logs a warning, unless `unprotected` is True.
 
     The protocol has further limits:
 

@@ -97,6 +97,8 @@ def guide(tmp_path: Path, unit_release: str) -> str:
     pages = "servers.md", "porting.md", "metrics.md"
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
     text = text.replace("10.0.0.1:7000", free_address())
+    text = text.replace('Path("/etc/shop/secret")', 'Path("secret")')
+    (tmp_path / "secret").write_text("s" * 32)
     for name, content in re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)

@@ -20,8 +20,6 @@ class StreamTarget:
 
     honest: frozenset[ServerID] | None = None
     """Who an honest peer proves to be."""
-    is_proof_in_handshake = True
-    """Else a stranger gets to its end, and nothing that it says then comes through."""
 
     def __init__(self) -> None:
         self._descriptors = len(os.listdir("/dev/fd"))
@@ -44,14 +42,12 @@ class StreamTarget:
         with peer, said(peer, data):
             try:
                 stream.secure(WAIT_TIMEOUT)
-                if self.is_proof_in_handshake:
-                    raise ViolationError("a peer that proved nothing was let in")
-                if count := stream.receive_into(memoryview(bytearray(100)), WAIT_TIMEOUT):
-                    raise ViolationError(f"{count} bytes came through without the secret")
             except ProtocolError, ConnectionLostError:
                 pass
             except Exception as error:
                 raise ViolationError(f"refused by {error!r}") from error
+            else:
+                raise ViolationError("a peer that proved nothing was let in")
             finally:
                 stream.close()
 

@@ -8,6 +8,7 @@ import socket
 import ssl
 import tempfile
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from raft.runtime import THREADS
@@ -41,33 +42,35 @@ class TLSTarget(StreamTarget):
         context = self._server if inbound else self._client
         return TLSStream(sock, "hostile:1", THREADS, lambda _: None, context, inbound=inbound)
 
-    def _hello(self) -> bytes:
-        """Return what an honest client says first."""
-        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        client = self._client.wrap_bio(incoming, outgoing)
-        try:
-            client.do_handshake()
-        except ssl.SSLWantReadError:
-            pass
-        return outgoing.read()
-
     def draw(self, chance: random.Random) -> bytes:
         """Return what one hostile connection says."""
-        if chance.random() < 0.2:
-            return Inputs(chance).draw()
-        hello = self._hello()
-        spoil: Callable[[], bytes] = chance.choice(
-            (
-                lambda: _flipped(chance, hello),
-                lambda: hello[: chance.randrange(len(hello))],
-                lambda: hello + chance.randbytes(chance.randrange(1, 300)),
-                lambda: hello + hello,
-                lambda: _record(chance, hello[5:]),
-                lambda: hello + _record(chance, chance.randbytes(chance.randrange(200))),
-                lambda: _record(chance, chance.randbytes(chance.randrange(200))),
-            )
+        return spoiled_handshake(chance, self._client)
+
+
+def spoiled_handshake(chance: random.Random, context: ssl.SSLContext) -> bytes:
+    """Return random input, or a damaged copy of what a client with this context says first."""
+    if chance.random() < 0.2:
+        return Inputs(chance).draw()
+    hello = _hello(context)
+    spoil: Callable[[], bytes] = chance.choice(
+        (
+            lambda: _flipped(chance, hello),
+            lambda: hello[: chance.randrange(len(hello))],
+            lambda: hello + chance.randbytes(chance.randrange(1, 300)),
+            lambda: hello + hello,
+            lambda: _record(chance, hello[5:]),
+            lambda: hello + _record(chance, chance.randbytes(chance.randrange(200))),
+            lambda: _record(chance, chance.randbytes(chance.randrange(200))),
         )
-        return spoil()
+    )
+    return spoil()
+
+
+def _hello(context: ssl.SSLContext) -> bytes:
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(incoming, outgoing).do_handshake()
+    return outgoing.read()
 
 
 def _flipped(chance: random.Random, data: bytes) -> bytes:

@@ -233,8 +233,15 @@ def test_a_server_with_quotes_in_its_id_keeps_that_id():
 def test_a_blank_secret_starts_no_node(tmp_path, n2, secret):
     (tmp_path / "secret").write_bytes(secret)
     blank = n2 | {"SECRET_FILE": f"{tmp_path}/secret"}
-    with pytest.raises(InvalidConfigError, match="SECRET_FILE names a file that is blank"):
+    with pytest.raises(InvalidConfigError, match=r"SECRET_FILE is .* the secret is blank"):
         make_node(blank)
+
+
+def test_an_empty_variable_is_no_secret_outside_loopback(n2, address):
+    everywhere = address.replace("127.0.0.1", "0.0.0.0")
+
+    with pytest.raises(InvalidConfigError, match="this node has no secret"):
+        make_node(n2 | {"RAFT_LISTEN": everywhere, "SECRET_FILE": ""})
 
 
 def test_a_blank_secret_starts_no_node_that_has_data(tmp_path, n2, address):
@@ -245,7 +252,7 @@ def test_a_blank_secret_starts_no_node_that_has_data(tmp_path, n2, address):
         node.wait_for_leader(WAIT_TIMEOUT)
     secret.write_text(" " * 40 + "\n")
 
-    with pytest.raises(InvalidConfigError, match="SECRET_FILE names a file that is blank"):
+    with pytest.raises(InvalidConfigError, match=r"SECRET_FILE is .* the secret is blank"):
         make_node(alone)
 
 
@@ -259,9 +266,7 @@ def test_a_development_node_refuses_a_variable(monkeypatch, name):
     assert os.listdir() == []
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [("RAFT_AUTHORIZE", "web"), ("RAFT_MEMBERS", "n1"), ("SECRET_FILE", " ")]
-)
+@pytest.mark.parametrize(("name", "value"), [("RAFT_AUTHORIZE", "web"), ("RAFT_MEMBERS", "n1")])
 def test_a_variable_that_nothing_reads_is_named(caplog, name, value):
     warn_of_unused_variables({name: value})
 

@@ -12,6 +12,7 @@ from raft.runtime import THREADS
 from raft.testing.cluster import wait_for
 from raft.testing.transport_contract import InBackground, raised_by
 from raft.transport import TCPStreamLayer, TCPTransport, dialing
+from raft.transport.hashicorp import HashicorpTransport
 from raft.transport.listening import join_address, listen, listen_on_each, split_address
 from tests.names import NameServer, needs_ipv6
 from tests.unit.transport.tools import (
@@ -117,14 +118,23 @@ def test_a_bind_error_propagates(layer):
         TCPStreamLayer(layer.local_addr(), None, THREADS)
 
 
-def test_an_address_that_others_reach_is_warned_of_until_it_is_protected(caplog):
-    """Whoever reaches it could act as a member."""
-    transport = TCPTransport("0.0.0.0:0", advertise="10.0.0.1:7000")
+def test_an_address_outside_loopback_is_refused_without_a_secret():
+    before = open_descriptors()
+
+    with pytest.raises(InvalidConfigError) as caught:
+        TCPTransport("0.0.0.0:0", advertise="10.0.0.1:7000")
+
+    for word in ("10.0.0.1:7000", "SECRET_FILE", "secret=", "unprotected=True"):
+        assert word in str(caught.value)
+    assert open_descriptors() == before
+
+
+def test_the_transport_for_go_servers_only_warns_outside_loopback(caplog):
+    transport = HashicorpTransport("0.0.0.0:0", advertise="10.0.0.1:7000")
     transport.close()
 
     (said,) = transport.doubts()
-    for word in ("10.0.0.1:7000", "TLSTransport", "secret=", "unprotected=True"):
-        assert word in said
+    assert "unprotected=True" in said
     assert [r.getMessage() for r in caplog.records] == [said]
 
 
@@ -136,7 +146,7 @@ def test_an_address_that_others_reach_is_warned_of_until_it_is_protected(caplog)
         ("0.0.0.0:0", {"advertise": "10.0.0.1:7000", "unprotected": True}),
     ],
 )
-def test_an_address_that_is_protected_is_not_warned_of(caplog, bind, options):
+def test_an_address_that_is_protected_is_accepted(caplog, bind, options):
     transport = TCPTransport(bind, **options)
     transport.close()
 

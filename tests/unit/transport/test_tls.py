@@ -278,7 +278,7 @@ def test_a_single_context_is_refused_before_anything_is_bound(authority):
     assert open_descriptors() == before
 
 
-def test_tls_does_not_warn_of_a_lack_of_protection(make, caplog):
+def test_tls_may_listen_outside_loopback(make, caplog):
     make("a", advertise="10.0.0.1:7000")
     TLSTransport("0.0.0.0:0", "10.0.0.1:7000", ssl_context=make("b")._tls.contexts).close()
 
@@ -434,7 +434,7 @@ def test_tls_to_a_plain_port_is_refused_with_one_line(make, inbox, caplog):
     assert inbox == []
     assert all("TLS is on at one end only" in str(e) for e in errors)
     plain.close()
-    assert ["begins with TLS" in line for line in complaints(caplog)] == [True]
+    assert ["this side uses neither" in line for line in complaints(caplog)] == [True]
 
 
 # ---- handshakes that do not end ----

@@ -13,12 +13,10 @@ from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import EnqueueTimeoutError, ProtocolError, UnsupportedProtocolError
 from raft.ipc.protocol import GREETING, HIGHEST_VERSION, agree_on_version
-from raft.runtime import THREADS
 from raft.testing.cluster import Cluster
 from raft.testing.transport_contract import InBackground, raised_by
 from raft.transport import TCPTransport
 from raft.transport.connection import UPGRADE_ADVICE, Greeting, decode_greeting
-from raft.transport.secret import SecretStream
 from raft.util import system
 from tests.unit.transport.tools import REQUEST, WAIT_TIMEOUT, FakePeer, complaints, dial
 
@@ -77,16 +75,14 @@ def test_dialing_an_old_peer_fails_with_what_to_do():
     assert (type(error), str(error)) == (UnsupportedProtocolError, REFUSAL)
 
 
-def test_an_old_peer_with_a_newline_in_its_secret_is_refused_for_its_version():
-    secret, buffer = b"s" * 32 + b"\n", memoryview(bytearray(4096))
-    with new_server(secret=secret) as server, dial(server) as sock:
-        stream = SecretStream(sock, "new", THREADS, lambda _: None, (secret,), inbound=False)
-        stream.secure(WAIT_TIMEOUT)
-        stream.send(OLD_GREETING, WAIT_TIMEOUT)
-        count = stream.receive_into(buffer, WAIT_TIMEOUT)
-        stream.close()
+def test_an_old_peer_with_a_secret_is_logged_for_its_version(caplog):
+    with new_server(secret=b"s" * 32) as server, dial(server) as sock:
+        sock.sendall(b"RAFTKEY\n" + bytes(40))
+        sock.shutdown(socket.SHUT_WR)
+        read_all(sock)
 
-    assert decode_greeting(bytes(buffer[14:count])).refusal_text == REFUSAL
+    (logged,) = complaints(caplog)
+    assert f"runs an older version. {UPGRADE_ADVICE}" in logged
 
 
 @needs_unix_sockets

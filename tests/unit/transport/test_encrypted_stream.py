@@ -1,4 +1,4 @@
-"""Test the behavior that is common to all streams that wrap and encode another stream."""
+"""Test the behavior that is common to the streams with certificates and with a secret."""
 
 import socket
 import threading
@@ -105,14 +105,12 @@ def test_closing_wakes_both_directions(streams):
 
 def test_bytes_changed_on_the_way_end_the_connection(streams):
     near, far = streams
-    # A record of 32 bytes for either code, with a MAC that is not one.
-    record = b"\x17\x03\x03\x00\x20" if isinstance(near, TLSStream) else b"\x00\x00\x00\x20"
-    far.sock.send(record + bytes(64))
+    far.sock.send(b"\x17\x03\x03\x00\x20" + bytes(64))  # a record of 32 bytes, with a wrong MAC
 
     error = raised_by(lambda: near.receive_into(memoryview(bytearray(1)), WAIT_TIMEOUT))
 
     assert isinstance(error, ConnectionLostError)
-    reasons = ("bad record mac", "record layer failure", "modified in transit")
+    reasons = ("bad record mac", "record layer failure")
     assert any(reason in str(error) for reason in reasons)
 
 
