@@ -114,9 +114,7 @@ def _rehearse_dataclass(fsm: FSM, options: argparse.Namespace) -> CommandResult:
         reason = str(error) if isinstance(error, ValueError | RaftError) else safe_repr(error)
         raise RaftError(f"the first host would refuse this code: {reason}") from error
     lines = [f"migration {name}: {seconds:.2f} s" for name, seconds in migrated.items()]
-    lines.append(
-        f"this code accepts the state up to entry {meta.index}. Deploy it under a new RAFT_RELEASE"
-    )
+    lines.append(f"this code accepts the state up to entry {meta.index}")
     listed = [{"name": name, "seconds": seconds} for name, seconds in migrated.items()]
     return CommandResult("\n".join(lines), {"index": meta.index, "migrations": listed})
 

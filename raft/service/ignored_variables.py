@@ -27,7 +27,8 @@ def find_ignored_variables(node: Raft, environment: Mapping[str, str]) -> list[s
         "MEMBERS": any(each not in members for each in core.seed_addresses.values()),
         "FOLDER": bool(folder) and not _is_inside(folder or "", wanted_folder),
         "RAFT_CONFIG": not _follows_variable(core.config, environment),
-        "RAFT_RELEASE": core.config.release != read_variable(environment, "RAFT_RELEASE"),
+        "RAFT_RELEASE": read_variable(environment, "RAFT_RELEASE")
+        not in (core.config.release, core.features.release.replayed),
         "RAFT_METRICS": core.config.metrics is None,
         "RAFT_PRIORITY": str(core.config.priority) != read_variable(environment, "RAFT_PRIORITY"),
         "RAFT_REMOVE_DEAD_AFTER": getattr(node, "_remove_dead_after", None) is None,

@@ -161,6 +161,14 @@ class PersistentState:
             self._fsm.discard_results(min(indexes))
         self.store_position()
 
+    def on_stop(self) -> None:
+        """Store the position, so that other code knows that the state has every command."""
+        if self._reached.index > self.skip_upto:
+            try:
+                self.store_position()
+            except Exception:  # noqa: BLE001 - user code must not keep the node from stopping
+                _log.exception("failed to store the state machine's position")
+
     def close(self) -> None:
         """Let the machine release its files. A failure is only logged."""
         try:

@@ -51,6 +51,8 @@ def ask_to_stop(core: Core, began: float) -> None:
             answered_at = runtime.monotonic()
         except RaftError, OSError:
             is_at_end = core.state.applied_index >= core.state.published().last_log.index
+            if core.storage_error is not None or not (release.record or _has_label(core)):
+                return  # this server can save nothing, or has never run under a release
             if release.label == SEALED and is_at_end and not may_be_sender:
                 return
             if release.label == SEALED and core.snapshotter.was_taking(answered_at):
@@ -65,6 +67,10 @@ def ask_to_stop(core: Core, began: float) -> None:
             " release=%s",
             release.own,
         )
+
+
+def _has_label(core: Core) -> bool:
+    return bool(core.features.release.label or core.fsm.standby())
 
 
 def time_spent_on_apply(core: Core, began: float) -> float:

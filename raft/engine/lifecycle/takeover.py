@@ -1,0 +1,53 @@
+"""Lets other code follow a release that has crashed, and so was never sealed.
+
+Only a command of the application makes the code matter. If the snapshot or the state on disk has
+them all, a leader with other code takes the state over, and seals the release in its place.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from raft.engine.core import Core
+from raft.engine.fsm.releases import OtherReleaseError, ReleaseTracker, parse_release_entry
+from raft.engine.fsm.thread import Caller
+from raft.engine.fsm.versions import is_application_command
+from raft.types import NO_INDEX, Log, SnapshotMeta
+
+
+class Stake(NamedTuple):
+    """A command that only another release may apply."""
+
+    error: OtherReleaseError
+    opened_at: int  # the entry that has opened that release, or 0 if it precedes the log
+
+
+def find_stake(
+    release: ReleaseTracker, label: str, logs: Iterable[Log], applied: int = NO_INDEX
+) -> Stake | None:
+    """Return the first such command after `applied`, in entries that begin under `label`."""
+    opened_at = NO_INDEX
+    for log in logs:
+        if labels := parse_release_entry(log):
+            label, opened_at = labels[0], log.index
+        elif (
+            log.index > applied and release.refuses_commands(label) and is_application_command(log)
+        ):
+            return Stake(release.mismatch(label, log.index), opened_at)
+    return None
+
+
+def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) -> None:
+    """Let a sole voter pass other releases. Raise `OtherReleaseError` if a command is at stake."""
+    release = core.features.release
+    if release.is_neutral or not (release.is_used and core.is_alone()):
+        return
+    log, standby = core.raft_log, core.fsm.standby()
+    label = release.label if standby is None else standby.label
+    entries = log.scan_store(log.snapshot_boundary().index + 1)
+    if stake := find_stake(release, label, entries, core.features.applied_on_disk()):
+        raise stake.error
+    release.takes_over_upto = log.last_index() + 1
+    if standby is not None and newest is not None:
+        core.fsm.restores.failure = None
+        is_current = core.features.applied_on_disk() or core.config.no_snapshot_restore_on_start
+        call(lambda: core.fsm.start_from(newest, read=not is_current))
