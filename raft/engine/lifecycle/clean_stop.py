@@ -107,9 +107,8 @@ def save_state(core: Core, future: SnapshotFuture, began: float) -> None:
         _wait_for_snapshots(core, began)
         with suppress(TimeoutError):
             is_saved = future.exception(0) is None
-    if is_saved:  # no replay will need a hash of the state, for which `snapshot` is called again
-        core.fsm.checks.replay.has_acknowledged = False
-    elif error := "it outlasted shutdown_timeout" if snapshotter.is_busy() else snapshotter.failure:
+    error = "it outlasted shutdown_timeout" if snapshotter.is_busy() else snapshotter.failure
+    if error and not is_saved:
         core.logger.warning("failed to take a snapshot at the stop error=%s", error)
 
 

@@ -1,8 +1,7 @@
 """Compares the outcomes of a recovery's replay with those that the node has recorded.
 
 The state machine may have been set up differently for the recovery, for example without Django's
-settings. Commands that then raise are acknowledged writes which the new snapshot would lack,
-unless the machine keeps its data elsewhere. The hash of the last stop's state shows that.
+settings. Commands that then raise are acknowledged writes which the new snapshot would lack.
 """
 
 from collections.abc import Sequence
@@ -12,9 +11,7 @@ from raft.engine.disk_loss.incarnations import load_incarnation
 from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.marks import RAISED, differ
 from raft.engine.fsm.result_record import ResultRecord
-from raft.engine.fsm.state_hash import StateHasher, are_comparable
 from raft.engine.fsm.state_machine import Applier
-from raft.engine.fsm.thread import Caller
 from raft.errors import CantRecoverError, RaftError, error_location
 from raft.interfaces import SnapshotStore, StableStore
 from raft.logs import get_logger
@@ -27,19 +24,15 @@ _log = get_logger("raft.engine.lifecycle.recovery")
 class RecoveryCheck:
     """Follows the replay of one state machine."""
 
-    def __init__(
-        self, call: Caller, machine: Applier, stable: StableStore, snapshots: SnapshotStore
-    ) -> None:
+    def __init__(self, machine: Applier, stable: StableStore, snapshots: SnapshotStore) -> None:
         path = getattr(snapshots, "_results_path", None)
         self.record = ResultRecord(path, load_incarnation(stable, THREADS), _log)
-        self._call, self._machine = call, machine
-        self._hasher = StateHasher(machine.program.fsm, snapshots)
+        self._machine = machine
         self._marks: list[int] = []
         machine.on_marks = self._marks.extend
         self._failure_count = 0
         self._first_failure = ""
         self._first_changed = NO_INDEX
-        self._pending_refusal: CantRecoverError | None = None  # the last stop's hash may excuse it
 
     def add(self, results: Sequence[object]) -> None:
         """Check the latest batch. Raise `CantRecoverError` if a completed command has raised."""
@@ -50,9 +43,7 @@ class RecoveryCheck:
             if isinstance(result, Raised) and not isinstance(result.error, RaftError):
                 failure = f"{safe_repr(result.error)} at {error_location(result.error)}"
                 if has_changed and mark == RAISED:
-                    self._pending_refusal = self._pending_refusal or self._refusal(index, failure)
-                    if index > self.record.findings.stopped:
-                        raise self._pending_refusal
+                    raise self._refusal(index, failure)
                 self._failure_count += 1
                 self._first_failure = self._first_failure or failure
             elif has_changed and self._machine.persistent is None:  # such a machine skips commands
@@ -66,17 +57,8 @@ class RecoveryCheck:
             f" manage.py. To recover without such writes, delete {self.record.path} and try again"
         )
 
-    def _has_stopped_state(self) -> bool:
-        """Return True if the replay has reached the state with which the node last stopped."""
-        before = self.record.findings.stopped_state
-        if self.record.findings.stopped < self.record.highest or not are_comparable(before, before):
-            return False
-        return self._call(lambda: self._hasher.hash_and_wait(before)) == before
-
     def report(self) -> None:
-        """Log a warning if a command has raised, or has had another result. May raise as `add`."""
-        if self._pending_refusal and not self._has_stopped_state():
-            raise self._pending_refusal
+        """Log a warning if a command has raised, or has had another result."""
         if self._failure_count:
             _log.warning(
                 "commands raised during recovery; check that they also failed on the running node"
