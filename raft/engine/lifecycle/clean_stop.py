@@ -103,7 +103,7 @@ def save_state(core: Core, future: SnapshotFuture, began: float) -> None:
     else:
         is_saved = core.fsm.persistent is not None
     if not is_saved:
-        snapshotter.request(future)
+        snapshotter.request(future, is_interim=True)
         _wait_for_snapshots(core, began)
         with suppress(TimeoutError):
             is_saved = future.exception(0) is None

@@ -51,3 +51,5 @@ def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) 
         core.fsm.restores.failure = None
         is_current = core.features.applied_on_disk() or core.config.no_snapshot_restore_on_start
         call(lambda: core.fsm.start_from(newest, read=not is_current))
+        if not is_current and standby.label:
+            core.snapshotter.kept_states.keep_crashed(newest, standby.label)

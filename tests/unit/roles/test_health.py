@@ -116,7 +116,7 @@ def test_a_full_disk_compacts_entries_covered_by_a_snapshot():
     for _ in range(20):
         harness.node.apply(b"x")
     assert harness.node.store.first_index() == 1
-    harness.node.core.snapshotter._capture_and_write = lambda: None
+    harness.node.core.snapshotter._capture_and_write = lambda **_: None
 
     harness.core.on_snapshot_taken(SnapshotMeta("s", NOOP + 10, 2, harness.node.configuration, 1))
     harness.is_full = True
@@ -130,7 +130,7 @@ def failing_snapshots(harness):
     """Let snapshots fail as for lack of room; return the list that has an item for each try."""
     tries = []
 
-    def fail():
+    def fail(**_):
         tries.append(harness.runtime.monotonic())
         raise SnapshotError("no room")
 
