@@ -5,6 +5,7 @@ apply the commands that a crash has left to that release.
 """
 
 import os
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from raft.config import Config, validate_config
@@ -25,7 +26,7 @@ class ReleaseChoice(NamedTuple):
 
 def choose_release(config: Config, fsm: FSM) -> ReleaseChoice:
     """Return the release of `fsm`. Raises `InvalidConfigError` for a bad RAFT_RELEASE."""
-    names = [name for name in (config.release, _read_release_variable()) if name]
+    names = [name for name in (config.release, read_release(os.environ)) if name]
     replayed = next(filter(is_derived_name, reversed(names)), "")
     given = next((name for name in names if not is_derived_name(name)), "")
     if given and not _is_plain_sql(fsm):
@@ -34,8 +35,9 @@ def choose_release(config: Config, fsm: FSM) -> ReleaseChoice:
     return ReleaseChoice(code.name, code, replayed or given)
 
 
-def _read_release_variable() -> str:
-    name = read_variable(os.environ, "RAFT_RELEASE")
+def read_release(environment: Mapping[str, str]) -> str:
+    """Return the validated value of RAFT_RELEASE."""
+    name = read_variable(environment, "RAFT_RELEASE")
     try:
         validate_config(Config("any", release=name))
     except InvalidConfigError as error:

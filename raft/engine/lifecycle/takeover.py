@@ -2,9 +2,12 @@
 
 Only a command of the application makes the code matter. If the snapshot or the state on disk has
 them all, a leader with other code takes the state over, and seals the release in its place.
+
+The user may permit the remaining commands (`release_choice.py`). Only the leader applies them, and
+the others get its state, because each server would begin at another snapshot.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from raft.engine.core import Core
@@ -12,6 +15,8 @@ from raft.engine.fsm.releases import OtherReleaseError, ReleaseTracker, parse_re
 from raft.engine.fsm.thread import Caller
 from raft.engine.fsm.versions import is_application_command
 from raft.types import NO_INDEX, Log, SnapshotMeta
+
+_BATCH_ENTRIES, _BATCH_BYTES = 1024, 1 << 20
 
 
 class Stake(NamedTuple):
@@ -53,3 +58,30 @@ def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) 
         call(lambda: core.fsm.start_from(newest, read=not is_current))
         if not is_current and standby.label:
             core.snapshotter.kept_states.keep_crashed(newest, standby.label)
+
+
+def take_over_as_leader(core: Core) -> None:
+    """Resume applying on a leader that stands by, unless a command is at stake. Main thread only.
+
+    Call this only if no voter can apply commands, and a majority runs this server's release.
+    """
+    release, standby, log = core.features.release, core.fsm.standby(), core.raft_log
+    if standby is None or not standby.label:
+        return
+    boundary = log.snapshot_boundary().index
+    entries = _read_entries(core, max(standby.index, boundary + 1))
+    if find_stake(release, standby.label, entries, core.features.applied_on_disk()):
+        return
+    has_state = not boundary or standby.index > boundary + 1  # it has stopped at an entry
+    newest = next((each for each in core.snapshots.list() if each.index == boundary), None)
+    if has_state or newest is not None:
+        core.logger.info("taking over from a crashed release release=%s", standby.label)
+        release.takes_over_upto = log.last_index() + 1
+        core.fsm.resume(None if has_state else newest)
+
+
+def _read_entries(core: Core, first: int) -> Iterator[Log]:
+    while (count := min(_BATCH_ENTRIES, core.raft_log.last_index() + 1 - first)) > 0:
+        logs = core.raft_log.entries(first, count, _BATCH_BYTES)
+        yield from logs
+        first += len(logs)

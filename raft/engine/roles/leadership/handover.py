@@ -11,11 +11,13 @@
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from raft.engine.core import Core
 from raft.engine.fsm.releases import Report
 from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded
+from raft.engine.lifecycle.takeover import take_over_as_leader
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.transfer import (
@@ -25,7 +27,8 @@ from raft.engine.roles.leadership.transfer import (
     slowness_rank,
 )
 from raft.engine.roles.leadership.user_restore import UserRestores
-from raft.errors import DiskFullError, LeadershipTransferInProgressError
+from raft.errors import DiskFullError, LeadershipTransferInProgressError, RaftError
+from raft.status.release_state import ReleaseState
 from raft.types import Peer, ServerID
 
 # The leader transfers leadership if its entry timestamps differ from the wall clock by this many
@@ -69,6 +72,7 @@ class CaretakerHandover:
         self._core = core
         self._peers = peers
         self._transfers = transfers
+        self._has_tried_takeover = False
         self.is_active = not core.is_alone() and core.fsm.restores.failure is not None
         self._asked_at: dict[ServerID, float] = core.membership.member_table()
 
@@ -97,6 +101,8 @@ class CaretakerHandover:
         if not heirs and (own := core.release_report().needs):
             # All stand by. The one that has come furthest has the snapshot that the others need.
             heirs = [i for i, each in reports.items() if each.needs > own]
+            if not heirs:
+                self._take_over_if_due(reports)
         ready = [
             peer
             for peer in core.peers()
@@ -119,6 +125,19 @@ class CaretakerHandover:
             self._asked_at[target.id] = now
             self._transfers.transfer_to(target, "has caught up with the log")
         return ""
+
+    def _take_over_if_due(self, reports: dict[ServerID, Report]) -> None:
+        """Try once to follow a crashed release. A minority's code may be outdated, and must not."""
+        core = self._core
+        reports = reports | {core.local_id: core.release_report()}
+        wanted = core.features.release.own, ReleaseState.STANDBY
+        alike = [i for i, each in reports.items() if (each.name, each.state) == wanted]
+        is_due = core.local_id in alike and len(alike) >= core.membership.latest.quorum()
+        is_committed = core.state.commit_index >= core.raft_log.last_index()
+        if is_due and is_committed and not self._has_tried_takeover:
+            self._has_tried_takeover = True
+            with suppress(RaftError):  # a damaged entry or snapshot, which its reader reports
+                take_over_as_leader(core)
 
 
 class ClockJumpHandover:
