@@ -34,7 +34,7 @@ class Store:
         {restore}
 """
 _SERVER = """
-import json, logging, os
+import json, logging, os, signal
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import raft
@@ -74,6 +74,7 @@ class Views(BaseHTTPRequestHandler):
 def main():
     global node, store
     logging.basicConfig(level=logging.INFO)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     name, address, port, founders = json.loads(os.environ["KV"])
     timeouts = dict(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
     store, config = Store(), raft.Config(name, **timeouts{config})

@@ -10,7 +10,6 @@ import pytest
 from tests.support.hosts import wait_for
 from tests.support.key_value_hosts import KeyValueHosts
 
-pytestmark = pytest.mark.fresh
 full = pytest.mark.full
 
 VIEW = {"page": "2"}
@@ -54,7 +53,7 @@ def way_out(message):
     ("count", "number"),
     [
         (1, signal.SIGTERM),
-        (3, signal.SIGTERM),
+        pytest.param(3, signal.SIGTERM, marks=full),
         pytest.param(1, signal.SIGINT, marks=full),
         pytest.param(3, signal.SIGINT, marks=full),
     ],
@@ -176,7 +175,7 @@ def test_a_newer_checkout_bootstraps_and_restores_an_old_backup(make_hosts, tmp_
 @pytest.mark.parametrize(
     ("number", "edit"),
     [
-        pytest.param(signal.SIGINT, APPLY, id="stopped, with an edited apply"),
+        pytest.param(signal.SIGINT, APPLY, id="stopped, with an edited apply", marks=full),
         pytest.param(signal.SIGINT, VIEW, id="stopped, with an edited view", marks=full),
         pytest.param(signal.SIGKILL, {}, id="killed, with the same code", marks=full),
     ],
@@ -202,7 +201,6 @@ def crash_and_edit(hosts):
     return hosts
 
 
-@full
 def test_a_recovery_script_refuses_other_code_until_the_user_permits_it(make_hosts):
     hosts = crash_and_edit(make_hosts(3))
 
@@ -246,6 +244,7 @@ def test_the_old_code_on_one_host_hands_a_crashed_cluster_over(make_hosts):
     check_service(hosts)
 
 
+@full
 def test_other_code_follows_a_crashed_cluster_whose_snapshots_have_every_command(make_hosts):
     hosts = started(make_hosts(3))
     hosts.wait_for_data()

@@ -49,9 +49,7 @@ def terminate():
 def run(folder, lines):
     (folder / "program.py").write_text(PROGRAM + lines)
     process = Process(folder, "program", ["program.py"], os.environ | {"PYTHONPATH": str(ROOT)})
-    status, output = process.wait(), process.output()
-    assert "Traceback" not in output
-    return status, output
+    return process.wait(), process.output()
 
 
 def is_sealed(folder):
@@ -96,7 +94,10 @@ def is_sealed(folder):
     ],
 )
 def test_the_node_seals_its_release_and_the_status_is_the_programs(tmp_path, lines, status):
-    assert run(tmp_path, lines)[0] == status
+    found, output = run(tmp_path, lines)
+
+    assert found == status
+    assert "Traceback" not in output
     assert is_sealed(tmp_path / "data")
 
 
@@ -129,4 +130,7 @@ node.snapshot().result(30)  # so that none is under way
 shutil.rmtree("data")
 lock.acquire()  # a snapshot would now wait for minutes
 """
-    assert run(tmp_path, lines)[0] == 0
+    status, output = run(tmp_path, lines)
+
+    assert status == 0
+    assert "snapshot" not in output
