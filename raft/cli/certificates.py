@@ -127,11 +127,17 @@ class Authority:
             return set()
         return {each.serial_number for each in x509.load_pem_x509_crl(path.read_bytes())}
 
-    def revoke(self, ids: Sequence[ServerID], days: int) -> Path:
+    def revocations_end(self, days: int | None) -> datetime:
+        """Return the end of a revocation list that is written now, with the `days` of `revoke`."""
+        now = datetime.now(UTC)
+        return max(self.end(), now) if days is None else now + timedelta(days=days)
+
+    def revoke(self, ids: Sequence[ServerID], days: int | None = None) -> Path:
         """Add all certificates of the given servers to the revocation list, and return its path.
 
-        The list is renewed for `days` days. The servers' private keys are deleted, so that `issue`
-        generates new ones.
+        The list is renewed for `days` days. By default it lasts as long as the CA, because its end
+        stops the cluster. The servers' private keys are deleted, so that `issue` generates new
+        ones.
         """
         issued = list(self.issued_certificates())
         unknown = set(ids) - {server_id for server_id, _ in issued}
@@ -144,7 +150,7 @@ class Authority:
             x509.CertificateRevocationListBuilder()
             .issuer_name(self._certificate.subject)
             .last_update(now - _CLOCK_SKEW_ALLOWANCE)
-            .next_update(now + timedelta(days=days))
+            .next_update(self.revocations_end(days))
             .add_extension(_authority_key_identifier(self._key.public_key()), critical=False)
             .add_extension(x509.CRLNumber(int(now.timestamp())), critical=False)
         )
@@ -263,12 +269,13 @@ def run(options: argparse.Namespace) -> CommandResult:
         return CommandResult("\n".join(lines), data)
     if options.command == "revoke":
         path = authority.revoke(options.ids, options.days)
-        end = datetime.now(UTC) + timedelta(days=options.days)
-        text = (
-            f"copy {path} to all servers, and reload them with SIGHUP or reload_certificates()\n"
-            f"the list expires on {end:%Y-%m-%d}, and servers then reject all peers: renew it\n"
-            f"before that date with `raft certificates revoke {folder}`"
-        )
+        end = authority.revocations_end(options.days)
+        text = f"copy {path} to all servers, and reload them with SIGHUP or reload_certificates()"
+        if end < authority.end():
+            text += (
+                f"\nthe list expires on {end:%Y-%m-%d}, and servers then reject all peers: renew it"
+                f"\nbefore that date with `raft certificates revoke {folder}`"
+            )
         return CommandResult(text, {"file": str(path), "ends_at": end.timestamp()})
     return _list_certificates(authority)
 

@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 
 import pytest
+from cryptography import x509
 from freezegun import freeze_time
 
 from raft.cli.main import main as raft
@@ -106,6 +107,16 @@ def test_issue_and_list_say_when_the_authority_ends_first(tmp_path, capsys):
     assert raft(["certificates", "list", folder]) == 0
     states = [line.split("  ")[2] for line in sorted(capsys.readouterr().out.splitlines())]
     assert states == ["5 days left", "20 days left (the certificate authority ends first)"]
+
+
+@pytest.mark.parametrize("days", ["30", "7300"])
+def test_the_revocation_list_lasts_as_long_as_the_authority(tmp_path, days):
+    assert raft(["certificates", "create", f"{tmp_path}/ca", "--days", days]) == 0
+    assert raft(["certificates", "revoke", f"{tmp_path}/ca"]) == 0
+
+    authority = x509.load_pem_x509_certificate((tmp_path / "ca/authority.crt").read_bytes())
+    revoked = x509.load_pem_x509_crl((tmp_path / "ca/revoked.crl").read_bytes())
+    assert revoked.next_update_utc == authority.not_valid_after_utc
 
 
 def test_a_revoked_server_is_refused_until_it_gets_a_new_key(folder, capsys):
