@@ -13,7 +13,7 @@ import pytest
 
 from raft import SnapshotError
 from raft.backup import open_backup, record_backup, save_backup
-from raft.cli.admin import EXIT_NO_LEADER, EXIT_UNHEALTHY
+from raft.cli.admin import EXIT_FAILED, EXIT_NO_LEADER, EXIT_UNHEALTHY
 from raft.client import RaftClient
 from raft.contrib.web import make_page
 from raft.engine.diagnostics.gauges import Gauges
@@ -72,7 +72,7 @@ def test_a_backup_on_a_lagging_follower_has_every_write_and_counts_everywhere(
     wait_for(lambda: None not in map(age, hosts.nodes.values()), WAIT_TIMEOUT)
 
 
-def test_a_backup_without_a_majority_warns_and_does_not_count(hosts, caplog):
+def test_without_a_majority_only_the_command_saves_a_backup_and_only_to_a_new_file(hosts):
     hosts.form()
     hosts.stop("n2", "n3")
     wait_for(lambda: not hosts.nodes["n1"].leader_with_id()[1], WAIT_TIMEOUT)
@@ -80,11 +80,15 @@ def test_a_backup_without_a_majority_warns_and_does_not_count(hosts, caplog):
     status, output = hosts.run("n1", "raft backup --quiet new.raft")
     assert (status, "may be stale" in output) == (EXIT_NO_LEADER, True)
     assert '"row 0"' in content("new.raft")
-    caplog.clear()
-    by_node(hosts, "n1")
-
-    assert "may be stale" in caplog.text
     assert age(hosts.nodes["n1"]) is None
+
+    Path("new.raft").write_bytes(b"a good backup")
+    status, output = hosts.run("n1", "raft backup new.raft")
+    assert (status, "name a new file" in output) == (EXIT_FAILED, True)
+    for back_up in by_client, by_node:
+        with pytest.raises(SnapshotError, match="no majority has confirmed"):
+            back_up(hosts, "n1")
+    assert Path("new.raft").read_bytes() == b"a good backup"
 
 
 def test_a_backup_that_the_client_cannot_finish_does_not_count(hosts):
