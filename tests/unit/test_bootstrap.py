@@ -240,6 +240,20 @@ def test_the_case_of_a_field_is_ignored_as_in_go(file):
     assert read_config_json(file(text)) == Configuration([Server("A", "a:1")])
 
 
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ('[{"id": "a", "address": "a:1", "id": "b", "address": "b:1"}]', "id more than once"),
+        ('[{"id": "a", "address": "a:1", "ID": "b"}]', "id more than once"),
+        ('[{"id": "a", "address": "a:1", "has_vote": "no"}]', "has_vote must be a boolean"),
+        ('[{"id": "a", "address": "a:1", "has_vote": true, "non_voter": true}]', "has both"),
+    ],
+)
+def test_a_server_with_ambiguous_fields_is_refused(file, text, reason):
+    with pytest.raises(InvalidConfigurationError, match=reason):
+        read_config_json(file(text))
+
+
 def test_bytes_that_are_no_text_are_refused(tmp_path):
     path = tmp_path / "peers.json"
     path.write_bytes(b'["\xff"]')

@@ -14,6 +14,7 @@ import pytest
 
 import raft
 from raft.backup import save_backup
+from raft.bootstrap import read_config_json
 from raft.cli import admin
 from raft.cli.admin import EXIT_FAILED, EXIT_NO_LEADER, EXIT_OK
 from raft.cli.main import _parser, main
@@ -563,6 +564,21 @@ def test_a_new_cluster_takes_any_backup(
     address = f"unix://{tmp_path}/new.sock"
     with Cluster(1) as new, Endpoint(new.leader().node, address):
         Operator(address, capsys).run("restore", str(tmp_path / "monday.raft"))
+
+
+@pytest.mark.slow
+def test_the_status_can_be_read_as_a_list_of_peers(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = cluster.leader().node
+    node.demote_voter(cluster.followers()[0].id).result(WAIT_TIMEOUT)
+    with Endpoint(node, f"unix://{tmp_path}/leader.sock"):
+        status = Operator(f"unix://{tmp_path}/leader.sock", capsys).run("status", "--json")
+
+    for text in status, json.dumps(json.loads(status)["servers"]):
+        (tmp_path / "peers.json").write_text(text)
+        servers = read_config_json(tmp_path / "peers.json").servers
+        assert set(servers) == set(node.get_configuration().result().servers)
 
 
 @pytest.mark.slow
