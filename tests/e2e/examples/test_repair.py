@@ -1,5 +1,6 @@
 """Test the manual's recovery script. test_operator_mistakes.py has its refusals."""
 
+import json
 import runpy
 import socket
 import subprocess
@@ -10,7 +11,9 @@ from pathlib import Path
 import pytest
 
 from examples.ports import free_address
+from raft.cli.admin import EXIT_FAILED
 from raft.cli.main import main
+from raft.errors import InvalidConfigurationError
 from raft.transport.listening import split_address
 from tests.integration.cli.hosts import REPAIR_SCRIPT
 from tests.integration.stopped_hosts import ALL, hosts_after
@@ -84,6 +87,22 @@ def test_a_starting_voter_blocks_a_recovery_until_it_is_stopped(tmp_path):
         assert hosts.outcome() == "n1"
 
 
+@pytest.mark.parametrize("other", ["id", "address"])
+def test_members_that_contradict_the_variable_are_refused(tmp_path, monkeypatch, other):
+    monkeypatch.setattr(sys, "argv", ["repair.py", "peers.json"])
+    with hosts_after(TWO_LOST)(tmp_path) as hosts:
+        peers = [{"id": name, "address": address} for name, address in hosts.members.items()]
+        peers[1][other] = free_address()
+        (tmp_path / "peers.json").write_text(json.dumps(peers))
+        hosts.log_in("n1")
+
+        with pytest.raises(InvalidConfigurationError, match="but MEMBERS has n2 at"):
+            runpy.run_path(ROOT / "examples/repair.py")
+        assert main(["recover", "--yes", "--peers", "peers.json"]) == EXIT_FAILED
+
+        assert not list(tmp_path.glob("n1/before-recovery-*"))
+
+
 def test_the_script_accepts_the_variables_that_the_node_accepts(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["repair.py"])
     with hosts_after(TWO_LOST)(tmp_path) as hosts:
@@ -121,6 +140,7 @@ def test_the_script_names_the_variable_if_the_service_embeds_another_state_machi
         "PYTHONPATH": str(ROOT),
         "HOST": "n1",
         "MEMBERS": f"n1={free_address()}",
+        "FOLDER": str(tmp_path / "n1"),
         "RAFT_APP": "examples.board:Board",
     }
     run = partial(subprocess.run, cwd=tmp_path, env=variables, text=True, timeout=40)
