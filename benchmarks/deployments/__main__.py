@@ -75,6 +75,7 @@ class Host:
         self.name, self._processes, self._web = name, processes, free_address()
         self._socket = socket = processes.folder / f"{name}.sock"
         self._variables = {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": str(socket)}
+        self._variables["FOLDER"] = str(processes.folder / "data" / name)
         self._variables["STATE"] = options.state
         self.client = RaftClient(socket)
         self.ready_at = 0.0  # infinite during a restart

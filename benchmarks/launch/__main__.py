@@ -58,6 +58,7 @@ class Host:
         self.name, self.web, self._processes = name, free_address(), processes
         socket = processes.folder / f"{name}.sock"
         self._variables = variables | {"HOST": name, "RAFT_SOCKET": str(socket)}
+        self._variables["FOLDER"] = str(processes.folder / "data" / name)
         self.client = RaftClient(socket)
         self.start("r1")
         flags = [f"--bind={self.web}", f"--workers={_WORKERS}", "--preload"]

@@ -218,7 +218,8 @@ def _start_nodes(stack: ExitStack, processes: Processes, machine: str) -> list[P
     }
     nodes, command = [], [sys.executable, "-m", "raft", "serve"]
     for host in HOSTS:
-        own = {"HOST": host, "FOLDER": host, "RAFT_SOCKET": str(processes.folder / f"{host}.sock")}
+        folder = processes.folder / host
+        own = {"HOST": host, "FOLDER": str(folder), "RAFT_SOCKET": f"{folder}.sock"}
         nodes.append(processes.spawn(host, command, common | own, pass_fds=[read_end]))
     return nodes
 

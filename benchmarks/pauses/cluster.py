@@ -124,7 +124,7 @@ class Cluster:
         variables = self._variables | {
             "HOST": f"n{host}",
             "MEMBERS": ",".join(f"n{n}={each}" for n, each in enumerate(settings.addresses)),
-            "FOLDER": f"n{host}",
+            "FOLDER": str(self.folder / f"n{host}"),
             "RAFT_SOCKET": f"unix://{settings.socket(host)}",
         }
         if self._event.has_standby:

@@ -69,7 +69,7 @@ class Host:
             "HOST": name,
             "MEMBERS": members,
             "SECRET_FILE": "secret",
-            "FOLDER": name,
+            "FOLDER": str(processes.folder / name),
             "RAFT_SOCKET": str(self.socket),
             "RAFT_CLIENTS": self.port,
         }

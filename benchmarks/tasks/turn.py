@@ -65,9 +65,8 @@ class Turn:
         for name in names:
             address = f"unix://{self.folder}/{name}.sock"
             self._settings.addresses.append(address)
-            self._spawn(
-                "servers", command, {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": address}
-            )
+            own = {"HOST": name, "FOLDER": f"{self.folder}/data/{name}", "RAFT_SOCKET": address}
+            self._spawn("servers", command, own | {"MEMBERS": members})
 
     def _start_redis(self) -> None:
         socket = self.folder / "redis.sock"

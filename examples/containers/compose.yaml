@@ -39,17 +39,17 @@ x-environment: &environment
 services:
   n1:
     <<: *node
-    environment: {<<: *environment, HOST: n1}
+    environment: {<<: *environment, HOST: n1, FOLDER: /var/lib/raft/data/n1}
     volumes: ["n1:/var/lib/raft"]
     networks: {default: {aliases: [raft-clients]}}
   n2:
     <<: *node
-    environment: {<<: *environment, HOST: n2}
+    environment: {<<: *environment, HOST: n2, FOLDER: /var/lib/raft/data/n2}
     volumes: ["n2:/var/lib/raft"]
     networks: {default: {aliases: [raft-clients]}}
   n3:
     <<: *node
-    environment: {<<: *environment, HOST: n3}
+    environment: {<<: *environment, HOST: n3, FOLDER: /var/lib/raft/data/n3}
     volumes: ["n3:/var/lib/raft"]
     networks: {default: {aliases: [raft-clients]}}
 

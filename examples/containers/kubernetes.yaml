@@ -74,6 +74,7 @@ spec:
             - {name: RAFT_APP, value: "shop:Shop"}
             - name: HOST
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: FOLDER, value: "/var/lib/raft/data/$(HOST)"}
             - name: MEMBERS
               value: raft-0=raft-0.raft:7000,raft-1=raft-1.raft:7000,raft-2=raft-2.raft:7000
             - {name: SECRET_FILE, value: /etc/raft/secret}

@@ -18,8 +18,8 @@ from raft.ipc.protocol import Address
 from raft.node import Raft
 from raft.service.application import Application, ApplicationSource
 from raft.service.environment import (
+    check_service_variables,
     read_address,
-    warn_of_unused_variables,
 )
 from raft.util.files import make_directories
 
@@ -109,7 +109,7 @@ def _read_variables(
             on_error.enter_context(loaded)
         clients = read_address(os.environ, "RAFT_CLIENTS")
         credentials = read_credentials(os.environ, clients) if clients else None
-        warn_of_unused_variables(os.environ)
+        check_service_variables(os.environ)
         serve_late_probes()
         socket = find_socket()
         _prepare_socket(socket)

@@ -42,7 +42,7 @@ class Hosts:
             "RAFT_APP": "tests.integration.cli.hosts:Ledger",
             "RAFT_CONFIG": " ".join(f"{each}={2 * TIMEOUT}" for each in _TIMEOUTS),
             "HOST": name,
-            "FOLDER": name,
+            "FOLDER": str(self.folder / changes.pop("FOLDER", name)),
             "MEMBERS": ",".join(map("=".join, self.members.items())),
             "SECRET_FILE": "" if self.uses_tls else "secret",
             "RAFT_TLS": f"ours/servers/{name}" if self.uses_tls else "",

@@ -60,7 +60,8 @@ VARIABLES = {
     " `raft serve` or `raft recover` overrides it",
     "HOST": "this server's name",
     "MEMBERS": "the names and addresses of all servers, including this one",
-    "FOLDER": "the data folder; `data/<HOST>` by default",
+    "FOLDER": "the absolute path of the data folder. If it is unset, existing data in"
+    " `data/<HOST>` opens",
     "SECRET_FILE": f"a file with a secret of at least {MIN_SECRET_BYTES} bytes, or two files while"
     " you [change it](security.md#change-the-secret)",
     "RAFT_TLS": "instead of a secret, a folder with `server.crt`, `server.key`, `authority.crt` and"

@@ -195,6 +195,8 @@ def test_the_ports_and_paths_of_the_manifests_are_those_of_the_nodes():
     assert CONTAINER["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "health"}
     assert CONTAINER["livenessProbe"]["httpGet"] == {"path": "/livez", "port": "health"}
     assert [str(mounts["data"])] == of_image("WORKDIR") == of_image("VOLUME")
+    for each in (node, *compose()):
+        assert Path(each["FOLDER"]).is_relative_to(mounts["data"])
     assert mounts["secret"] == Path(node["SECRET_FILE"]).parent
     assert [str(POD["securityContext"]["runAsUser"])] == of_image("USER")
 

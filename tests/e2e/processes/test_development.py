@@ -67,7 +67,7 @@ def test_programs_and_commands_find_the_node_and_its_data_stays(monkeypatch):
 
 def test_with_members_it_is_a_server_of_that_cluster(monkeypatch, folder):
     members = f"n1={free_address()}"
-    with serving(monkeypatch, HOST="n1", MEMBERS=members) as shared:
+    with serving(monkeypatch, HOST="n1", MEMBERS=members, FOLDER=f"{folder}/data/n1") as shared:
         assert shared.counter("visits").add() == 1
 
     assert [each.name for each in (folder / "data").iterdir()] == ["n1"]

@@ -87,6 +87,7 @@ class Host:
         self.environment = {
             "HOST": self.id,
             "MEMBERS": ",".join(map("=".join, members.items())),
+            "FOLDER": str(folder / "data" / self.id),
             "HOME": str(folder),  # gunicorn keeps a socket there
             "PYTHONPATH": str(ROOT),
         }

@@ -1,8 +1,10 @@
 """Test what `raft serve` makes of the name of an application."""
 
+import sys
 import threading
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -41,7 +43,7 @@ def test_a_member_follows_the_variables(monkeypatch, tmp_path):
     (tmp_path / "secret").write_text("s" * 32)
     address, metrics = free_address(), free_address()
     variables = {"HOST": "n1", "MEMBERS": f"n1={address}", "SECRET_FILE": "secret"}
-    for name, value in (variables | {"FOLDER": "disk/raft"}).items():
+    for name, value in (variables | {"FOLDER": f"{tmp_path}/disk/raft"}).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("RAFT_METRICS", metrics)
     monkeypatch.setenv("RAFT_PRIORITY", "7")
@@ -94,6 +96,7 @@ def test_a_missing_dependency_is_not_blamed_on_the_name():
     ],
 )
 def test_a_malformed_number_is_refused_before_any_file_is_written(name, value, monkeypatch):
+    monkeypatch.setenv("FOLDER", str(Path("data/n1").absolute()))
     for each, text in {"HOST": "n1", "MEMBERS": f"n1={free_address()}", name: value}.items():
         monkeypatch.setenv(each, text)
 
@@ -101,6 +104,41 @@ def test_a_malformed_number_is_refused_before_any_file_is_written(name, value, m
         start_node("shop:Shop")
 
     assert not Path("data").exists()
+
+
+@pytest.mark.parametrize("name", ["RAFT_MEMBERS", "RAFT_FOLDER", "RAFT_SECRET_FILE"])
+def test_a_variable_with_a_wrong_prefix_starts_no_development_node(monkeypatch, name):
+    monkeypatch.setenv(name, "n1=127.0.0.1:1")
+
+    with pytest.raises(InvalidConfigError, match=f"{name} is set, but"):
+        start_node("shop:Shop")
+
+    assert not Path("data").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("MEMBERS", "n1=10.0.0.1:7000,n2=10.0.0.2:7000"),
+        ("MEMBERS", ["n1=[fd00::1]:7000"]),
+        ("RAFT_MEMBERS", {"n1": "db-1.internal:7000"}),
+    ],
+)
+def test_members_in_djangos_settings_start_no_development_node(monkeypatch, name, value):
+    settings = SimpleNamespace(configured=True, **{name: value})
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+
+    with pytest.raises(InvalidConfigError, match=f"^{name} is in Django's settings"):
+        start_node("shop:Shop")
+
+
+@pytest.mark.parametrize("value", [["ann", "bob"], {"ann": "admin"}, "plan=gold", 25])
+def test_a_setting_of_that_name_without_addresses_is_the_projects_own(monkeypatch, value):
+    settings = SimpleNamespace(configured=True, MEMBERS=value)
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+
+    with start_node("shop:Shop"):
+        assert Path("data/dev/raft.db").exists()
 
 
 def test_a_development_node_refuses_a_folder_that_it_would_ignore(monkeypatch):
@@ -152,7 +190,7 @@ def test_reload_refuses_a_node_that_the_application_builds():
 
 def test_reload_runs_a_sole_member_without_a_release_until_its_cluster_grows(monkeypatch):
     variables = {"HOST": "n1", "MEMBERS": f"n1={free_address()}", "RAFT_RELEASE": "v1"}
-    for name, value in variables.items():
+    for name, value in (variables | {"FOLDER": str(Path("data/n1").absolute())}).items():
         monkeypatch.setenv(name, value)
     with start_node("shop:Shop", is_reloading=True) as node:
         assert (node.call(b"3", WAIT_TIMEOUT), node._core.config.release) == (3, "")
@@ -192,16 +230,16 @@ def test_members_that_are_set_too_late_start_no_development_node(monkeypatch, is
     assert not Path("data/dev/raft.db").exists()
 
 
-@pytest.mark.parametrize(("before", "is_ignored"), [("", True), ("./store/", False)])
+@pytest.mark.parametrize(("before", "is_ignored"), [("data/n1", True), ("store", False)])
 def test_a_folder_that_is_set_too_late_is_reported(monkeypatch, caplog, before, is_ignored):
     monkeypatch.setenv("HOST", "n1")
     monkeypatch.setenv("MEMBERS", f"n1={free_address()}")
-    monkeypatch.setenv("FOLDER", before)
+    monkeypatch.setenv("FOLDER", str(Path(before).absolute()))
     with Path("shop.py").open("a") as file:
         file.write(
             "\ndef late(folder):\n"
             "    import os\n"
-            "    os.environ['FOLDER'] = './store/'\n"
+            "    os.environ['FOLDER'] = os.path.abspath('store')\n"
             "    return Shop()\n"
         )
 

@@ -27,6 +27,7 @@ def member(project, monkeypatch):
     Path("secret").write_text("s" * 32)
     for name, value in {"HOST": "n1", "MEMBERS": f"n1={project}", "SECRET_FILE": "secret"}.items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setenv("FOLDER", str(Path("data/n1").absolute()))
 
 
 def test_a_member_logs_the_file_of_its_application(member, caplog):

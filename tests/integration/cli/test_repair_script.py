@@ -25,6 +25,7 @@ def test_the_script_in_the_help_recovers_a_server(tmp_path, arguments):
         "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
         "PYTHONPATH": str(Path(__file__).parents[3]),
         "MEMBERS": "n1=127.0.0.1:7001",
+        "FOLDER": str(tmp_path / "data/n1"),
     }
 
     command = ["sh", "-ec", COMMANDS, "sh", *arguments]

@@ -29,6 +29,7 @@ FOLDER = Path("data/n1")
 def member(project, monkeypatch):
     monkeypatch.setenv("HOST", "n1")
     monkeypatch.setenv("MEMBERS", f"n1={project}")
+    monkeypatch.setenv("FOLDER", str(FOLDER.absolute()))
 
 
 def sell(*, snapshot=False):
@@ -101,6 +102,7 @@ def test_the_default_refuses_a_command_of_an_application_before_it_is_logged():
 def test_a_member_without_members_does_not_become_a_development_node(monkeypatch):
     sell()
     monkeypatch.delenv("MEMBERS")
+    monkeypatch.delenv("FOLDER")
 
     with pytest.raises(InvalidConfigError, match="has the data of n1, but MEMBERS is not set"):
         start_node("shop:Shop")

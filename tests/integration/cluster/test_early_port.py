@@ -19,6 +19,7 @@ def address(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOST", "n1")
     monkeypatch.setenv("MEMBERS", f"n1={address}")
+    monkeypatch.setenv("FOLDER", str(tmp_path / "data/n1"))
     monkeypatch.setenv("RAFT_SOCKET", "raft.sock")
     monkeypatch.setattr("signal.signal", lambda *_: None)
     return address

@@ -16,7 +16,7 @@ from raft.errors import InvalidConfigError, TransportError
 from raft.hosting.node_start import start_node
 from raft.ipc.discovery import find_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
-from raft.service.environment import read_server, warn_of_unused_variables
+from raft.service.environment import check_service_variables, read_server
 from raft.service.http_port import HTTPPort
 from raft.shared import make_node
 from raft.testing.cluster import wait_for
@@ -158,6 +158,8 @@ def test_a_node_does_not_run_without_the_metrics_that_were_wanted(n2: dict[str, 
         ({"HOST": ""}, "HOST is ''"),
         ({"FOLDER": "~no such user/n2"}, "FOLDER is .* home directory is unknown"),
         ({"FOLDER": "data  # on the SSD"}, "FOLDER .* comment on a line of its own"),
+        ({"FOLDER": ""}, "data/n2 has no data.* Set FOLDER to an absolute path"),
+        ({"FOLDER": "state"}, "state has no data.* Set FOLDER to an absolute path"),
         ({"FOLDER": "$HOME/raft"}, "FOLDER .* Write the whole path"),
         ({"FOLDER": "data/${HOST}"}, "FOLDER .* Write the whole path"),
         ({"FOLDER": "%S/shop"}, "FOLDER .* Write the whole path"),
@@ -266,11 +268,10 @@ def test_a_development_node_refuses_a_variable(monkeypatch, name):
     assert os.listdir() == []
 
 
-@pytest.mark.parametrize(("name", "value"), [("RAFT_AUTHORIZE", "web"), ("RAFT_MEMBERS", "n1")])
-def test_a_variable_that_nothing_reads_is_named(caplog, name, value):
-    warn_of_unused_variables({name: value})
+def test_a_variable_that_nothing_reads_is_named(caplog):
+    check_service_variables({"RAFT_AUTHORIZE": "web"})
 
-    assert name in caplog.text
+    assert "RAFT_AUTHORIZE has no effect" in caplog.text
 
 
 def test_django_warns_if_the_setting_and_the_variable_differ(monkeypatch):
@@ -284,25 +285,41 @@ def test_django_warns_if_the_setting_and_the_variable_differ(monkeypatch):
     assert [each.id for each in apps.check_settings()] == ["raft.W004"]
 
 
+@pytest.mark.parametrize("name", ["$HOME", "c#", "a # b"])
+def test_an_existing_folder_may_look_like_a_variable_or_a_comment(tmp_path, n2, name):
+    (folder := tmp_path / name).mkdir()
+    variables = n2 | {"FOLDER": str(folder), "RAFT_SOCKET": f"unix://{folder}/raft.sock"}
+
+    assert read_server(variables).folder == str(folder)
+
+
 @pytest.mark.usefixtures("in_tmp_path")
-def test_an_existing_folder_may_look_like_a_variable(n2):
-    Path("$HOME").mkdir()
+@pytest.mark.parametrize(("value", "folder"), [("", "data/n2"), ("state", "state")])
+def test_existing_data_opens_at_a_relative_path(n2, value, folder):
+    make_node(n2 | {"FOLDER": os.path.abspath(folder)}).shutdown().result(WAIT_TIMEOUT)
 
-    assert read_server(n2 | {"FOLDER": "$HOME"}).folder == "$HOME"
+    with make_node(n2 | {"FOLDER": value}) as node:
+        assert Path(node.stats()["folder"]).samefile(folder)
 
 
-@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize("form", ["{}# in /etc", "{}  # a note", "'{}'  # a note"])
 @pytest.mark.parametrize(
-    ("variables", "count"),
-    [
-        ({"RAFT_RELEASE": "v1", "FOLDER": ""}, 1),
-        ({"RAFT_RELEASE": "v1", "FOLDER": "state"}, 1),
-        ({"RAFT_RELEASE": "v1"}, 0),
-        ({"FOLDER": ""}, 0),
-    ],
+    "name", ["HOST", "MEMBERS", "FOLDER", "SECRET_FILE", "RAFT_SOCKET", "RAFT_AUTHORIZE"]
 )
-def test_a_release_warns_once_of_a_new_folder_in_its_directory(n2, caplog, variables, count):
-    for _ in range(2):
-        make_node(n2 | variables).shutdown().result(WAIT_TIMEOUT)
+def test_a_comment_after_a_value_is_named(tmp_path, n2, name, form):
+    """These are the forms in which systemd and Docker pass a quoted or unquoted value on."""
+    value = form.format(n2.get(name, tmp_path / "file"))
 
-    assert caplog.text.count("FOLDER to an absolute path") == count
+    with pytest.raises(InvalidConfigError, match=f"^{name} is .* comment on a line of its own"):
+        read_server(n2 | {name: value})
+
+
+def test_a_comment_after_the_socket_stops_any_node(tmp_path):
+    with pytest.raises(InvalidConfigError, match=r"^RAFT_SOCKET is .* comment"):
+        check_service_variables({"RAFT_SOCKET": f"{tmp_path}/raft.sock#for workers"})
+
+
+def test_a_name_may_contain_a_number_sign(tmp_path):
+    variables = {"HOST": "n#1", "MEMBERS": "n#1=127.0.0.1:1", "FOLDER": str(tmp_path)}
+
+    assert read_server(variables).name == "n#1"

@@ -244,7 +244,7 @@ def serving(kind, members):
     with ExitStack() as stack:
         nodes = []
         for name in members:
-            own = {"HOST": name, "FOLDER": name, "RAFT_SOCKET": f"{name}.sock"}
+            own = {"HOST": name, "FOLDER": os.path.abspath(name), "RAFT_SOCKET": f"{name}.sock"}
             command = [sys.executable, "-m", "raft", "serve"]
             node = subprocess.Popen(command, env=os.environ | variables | own)
             nodes.append(stack.enter_context(node))

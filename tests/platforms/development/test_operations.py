@@ -78,6 +78,7 @@ def test_three_servers_with_tls_fail_over_and_one_is_recovered(project: Project)
         name: {
             "HOST": name,
             "MEMBERS": members,
+            "FOLDER": str(project.folder / "data" / name),
             "RAFT_APP": "journal:Journal",
             "RAFT_SOCKET": f"{name}.sock",
             "RAFT_TLS": f"ca/servers/{name}",
@@ -116,6 +117,7 @@ def test_a_remote_client_reaches_a_server_that_has_a_secret(project: Project) ->
     address, clients = free_addresses(2)
     (project.folder / "secret").write_bytes(BINARY * 2)
     variables = {"HOST": "n1", "MEMBERS": f"n1={address}", "SECRET_FILE": "secret"}
+    variables["FOLDER"] = str(project.folder / "data" / "n1")
     node = project.serve("journal:Journal", RAFT_CLIENTS=clients, **variables)
     with RaftClient(f"tcp://{clients}", secret=BINARY * 2) as client:
         assert client.call(BINARY, timeout=TIMEOUT) == 1

@@ -67,7 +67,7 @@ os.chdir(tempfile.mkdtemp())
 with socket.socket() as probe:
     probe.bind(("127.0.0.1", 0))
     address = f"127.0.0.1:{probe.getsockname()[1]}"
-os.environ.update(HOST="n1", MEMBERS=f"n1={address}", FOLDER="data", RAFT_APP="flags:Flags")
+os.environ.update(HOST="n1", MEMBERS=f"n1={address}", FOLDER=os.path.abspath("data"), RAFT_APP="flags:Flags")
 os.environ.update(RAFT_SOCKET=f"unix://{os.getcwd()}/raft.sock", RAFT_RELEASE="a")
 Path("peers.json").write_text(json.dumps([{"id": "n1", "address": address}]))
 Path("flags.py").write_text(APP)

@@ -95,7 +95,7 @@ os.chdir(tempfile.mkdtemp())
 with socket.socket() as probe:
     probe.bind(("127.0.0.1", 0))
     address = f"127.0.0.1:{probe.getsockname()[1]}"
-os.environ.update(HOST="n1", MEMBERS=f"n1={address}", FOLDER="data", RAFT_APP="notes:Notes")
+os.environ.update(HOST="n1", MEMBERS=f"n1={address}", FOLDER=os.path.abspath("data"), RAFT_APP="notes:Notes")
 os.environ.update(RAFT_SOCKET=f"unix://{os.getcwd()}/raft.sock")
 Path("repair.py").write_text(REPAIR)
 Path("notes.py").write_text(NOTES)

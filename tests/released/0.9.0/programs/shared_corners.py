@@ -142,7 +142,7 @@ with socket.socket() as s:
     members = f"n1=127.0.0.1:{s.getsockname()[1]}"
 with tempfile.TemporaryDirectory() as base:
     address = f"unix://{base}/raft.sock"
-    node, services = {"HOST": "n1", "MEMBERS": members, "RAFT_SOCKET": address}, []
+    node, services = {"HOST": "n1", "MEMBERS": members, "FOLDER": f"{base}/data/n1", "RAFT_SOCKET": address}, []
     shared = Shared(address, timeout=60)
     try:
         start()

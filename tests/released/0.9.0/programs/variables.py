@@ -91,6 +91,6 @@ assert any((base / "state").iterdir())
 with redirect_stdout(io.StringIO()):
     assert main(["certificates", "create", "authority"]) == 0
     assert main(["certificates", "issue", "authority", "n1", "web"]) == 0
-with node(RAFT_TLS=f"{base}/authority/servers/n1", RAFT_AUTHORIZE="web,worker") as address:
+with node(RAFT_TLS=f"{base}/authority/servers/n1", RAFT_AUTHORIZE="web,worker", FOLDER=f"{base}/data/n1") as address:
     assert count(address, RAFT_TLS=f"{base}/authority/servers/web", RAFT_AUTHORIZE="n1,n2,n3") == 1
 assert (base / "data" / "n1").is_dir()

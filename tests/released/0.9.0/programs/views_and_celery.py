@@ -81,7 +81,7 @@ for name, text in FILES.items():
 with socket.socket() as probe:
     probe.bind(("127.0.0.1", 0))
     address = f"127.0.0.1:{probe.getsockname()[1]}"
-os.environ.update(HOST="n1", MEMBERS=f"n1={address}", FOLDER="data")
+os.environ.update(HOST="n1", MEMBERS=f"n1={address}", FOLDER=os.path.abspath("data"))
 os.environ.update(RAFT_SOCKET=f"unix://{os.getcwd()}/raft.sock")
 os.environ.update(BROKER="memory://")
 
