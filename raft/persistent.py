@@ -160,6 +160,9 @@ class PersistentFSM(ABC):
         """Return the size of the stored results, if the machine knows it. Called on any thread."""
         return 0
 
+    def _set_standby(self, *, is_standby: bool) -> None:  # noqa: B027 - subclasses may omit it
+        """Note whether the node stands by, in which case the state is outdated or wrong."""
+
     def migrate(self, log: Log, version: int) -> None:  # noqa: B027 - subclasses may omit it
         """Convert the state to a new `VersionedFSM.version`, at the entry that activates it.
 

@@ -31,6 +31,7 @@ class StateFolder:
 
     def __init__(self, node_folder: str | os.PathLike[str]) -> None:
         self.path = Path(node_folder, "state").absolute()
+        self.standby_marker = self.path / "standby"  # exists while the state must not be read
         self._lock: LockFile | None = None
 
     def lock(self) -> None:

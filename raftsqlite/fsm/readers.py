@@ -154,7 +154,7 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
     restore then fails.
 
     Raises:
-        StoreError: The folder has no state yet, or the state cannot be read.
+        StoreError: The folder has no state yet, the state cannot be read, or the node stands by.
         ForkedProcessError: This process was forked during a `reading` block, or during a snapshot's
             check that took longer than five seconds.
     """
@@ -177,6 +177,12 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
 
 
 def _open_current(folder: StateFolder) -> tuple[Handle, int]:
+    if folder.standby_marker.exists():
+        raise StoreError(
+            f"the state in {folder.path} is not current, because its node stands by: it runs other"
+            " code than the cluster, or a majority has another state. Read on another host, and"
+            " run `raft doctor` on this one"
+        )
     for _ in range(_MAX_ATTEMPTS):
         path = folder.current()
         if path is None:

@@ -152,7 +152,8 @@ class ClusterMonitor:
             can_write=view.takes_writes is not False,
             can_snapshot=has_news
             and not read.failure
-            and stats.get("release_state") not in (ReleaseState.STANDBY, ReleaseState.FAILED),
+            and stats.get("release_state")
+            not in (ReleaseState.STANDBY, ReleaseState.FAILED, ReleaseState.OUTVOTED),
             can_grow=_can_change_members(view) and view.leader_address != DEVELOPMENT_ADDRESS,
             servers=[
                 ServerView(row, view.peers.get(row.id), _available_actions(view, row))

@@ -2,41 +2,66 @@
 
 A rollout replaces the next host as soon as this one is ready, and that host may be the last with
 the state. Only the leader knows how far the switch has come (`Deployments.reason_not_ready`).
+
+The leader's consent is its commit index. A server that follows snapshots is ready only once they
+have reached that index, and for as long as they keep up.
 """
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 
-from raft.config import Config
+from raft.engine.context import NodeContext
 from raft.engine.forwarding.leader_client import LeaderClient
-from raft.engine.fsm.releases import Report
+from raft.engine.fsm.releases import ReleaseTracker, Report
+from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.engine.state import NodeState
 from raft.errors import RaftError
 from raft.status.release_state import ReleaseState
+from raft.types import NO_INDEX
 
 _POLL_FRACTION, _NONVOTER_POLL_FRACTION = 0.1, 0.5  # of `heartbeat_timeout`
 
 
 class StandbyCheck:
-    """Polls on the read thread, which has no readers while the server stands by."""
+    """Polls on the read thread, whenever no reader waits for a read index."""
 
     def __init__(
-        self, config: Config, state: NodeState, leader: LeaderClient, report: Callable[[], Report]
+        self,
+        context: NodeContext,
+        state: NodeState,
+        leader: LeaderClient,
+        release: ReleaseTracker,
+        report: Callable[[], Report],
     ) -> None:
-        self._config, self._state, self._leader, self._report = config, state, leader, report
+        self._config, self._now = context.config, context.runtime.monotonic
+        self._state, self._leader, self._release, self._report = state, leader, release, report
+        self._goal, self._goal_due = NO_INDEX, math.inf  # a commit index, and when to have it
+        # Whether the machine's object has had all committed entries recently. For any thread.
+        self.is_current = False
         # The leader's latest objection, or None until it has answered. Any thread may read it.
         self.objection: str | None = None if leader.supports_forwarding() else ""
 
     def poll(self) -> float | None:
         """Ask once, and return the seconds until the next time. None means "until woken"."""
         report = self._report()
-        if report.state != ReleaseState.STANDBY or report.is_stopping:
-            self.objection = None
+        if report.state not in (ReleaseState.STANDBY, ReleaseState.OUTVOTED) or report.is_stopping:
+            self.objection, self.is_current, self._goal = None, False, NO_INDEX
             return None
         with suppress(RaftError, OSError):
             response = self._leader.read_index(report.encode())
             if response.index or response.reason:
                 self.objection = response.reason
+            if response.index:
+                self._track_snapshots(response.index)
         is_voter = self._state.has_vote(self._config.local_id)
         fraction = _POLL_FRACTION if is_voter else _NONVOTER_POLL_FRACTION
         return fraction * self._config.heartbeat_timeout
+
+    def _track_snapshots(self, commit_index: int) -> None:
+        now, shown = self._now(), self._release.shown_index
+        is_reached = shown >= (self._goal or commit_index)
+        if is_reached or not self._goal:
+            self._goal = commit_index
+            self._goal_due = now + MAX_STALL_TIMEOUTS * self._config.election_timeout
+        self.is_current = is_reached or (self.is_current and now < self._goal_due)

@@ -48,7 +48,7 @@ def mark_of(result: Any, encoded: bytes = b"") -> int:
     if kind is str or kind is bytes:
         if len(result) > _MAX_TEXT_BYTES:
             return mark_of(len(result))
-        return _hash_bytes(result if kind is bytes else result.encode(errors="replace"))
+        return hash_unordered(result if kind is bytes else result.encode(errors="replace"))
     if kind in IMMUTABLE_TYPES:
         return HAS_VALUE | crc32(repr(result).encode())
     try:
@@ -61,11 +61,11 @@ def mark_of(result: Any, encoded: bytes = b"") -> int:
         count, names = _fields(result, 3)
         shape = min(count, _MAX_COUNT) << _COUNT_SHIFT | names << _NAMES_SHIFT
         try:
-            return _hash_bytes(encoded or dump_result(result)) | shape
+            return hash_unordered(encoded or dump_result(result)) | shape
         except UnreadableError:  # a stored mark may hash its bytes, so no other hash would match
             return OPAQUE
         except ValueError:  # such as `datetime.now()`, which has no time zone
-            return _hash_bytes(repr(result).encode()) | shape
+            return hash_unordered(repr(result).encode()) | shape
     except Exception:  # noqa: BLE001 - not plain data, or a subclass with the user's code
         return OPAQUE
 
@@ -87,7 +87,7 @@ def _extends(mark: int, shorter: int) -> bool:
     return has_more and not (shorter & ~mark) >> _NAMES_SHIFT
 
 
-def _hash_bytes(data: bytes) -> int:
+def hash_unordered(data: bytes) -> int:
     """Hash bytes regardless of their order. The lower half of Adler-32 is their sum."""
     total = adler32(data.translate(_A)) & 0xFFFF
     total += (adler32(data.translate(_B)) & 0xFFFF) << 11

@@ -145,6 +145,14 @@ class PersistentState:
         """Store the position of a restored snapshot, which ends with `last`."""
         self._reached = Position(last.index, last.term)
         self.store_position()
+        self.set_standby(is_standby=False)
+
+    def set_standby(self, *, is_standby: bool) -> None:
+        """Tell the machine whether the node stands by, so that it can refuse local reads."""
+        try:
+            self._fsm._set_standby(is_standby=is_standby)
+        except OSError:
+            _log.exception("failed to record whether the state may be read")
 
     def store_position(self) -> None:
         """Make the machine store the node's position, which entries that it never sees advance."""

@@ -13,7 +13,7 @@ class Timings:
     """The thread that calls a method records it. Any thread may read."""
 
     def __init__(self, runtime: Runtime = THREADS) -> None:
-        self._now = runtime.monotonic
+        self.now = runtime.monotonic
         self.seconds = dict.fromkeys(_METHODS, 0.0)
         self.stalls = dict.fromkeys(_METHODS, 0.0)  # how long that call has stalled the process
         self._spans = dict.fromkeys(_METHODS, (-math.inf, -math.inf))
@@ -21,12 +21,12 @@ class Timings:
     @contextmanager
     def timing(self, method: str) -> Iterator[None]:
         """Record the duration of the block, which calls `method`."""
-        began = self._now()
+        began = self.now()
         self._spans[method], self.stalls[method] = (began, math.inf), 0.0
         try:
             yield
         finally:
-            self._spans[method], self.seconds[method] = (began, self._now()), self._now() - began
+            self._spans[method], self.seconds[method] = (began, self.now()), self.now() - began
 
     def running_since(self, method: str) -> float | None:
         """Return when the current call of `method` began, or None if there is none."""
@@ -40,7 +40,7 @@ class Timings:
 
     def blame(self, seconds: float) -> str:
         """Return the method that ran for most of a stall that has just ended, or ""."""
-        now = self._now()
+        now = self.now()
         for method, (began, ended) in self._spans.items():
             if min(ended, now) - max(began, now - seconds) > seconds / 2:
                 self.stalls[method] = seconds

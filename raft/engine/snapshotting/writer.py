@@ -51,7 +51,10 @@ def write_snapshot(
 
 
 def copy_snapshot(
-    snapshots: SnapshotStore, meta: SnapshotMeta, reader: SnapshotReader
+    snapshots: SnapshotStore,
+    meta: SnapshotMeta,
+    reader: SnapshotReader,
+    on_created: Callable[[str], None] = lambda _: None,
 ) -> SnapshotMeta:
     """Durably store a stream of exactly `meta.size` bytes as a snapshot, like `write_snapshot`.
 
@@ -59,7 +62,12 @@ def copy_snapshot(
     """
     if isinstance(snapshots, WithRoom):
         snapshots.check_room(meta.size)
-    return write_snapshot(snapshots, meta, lambda sink: _copy(reader, sink, meta.size))
+
+    def fill(sink: SnapshotSink) -> None:
+        on_created(sink.id())
+        _copy(reader, sink, meta.size)
+
+    return write_snapshot(snapshots, meta, fill)
 
 
 def _copy(reader: SnapshotReader, sink: SnapshotSink, size: int) -> None:

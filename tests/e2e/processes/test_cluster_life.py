@@ -276,7 +276,13 @@ def repair_a_divergence(site):
         assert "order" in right.run(steps.code("raft log 7").replace("7", entry))
 
     steps.says("Pause the writes")
-    right.run(steps.code("raft backup"))
+    backup = steps.code("raft backup")
+    if site.kind == "shared":
+        right.run(backup)
+    else:
+        copies = steps.code("before-switch/outvoted-")
+        right.wait_for(lambda: list(Path(right.environment["FOLDER"]).glob(copies)), "the copy")
+        right.run(f'cp "$FOLDER"/{copies} right.raft')
     steps.says("Deploy correct code on all hosts")
     site.push("e")
     deploy(*reversed(site.hosts))  # so the switch spreads a wrong state

@@ -164,6 +164,7 @@ class Row(NamedTuple):
     alerts: str
     unready: str = ""  # the hosts that fail requests, although the cluster takes writes
     cut_off: str = ""  # those of them that cannot ask the leader
+    further_findings: int = 0
 
 
 UP, NO_WRITES = "The cluster is up and takes writes", "The cluster takes no writes"
@@ -224,6 +225,7 @@ TABLE = {
         ["", "", "diverged"],
         "had one result",
         "ResultsDiffer StatesDiffer NeedsAttention",
+        further_findings=1,  # n3 is outvoted
     ),
     "halted machine": DEAD_FOLLOWER._replace(cause=halt),
     "hung machines": Row(
@@ -362,7 +364,7 @@ def check_host(host, row, capsys, folder):
         None if is_cut_off else takes_writes,
         row.tolerance,
     )
-    assert len(data["findings"]) == bool(row.finding), text
+    assert len(data["findings"]) == bool(row.finding) + row.further_findings, text
     is_ready = takes_writes and host.name not in row.unready
     assert get(host, "RAFT_HEALTH", "/readyz")[0] == (200 if is_ready else 503)
 
@@ -398,7 +400,7 @@ def read_verdict(host, row, capsys):
         data = json.loads(capsys.readouterr().out)
         rows = [(each["id"], each["problem"]) for each in data.get("servers", ())]
         findings = [(i["kind"], i["servers"], i["is_fault"]) for i in data["findings"]]
-        assert len(findings) == bool(row.finding), findings
+        assert len(findings) == bool(row.finding) + row.further_findings, findings
         verdict += status, data["takes_writes"], data["failure_tolerance"], rows, findings
     return verdict, [each["summary"] for each in data["findings"]]
 

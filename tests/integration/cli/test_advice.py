@@ -1018,14 +1018,39 @@ def deploy(hosts, code, *names):
         hosts.write()
 
 
+class Tripling(Doubling):
+    def apply(self, log):
+        Counting.apply(self, log)
+        return super().apply(log)
+
+
+@follows(_describe_outvoting="restore")
+def test_the_state_of_a_correct_server_that_was_outvoted_is_restored(hosts):
+    codes = [Counting, Doubling, Doubling]
+    hosts.make_fsm = lambda: ExactlyOnce(codes.pop(0)())
+    hosts.form()
+
+    advice = message(hosts, "n1", "differs from that of a majority")
+    wait_for(lambda: "outvoted-" in hosts.nodes["n1"].stats().get("kept_states", ""))
+    codes += [Counting] * 3
+    hosts.check_out("correct")
+    for name in ("n1", "n2", "n3"):
+        hosts.stop(name)
+        hosts.start(name)
+        hosts.succeed(name, "raft ping")
+    advice.run("restore")
+
+    hosts.assert_healthy()
+
+
 @follows(_describe="log", REPAIR_ADVICE="backup restore")
 def test_the_state_of_the_only_correct_server_is_restored(hosts):
-    codes = [Counting, Doubling, Doubling]
+    codes = [Counting, Doubling, Tripling]
     hosts.make_fsm = lambda: ExactlyOnce(codes.pop(0)())
     hosts.form()
     hosts.succeed("n2", "raft snapshot")
 
-    advice = message(hosts, "n1", "had one result on n1, another on n2 and n3")
+    advice = message(hosts, "n1", "had one result on n1, another on n2, another on n3")
     assert "row 0" in advice.run("log")
     advice.run("backup")
     codes += [Counting] * 3

@@ -187,16 +187,21 @@ def test_a_snapshot_that_restore_has_refused_at_the_start_is_reported(hosts):
 
 @pytest.mark.parametrize("end", ["restore", "accept-results"])
 def test_a_finding_and_the_right_state_outlast_switches(hosts, end):
-    codes = [Counting, Counting, Doubling]
+    class Tripling(Doubling):  # so that there is no majority
+        def apply(self, log):
+            Counting.apply(self, log)
+            return super().apply(log)
+
+    codes = [Counting, Tripling, Doubling]
     form(hosts, 3, lambda: codes.pop(0)())
-    hosts.read("n1", "had one result on n1 and n2, another on n3")
+    hosts.read("n1", "had one result on n1, another on n2, another on n3")
     for release in "bc":
         deploy(hosts, release, Counting)
     assert rows_of(hosts) == [2 * hosts.acknowledged] * 3
-    finding = hosts.read("n1", "had one result on n1 and n2, another on n3")
-    path = hosts.root / "n1" / re.search(r"before-switch/\S+raft", finding)[0]
+    finding = hosts.read("n1", "had one result on n1, another on n2, another on n3")
+    path = hosts.root / "n1" / re.search(r"before-switch/disputed\S+raft", finding)[0]
     hosts.crash("n3")
-    hosts.read("n1", "had one result on n1 and n2")
+    hosts.read("n1", "had one result on n1, another on n2")
 
     hosts.succeed("n1", f"raft restore {path}" if end == "restore" else "raft accept-results")
 

@@ -300,6 +300,6 @@ def test_versions_that_answer_a_command_differently_are_named_without_a_digest(
 
         leader.node.apply(b"new").error(WAIT_TIMEOUT)
 
-        cluster.wait_for(lambda: any("had one result" in s for s in leader.node.explain()))
-        said = next(s for s in leader.node.explain() if "had one result" in s)
-        assert is_old or odd.id in said
+        cluster.wait_for(lambda: "differs from that of a majority" in str(odd.node.explain()))
+        named = f"another on {odd.id}", f"one result on {odd.id},"
+        cluster.wait_for(lambda: any(i in str(cluster.leader().node.explain()) for i in named))

@@ -141,20 +141,23 @@ def running(request, tmp_path):
 
 
 @contextmanager
-def diverged(running, wrong=Lowering, **settings):
-    with running(Users, Users, wrong, **settings) as servers:
+def diverged(running, wrong=Lowering, right=2, **settings):
+    """With one server that is `right`, there is no majority, and so nobody is outvoted."""
+    with running(*[Users] * right, wrong, **settings) as servers:
+        sides = "n1 and n2, another on n3" if right == 2 else "n1, another on n2"
         servers.call(b"ada")
-        servers.expected = (
-            f"Entry {servers.call(b'Bob')} had one result on n1 and n2, another on n3"
-        )
+        servers.expected = f"Entry {servers.call(b'Bob')} had one result on {sides}"
         apply_all(servers.cluster.leader(), [b"later"] * 100)
         wait_for(lambda: servers.expected in servers.finding(), 5)
         yield servers
 
 
 @pytest.mark.parametrize("wrong", [Lowering, Refusing])
-def test_a_difference_is_reported_with_its_entry_and_stops_no_server(running, wrong, caplog):
+def test_a_difference_is_reported_with_its_entry_and_every_server_takes_calls(
+    running, wrong, caplog
+):
     with diverged(running, wrong) as servers:
+        wait_for(servers.cluster["n3"].node._core.fsm.standby)
         assert all(
             m.node.call(b"cy", WAIT_TIMEOUT)["name"] == "cy" for m in servers.cluster.running()
         )
@@ -171,12 +174,12 @@ def test_a_gauge_is_raised_while_the_finding_stands(running):
 
 
 def test_a_finding_survives_snapshots_restarts_and_the_wrong_server_as_leader(running):
-    with diverged(running) as servers:
+    with diverged(running, right=1) as servers:
         for member in servers.cluster.running():
             member.node.snapshot().result(WAIT_TIMEOUT)
             servers.deploy(member.id, Users, crash=True)
-        if not servers.cluster["n3"].is_leader():
-            hand_over(servers.cluster, servers.cluster["n3"])
+        if not servers.cluster["n2"].is_leader():
+            hand_over(servers.cluster, servers.cluster["n2"])
 
         wait_for(lambda: servers.expected in servers.finding())
 
@@ -189,16 +192,16 @@ def restore(servers):
 
 def make_equal(servers):
     states = [getattr(member.fsm, "fsm", member.fsm) for member in servers.cluster.running()]
-    states[2].names[1] = states[0].names[1]
+    states[1].names[1] = states[0].names[1]
 
 
 def accept(servers):
     accept_results(servers.cluster.leader().node)
 
 
-@pytest.mark.parametrize("cure", [restore, make_equal, accept, lambda s: s.deploy("n3", Users)])
+@pytest.mark.parametrize("cure", [restore, make_equal, accept, lambda s: s.deploy("n2", Users)])
 def test_a_cure_ends_the_finding(running, cure):
-    with diverged(running) as servers:
+    with diverged(running, right=1) as servers:
         cure(servers)
 
         wait_for(lambda: not servers.finding())

@@ -259,9 +259,8 @@ def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
 ):
     host.read_index = lambda _: ReadIndexResponse(RPCHeader("n2"), 1, index, reason)
     host.core.state.has_vote = lambda _: True
-    check = StandbyCheck(
-        host.core.config, host.core.state, host, [later, Report("new", "standby")].pop
-    )
+    reports = [later, Report("new", "standby")]
+    check = StandbyCheck(host.core, host.core.state, host, host.core.features.release, reports.pop)
     assert check.poll()
     assert check.objection == objection
     assert (check.poll(), check.objection) == (None, None)

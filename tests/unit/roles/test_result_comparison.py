@@ -1,6 +1,7 @@
 """Test that servers are reported as diverged only if both their results and their states differ."""
 
 from concurrent.futures import Future
+from itertools import count
 
 import pytest
 
@@ -8,11 +9,12 @@ from raft.engine.fsm.marks import mark_of
 from raft.engine.fsm.result_checks import ACCEPT, CHECK, VERDICT, ResultChecks
 from raft.engine.fsm.result_record import ResultRecord
 from raft.engine.fsm.state_hash import BUSY, UNAVAILABLE
+from raft.engine.fsm.timings import Timings
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.result_comparison import ResultComparison
 from raft.observer import ReplicaDivergedObservation
 from raft.types import LogType, SnapshotMeta
-from tests.unit.fake_node import THREE, Fake, FakeCore
+from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore
 
 SAME, OTHER = 1 << 56, (1 << 56) + 1  # hashes of states
 
@@ -22,7 +24,7 @@ class Replica:
         self.results, self.applied, self.is_stuck = {}, 0, False
         self.set_state(SAME)
         record = ResultRecord(None, "", FakeCore.logger)
-        hasher = Fake(hash=lambda: self.state, snapshot_size=0)
+        hasher = Fake(hash=lambda: self.state, timings=Timings(), snapshot_size=0)
         self.checks = ResultChecks(
             name,
             record,
@@ -45,9 +47,10 @@ class Replica:
 class Cluster(FakeCore):
     """Three servers, of which n3 has the given state, and by default another result of entry 5."""
 
-    def __init__(self, state=OTHER, result="odd", release=""):
-        super().__init__(release=release)
-        self.replicas = {name: Replica(name) for name in ("n1", "n2", "n3")}
+    def __init__(self, state=OTHER, result="odd", release="", configuration=THREE):
+        super().__init__(configuration, release=release)
+        self.fsm_layers = [None]
+        self.replicas = {each.id: Replica(each.id) for each in configuration.servers}
         self.fsm.checks, self.third = self.replicas["n1"].checks, self.replicas["n3"]
         self.third.set_state(state)
         self.third.results[5] = result
@@ -78,9 +81,10 @@ def test_equal_results_cost_no_entry():
 @pytest.mark.parametrize("state", [OTHER, UNAVAILABLE])
 def test_a_server_with_another_result_and_no_equal_state_is_reported_once(state):
     cluster = Cluster(state)
-    assert cluster.run() == [CHECK, VERDICT]
+    assert cluster.run()[:2] == [CHECK, VERDICT]
+    assert bool(cluster.third.checks.outvoting_verdict) == (state == OTHER)
     assert "Entry 5 had one result on n1 and n2, another on n3, so" in str(cluster.result_finding)
-    assert "before-switch" not in str(cluster.result_finding)
+    assert "disputed-" not in str(cluster.result_finding)
     assert (tuple(cluster.result_finding.servers), cluster.events) == (
         ("n3",),
         [ReplicaDivergedObservation("n3", 5)],
@@ -127,7 +131,7 @@ def test_the_verdict_waits_for_a_slow_hash():
     cluster.third.state = Future()
     assert cluster.run(10) == [CHECK]
     cluster.third.state.set_result(OTHER)
-    assert cluster.run(0.25) == [VERDICT]
+    assert cluster.run(0.25) == [VERDICT, b""]
     assert cluster.comparison.deadline < cluster.runtime.now
 
 
@@ -139,8 +143,24 @@ def test_a_check_waits_for_a_lagging_server_for_a_limited_time(stuck, later):
     assert (cluster.run(5), cluster.run(1.5)) == ([], later)
 
 
+def test_a_costly_hash_lengthens_the_pause_between_checks():
+    cluster, checks = Cluster(SAME), 0
+    cluster.fsm.checks.hasher.timings = Fake(now=count(step=0.5).__next__)
+    for _ in range(60):
+        cluster.third.results[cluster.dispatch(Apply(LogType.COMMAND, b"x"))] = "odd"
+        checks += cluster.run().count(CHECK)
+    assert checks == 4  # after pauses of 5, 10 and 20 seconds
+
+
+def test_a_verdict_that_outvotes_does_not_wait_for_a_lagging_server():
+    cluster = Cluster(configuration=FIVE)
+    cluster.run(0.25)
+    cluster.replicas["n5"].is_stuck = True
+    assert cluster.run(0.25) == [VERDICT, b""]
+
+
 def test_a_finding_is_checked_ever_more_rarely():
-    cluster = Cluster()
+    cluster = Cluster(UNAVAILABLE)
     cluster.run(20)
     assert cluster.run(20) == [CHECK]
 

@@ -94,6 +94,7 @@ class MembershipChanges:
         dispatch: Callable[[Apply], int],
         may_change: Callable[[], bool],
         reason_to_keep_vote: Callable[[], str],
+        prepare_to_leave: Callable[[], bool],
     ) -> None:
         self._core = core
         self._commitment = commitment
@@ -101,7 +102,7 @@ class MembershipChanges:
         self._upgrades = upgrades
         self._dispatch = dispatch
         self._may_change = may_change
-        self._reason_to_keep_vote = reason_to_keep_vote
+        self._reason_to_keep_vote, self._prepare_to_leave = reason_to_keep_vote, prepare_to_leave
         self._queue: deque[ChangeConfiguration] = deque()
         self._held = HeldChanges(core, peers)
         self._readmissions = Readmissions(core, peers)
@@ -142,7 +143,8 @@ class MembershipChanges:
         """Reject queued changes that would leave the cluster without a reachable quorum.
 
         Before it is rejected, such a change waits up to one election timeout for heartbeat
-        responses, because a new leader has not heard from every peer yet.
+        responses, because a new leader has not heard from every peer yet. The leader's own removal
+        waits for as long as the leader is passing its state on to another release.
 
         Return True if the change at the front of the queue can start.
         """
@@ -151,7 +153,9 @@ class MembershipChanges:
                 deadline = Deadline(self._core.runtime, self._core.config.election_timeout)
                 self._awaiting_quorum = message, deadline
                 self._peers.heartbeat_now()
-            if not self._awaiting_quorum[1].is_over() and not message.deadline.is_over():
+            is_passing_on = message.server_id == self._core.local_id and self._prepare_to_leave()
+            may_wait = is_passing_on or not self._awaiting_quorum[1].is_over()
+            if may_wait and not message.deadline.is_over():
                 return False
             self._queue.popleft().fail(NotAppliedError(refusal))
         self._awaiting_quorum = None

@@ -5,8 +5,42 @@ from tests.faults.simulation.bugs.model import bug
 _TESTS = "tests/integration/cluster/test_releases.py::"
 _STALLS = "tests/faults/simulation/test_stalled_restores.py::"
 _SLOW = "tests/faults/simulation/test_slow_switch.py::"
+_OUTVOTED = "tests/faults/simulation/test_outvoted.py::"
+_FOLLOWING = "tests/faults/simulation/test_following.py::"
 
 BUGS = (
+    bug(
+        "outvoted server goes on",
+        "a deployment gave all servers the state that a majority had contradicted",
+        "ResultChecks._conclude",
+        "self.outvoting_verdict = index",
+        "pass",
+        caught_by=f"{_OUTVOTED}test_a_deployment_takes_the_state_of_the_majority",
+    ),
+    bug(
+        "restart forgets the verdict",
+        "an outvoted server started from its own snapshot, and served it",
+        "ReleaseTracker.check_snapshot",
+        "NO_INDEX < self.outvoted_at >= index",
+        "False",
+        caught_by=f"{_OUTVOTED}test_a_server_without_the_majoritys_snapshot_does_not_use_its_own",
+    ),
+    bug(
+        "outvoted caretaker sends its snapshot",
+        "a lagging voter got the state that a majority had contradicted",
+        "_open_newest_snapshot",
+        "meta.index <= context.outvoted_at()",
+        "False",
+        caught_by=f"{_OUTVOTED}test_an_outvoted_leader_does_not_send_its_snapshot_to_a_lagging_voter",
+    ),
+    bug(
+        "standby host is ready with an outdated object",
+        "the first host of a rollout showed one of ten acknowledged writes",
+        "StandbyCheck._track_snapshots",
+        "shown >= (self._goal or commit_index)",
+        "True",
+        caught_by=f"{_FOLLOWING}test_a_standby_host_is_ready_only_once_its_object_has_the_writes",
+    ),
     bug(
         "any release applies the log",
         "the last host of a rollout goes on applying commands with the old code",

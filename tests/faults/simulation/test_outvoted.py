@@ -1,0 +1,251 @@
+"""A server that a majority contradicts stands by, and a correct program keeps being served."""
+
+from itertools import product
+
+import pytest
+
+from raft.engine.roles.leadership.refreshes import Refreshes
+from tests.faults.simulation.counters import Counters
+
+HARMLESS = {
+    "duration": lambda fsm, rng: rng.random(),
+    "host": lambda fsm, rng: fsm.host,
+    "zone": lambda fsm, rng: fsm.host == "n3",
+    "id": lambda fsm, rng: rng.getrandbits(31),
+    "bit": lambda fsm, rng: rng.random() < 0.5,
+    "text": lambda fsm, rng: "sold out" if fsm.host == "n3" else "none left",
+    "error": lambda fsm, rng: int(fsm.host),
+}
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 4))]
+
+
+def cases(*columns, always):
+    """Return all combinations. Only those in `always` run for each commit."""
+    return [
+        pytest.param(*each, marks=() if each in always else pytest.mark.full)
+        for each in product(*columns)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("seed", "release", "hashed", "leader"),
+    cases(
+        range(4),
+        ["r1", ""],
+        ["snapshot", "digest", "none"],
+        [0, 2],
+        always=[(0, "r1", "snapshot", 2), (3, "", "none", 0)],
+    ),
+)
+def test_an_outvoted_server_relays_until_a_restart_repairs_it(seed, release, hashed, leader):
+    world = Counters(seed, release=release, hashed=hashed)
+    n1, _, n3 = world.hosts
+
+    def run():
+        world.begin(world.hosts[leader])
+        for _ in range(2):  # the first finding must not hide the second
+            world.diverge(n3)
+            assert world.standing_by() == {"n3"}
+            assert n3.node.is_ready()
+            world.assert_served()
+            n1.crash()
+            world.scheduler.sleep(3)
+            world.assert_served()
+            n1.start()
+            world.odd = set()
+            world.restart(n3, is_clean=seed < 2)
+            world.assert_served()
+            assert (world.standing_by(), n3.fsm.total) == (set(), world.total)
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize(
+    ("seed", "order"), cases(range(4), [(0, 1, 2), (2, 1, 0), (0, 2, 1)], always=[(0, (0, 1, 2))])
+)
+def test_a_deployment_takes_the_state_of_the_majority(seed, order):
+    world = Counters(seed)
+
+    def run():
+        world.begin(world.hosts[seed % 3])
+        world.diverge(world.hosts[2])
+        world.odd = set()
+        for host in map(world.hosts.__getitem__, order):
+            world.release[host.id] = "r2"
+            world.restart(host)
+            world.assert_served()
+        world.scheduler.sleep(5)
+        assert [host.fsm.total for host in world.hosts] == [world.total] * 3
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize(("seed", "size"), cases(range(4), [3, 4, 5], always=[(0, 3)]))
+def test_a_majority_always_keeps_applying(seed, size):
+    world = Counters(seed, size)
+
+    def run():
+        world.begin(world.hosts[0])
+        for host in world.hosts[:0:-1]:
+            world.odd.add(host.id)
+            world.call(world.hosts[0])
+            world.scheduler.sleep(5)
+        assert len(world.standing_by()) == (size - 1) // 2
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_verdict_is_quick_after_many_harmless_differences(seed):
+    world = Counters(seed, result=HARMLESS["duration"], hashed="digest")
+
+    def run():
+        world.begin(world.hosts[0])
+        for _ in range(40):
+            world.write(world.hosts[0])
+            world.scheduler.sleep(0.5)
+        assert world.diverge(world.hosts[2]) < 2
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_server_that_returns_completes_the_majority(seed):
+    world = Counters(seed)
+    n1, n2, _ = world.hosts
+
+    def run():
+        world.begin(n1)
+        n2.crash()
+        world.odd = {"n3"}
+        world.write(n1, 3)
+        world.scheduler.sleep(10)
+        assert not world.standing_by()
+        n2.start()
+        world.cluster.wait_for(lambda: world.standing_by() == {"n3"}, 10, "a verdict")
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_server_without_the_majoritys_snapshot_does_not_use_its_own(seed, monkeypatch):
+    monkeypatch.setattr(Refreshes, "on_tick", lambda *_: None)
+    world = Counters(seed)
+    n1, n2, n3 = world.hosts
+
+    def run():
+        world.begin(n1)
+        world.odd = {"n3"}
+        world.write(n1, 20)
+        world.diverge(n3)
+        n1.crash()
+        n3.crash()
+        n2.restart_with_data_loss()
+        world.odd = set()
+        n3.start()
+        world.scheduler.sleep(20)
+        assert (n2.fsm.total, n3.fsm.total, world.standing_by()) == (0, 0, {"n3"})
+        assert isinstance(world.read(n3), Exception)
+        n1.start()
+        world.cluster.wait_for(lambda: not world.standing_by(), 60, "the repair")
+        world.assert_served()
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_an_outvoted_leader_does_not_send_its_snapshot_to_a_lagging_voter(seed, monkeypatch):
+    monkeypatch.setattr(Refreshes, "on_tick", lambda *_: None)
+    world = Counters(seed, 5)
+    n1, n2, n3, n4, n5 = world.hosts
+
+    def run():
+        world.begin(n1)
+        n5.crash()
+        world.write(n1, 20)
+        world.diverge(n3)
+        n4.crash()
+        world.write(n1)  # so that only n3 can be elected below
+        n1.crash()
+        n2.crash()
+        n4.start()
+        n5.start()
+        world.cluster.wait_for(lambda: n5.fsm.total, 60, "a snapshot")
+        assert n5.fsm.total >= world.total - 1
+
+    world.scheduler.run(run)
+
+
+def test_a_restart_repairs_an_outvoted_server_after_the_others_have_lost_the_state():
+    world = Counters(0)
+    n1, n2, n3 = world.hosts
+
+    def run():
+        world.begin(n1)
+        world.diverge(n3)
+        world.write(n1)
+        n1.crash()
+        world.odd, world.release["n2"] = set(), "r2"
+        n2.crash()
+        n2.start()
+        world.restart(n3)
+        world.assert_served()
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("release", ["r1", ""])
+def test_an_outvoted_server_is_not_left_as_the_only_voter(release):
+    world = Counters(0, release=release)
+    n1, n2, n3 = world.hosts
+
+    def run():
+        world.begin(n1)
+        world.diverge(n3)
+        assert n1.call(lambda node: node.remove_server("n2").result(), 30) == (True, None)
+        n2.crash()
+        _, error = n1.call(lambda node: node.remove_server("n1").result(), 30)
+        assert "the only voter that has the current state" in str(error)
+        world.assert_served()
+
+    world.scheduler.run(run)
+
+
+def test_the_object_of_an_outvoted_server_shows_the_state_of_the_majority():
+    world = Counters(0, has_query=False)
+    n1, _, n3 = world.hosts
+
+    def run():
+        world.begin(n1)
+        world.diverge(n3)
+        assert (n3.node.is_ready(), n3.fsm.total) == (True, world.total)
+        world.write(n3)
+        assert (world.standing_by(), n3.fsm.total) == ({"n3"}, world.total)
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize(
+    ("seed", "hashed", "kind"),
+    cases(
+        range(2),
+        ["snapshot", "digest", "none", "order", "zone", "bit"],
+        HARMLESS,
+        always=[(0, "order", "zone"), (1, "zone", "text"), (0, "none", "error")],
+    ),
+)
+def test_a_correct_program_keeps_being_served(seed, hashed, kind):
+    world = Counters(seed, result=HARMLESS[kind], hashed=hashed)
+
+    def run():
+        world.begin(world.hosts[2 * seed])
+        for _ in range(8):
+            world.write(world.hosts[1])
+            world.scheduler.sleep(1.5)
+        found = world.standing_by()
+        assert len(found) <= (hashed in ("zone", "bit"))
+        next(i for i in world.hosts if i.id not in found).crash()
+        world.scheduler.sleep(3)
+        world.assert_served()
+
+    world.scheduler.run(run)
