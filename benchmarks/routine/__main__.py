@@ -1,12 +1,12 @@
 """Measure the longest request during routine events, with a dataclass of small records.
 
-Each of three hosts has a `raft serve` with a release name, and a client process. In that process
+Each of three hosts has a `raft serve` and a client process. In that process
 one thread writes and another reads the latest write back, each with 20 ms between its requests. It
 also holds a lock with a TTL of two seconds. An event lasts until all nodes have caught up, and each
 client is back at its own node. A client that is not back after five seconds counts as "away".
 
-The event "commit-view" runs the checkout's examples/deploy/deploy-node on a git
-repository whose `node-files` does not list the view. All events and rounds use one cluster.
+The event "commit-view" runs the checkout's examples/deploy/deploy-node for a commit that changes
+only a view. All events and rounds use one cluster.
 
 Exit status: 1 if a request failed or a lock was lost. The logs are then kept.
 """

@@ -29,7 +29,6 @@ _NAMES = ("n1", "n2", "n3")
 _RAFT = [sys.executable, "-m", "raft"]
 _FILES = {
     "shop.py": "from benchmarks.deployments.seats import machine\n",
-    "node-files": "shop.py\n",
 }
 _IDLE_SECONDS = 2.0
 _MARGIN = 0.3  # seconds of load before and after an event
@@ -78,9 +77,7 @@ class Host:
     def start(self) -> None:
         """Start the node unless it runs, and wait for its socket, as `systemctl start` does."""
         if self._node is None:
-            release = _git(self._processes, self._code, "rev-parse", "--short=12", "HEAD")
-            variables = self._variables | {"RAFT_RELEASE": release}
-            self._node = self._processes.spawn(self.name, [*_RAFT, "serve"], variables)
+            self._node = self._processes.spawn(self.name, [*_RAFT, "serve"], self._variables)
         wait_until_ready(self._node, self.socket.exists, self.name)
 
     def stop(self) -> None:

@@ -67,8 +67,6 @@ spec:
                 matchLabels: {app: raft}
       containers:
         - name: node
-          # The image has RAFT_RELEASE from its build, so never reuse a tag. Set that
-          # variable to "" for a large state, a SQLiteFSM, or a cluster with Go servers.
           image: shop:3f2c1ab09d44  # the name in your registry, with your commit
           env:
             - {name: RAFT_APP, value: "shop:Shop"}

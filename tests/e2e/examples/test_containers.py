@@ -12,7 +12,6 @@ import shlex
 import subprocess
 import sys
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -54,7 +53,7 @@ def kubernetes() -> list[dict[str, str]]:
 
 
 def systemd() -> list[dict[str, str]]:
-    assert re.search(r"^ExecStart=.* exec \S+/raft serve'$", UNIT, re.MULTILINE)
+    assert re.search(r"^ExecStart=\S+/raft serve$", UNIT, re.MULTILINE)
     assert "\nEnvironmentFile=/etc/shop/raft.env\n" in UNIT
     assert "\nEnvironment=" not in UNIT, "a recovery in the shell would lack that variable"
     page = (ROOT / "docs/install.md").read_text()
@@ -76,7 +75,6 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
                 "RAFT_APP": node["RAFT_APP"].replace("shop:Shop", "board:Board"),
                 "PYTHONPATH": f"{ROOT}:{ROOT / 'examples'}",
                 "PYTHONTZPATH": "",
-                "RAFT_RELEASE": "3f2c1ab",
                 "SECRET_FILE": str(secret),
                 "FOLDER": str(folder),
                 "RAFT_SOCKET": f"unix://{folder}/s",
@@ -105,19 +103,6 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
                 assert client.call(b'{"count": 1}', WAIT_TIMEOUT) == count
 
 
-def test_the_unit_names_the_release_by_its_commit_and_fails_without_one(tmp_path):
-    line = re.search(r"^ExecStart=(.*serve')$", UNIT, re.M)[1]
-    command = shlex.split(re.sub(r"\S+ serve", "printenv RAFT_RELEASE", line.replace("$$", "$")))
-    run = partial(subprocess.run, cwd=tmp_path, capture_output=True, text=True)
-    run(["git", "init"], check=True)
-    assert run(command).returncode != 0
-
-    run(shlex.split("git -c user.name=t -c user.email=t commit --allow-empty -m first"), check=True)
-
-    assert run(command).stdout.strip() == run(["git", "rev-parse", "HEAD"]).stdout[:12]
-    assert run(command, env=os.environ | {"RAFT_RELEASE": ""}).stdout == "\n"
-
-
 def test_a_shell_reads_all_members_of_the_variables_file_even_with_spaces():
     variables = Section("install.md", "Install").code("RAFT_APP=").replace(",", ", ")
 
@@ -125,13 +110,6 @@ def test_a_shell_reads_all_members_of_the_variables_file_even_with_spaces():
 
     assert members == "n1=10.0.0.1:7000, n2=10.0.0.2:7000, n3=10.0.0.3:7000\n"
     assert all(re.fullmatch(r"\w+='[^']*'", line) for line in variables.splitlines())
-
-
-def test_the_image_cannot_be_built_without_a_release():
-    (check,) = (each for each in of_image("RUN") if "RAFT_RELEASE" in each)
-
-    assert subprocess.call(["/bin/sh", "-c", check], env={}) != 0
-    assert subprocess.call(["/bin/sh", "-c", check], env={"RAFT_RELEASE": "3f2c1ab"}) == 0
 
 
 def test_the_image_has_only_the_commit_of_the_application_that_names_it(tmp_path):
@@ -151,7 +129,6 @@ def test_the_image_has_only_the_commit_of_the_application_that_names_it(tmp_path
 
     commit, arguments, *context = output.splitlines()
     assert context == ["committed"]
-    assert f" RAFT_RELEASE={commit} " in arguments
     assert f" --tag shop:{commit} " in arguments
     assert of_image("COPY") == ["vendor /vendor", ". /app"]
     for service in COMPOSE["services"].values():

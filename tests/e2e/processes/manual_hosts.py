@@ -182,7 +182,7 @@ class ManualHost(Host):
         self.environment = ENVIRONMENT | dict(line.split("=", 1) for line in lines)
         self.address = self.environment["RAFT_SOCKET"]
         self.directory = Path(service["WorkingDirectory"])
-        command = shlex.split(service["ExecStart"].replace("$$", "$"))
+        command = shlex.split(service["ExecStart"])
         self._command = ["sh", "-c", 'cd "$0" && exec "$@"', str(self.directory), *command]
 
         (notify := self.path("/run/notify")).unlink(missing_ok=True)

@@ -233,9 +233,10 @@ def revert_the_logic_of_a_dataclass(site):
         first.stop_service()
         (old := site.folder / "old").mkdir()
         (old / "shop.py").write_text(dataclass_code("b", "'b'"))
-        variables = first.environment | {"RAFT_RELEASE": site.commits["b"][:12]}
         serve = [sys.executable, "-m", "raft", "serve"]
-        done = subprocess.run(serve, cwd=old, env=variables, capture_output=True, timeout=60)
+        done = subprocess.run(
+            serve, cwd=old, env=first.environment, capture_output=True, timeout=60
+        )
         assert (done.returncode, b"Row.rule has data" in done.stderr) == (1, True), done.stderr
 
         steps.says("Revert the logic, but keep the new fields")
@@ -351,9 +352,9 @@ def recover_across_a_migration(site):
 
     steps = Section("backup.md", "Recovering across a deployment")
     advice = survivor.run(steps.code("raft recover --yes"), check=False)
-    named = re.search(r"belongs to release (\w+)", advice)[1]
+    assert "belongs to release" in advice
     survivor.shell("git -C /srv/shop pull")
-    survivor.run(steps.code("export RAFT_RELEASE").replace("0a1b2c3d4e5f", named))
+    survivor.run(steps.code("git checkout").replace("COMMIT", site.commits["f3"]))
     survivor.boot()
     new = site.install(*(each.name for each in others))
     site.ledger.check(survivor)

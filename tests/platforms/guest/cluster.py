@@ -21,7 +21,7 @@ class Cluster(ABC):
     def __init__(self, machine: Machine) -> None:
         self.machine, self.ledger = machine, Ledger(machine.ledger_file)
         self.price = 1  # of the deployed code
-        self.release = ""  # the deployed commit
+        self.deployed = ""  # the commit
 
     @abstractmethod
     def steps(self) -> list[Callable[[], str]]:
@@ -55,7 +55,7 @@ class Cluster(ABC):
         self.in_repository("git init --quiet --initial-branch main")
         for name, text in files.items():
             self.in_repository(save(name, text))
-        self.release = self.commit()
+        self.deployed = self.commit()
 
     def in_repository(self, commands: str) -> str:
         return self.machine.run(as_user(f"cd {REPOSITORY}\n{commands}"))
@@ -64,7 +64,7 @@ class Cluster(ABC):
         self.in_repository(f"sed -i 's/^PRICE = .*/PRICE = {price}/' shop.py")
 
     def commit(self) -> str:
-        """Commit all files, and return the name of that release."""
+        """Commit all files, and return the commit's id."""
         return self.in_repository(
             """git add --all
             git -c user.name=shop -c user.email=shop@localhost commit --quiet --message change
@@ -83,13 +83,12 @@ class Cluster(ABC):
         return f"all nodes have the {len(acknowledged)} acknowledged writes"
 
     def check_release(self) -> str:
-        """Assert that the cluster is healthy, and that its release is the deployed commit."""
+        """Assert that the cluster is healthy, and that all nodes apply one derived release."""
         report = self.run_beside("n1", "raft doctor; raft status")
-        for node in HOSTS:
-            # A release that is not active has its state after its name. The dash means no problem.
-            row = rf"^ *{node} .* {self.release} +-$"
-            assert re.search(row, report, re.MULTILINE), f"expected {self.release}:\n{report}"
-        return f"release {self.release}"
+        # A release that is not active has its state after its name. The dash means no problem.
+        names = re.findall(r"^ *n\d .* (\w+\+py\S+) +-$", report, re.MULTILINE)
+        assert (len(names), len(set(names))) == (len(HOSTS), 1), report
+        return f"release {names[0]}"
 
     def check_no_write_failed(self) -> str:
         assert not self.ledger.errors(), f"writes have failed: {self.ledger.errors()}"

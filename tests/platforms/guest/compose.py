@@ -75,9 +75,8 @@ class ComposeCluster(Cluster):
 
     def _build_image(self) -> str:
         self.in_repository(_printed("Containerfile", "commit="))
-        variables = self.machine.run(f"docker inspect -f '{{{{.Config.Env}}}}' shop:{self.release}")
-        assert f"RAFT_RELEASE={self.release}" in variables, variables
-        return f"the image shop:{self.release} is named by the application's commit"
+        self.machine.run(f"docker image inspect shop:{self.deployed}")
+        return f"the image shop:{self.deployed} is named by the application's commit"
 
     def start(self) -> str:
         self.in_repository(_printed("compose.yaml", "install"))
@@ -102,7 +101,7 @@ class ComposeCluster(Cluster):
         """Deploy another price, from a checkout that also has a change that is not committed."""
         self.price = 2
         self.edit_price(self.price)
-        self.release = self.commit()
+        self.deployed = self.commit()
         self.edit_price(self.price + 1)
         self._build_image()
         self.in_repository(_printed("compose.yaml", "docker compose up"))

@@ -131,7 +131,7 @@ class SystemdCluster(Cluster):
         """Deploy another price, together with the shared parts that the workers need."""
         self.price = 2
         self.edit_price(self.price)
-        self.release = self.commit()
+        self.deployed = self.commit()
         application = Section("functions.md", "Run a worker as a service").code("RAFT_APP=")
         manual = Section("install.md", "Deploy new code")
         script, path = manual.example("deploy/deploy-node"), manual.code("/usr/local/bin/")
