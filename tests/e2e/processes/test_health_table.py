@@ -431,10 +431,11 @@ def check_alerts(hosts, row, folder):
         for name, labels, value in re.findall(r"^(raft_\w+)\{(.*)\} (\S+)$", text, re.MULTILINE):
             series[f"{name}{{{target},{labels}}}"] = value
     firing = [{"labels": f'{{alertname="Raft{i}"}}', "value": 1} for i in row.alerts.split()]
+    faults = ("NeedsAttention" in row.alerts) + row.further_findings
     expected = {
         'group by (alertname) (ALERTS{alertstate="firing"})': firing,
         "max(raft_failure_tolerance)": [{"labels": "{}", "value": row.tolerance or 0}],
-        "max(raft_faults)": [{"labels": "{}", "value": int("NeedsAttention" in row.alerts)}],
+        "max(raft_faults)": [{"labels": "{}", "value": faults}],
     }
     test = {
         "interval": "1m",
