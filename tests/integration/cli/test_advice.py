@@ -1032,6 +1032,9 @@ def test_the_state_of_a_correct_server_that_was_outvoted_is_restored(hosts):
 
     advice = message(hosts, "n1", "differs from that of a majority")
     wait_for(lambda: "outvoted-" in hosts.nodes["n1"].stats().get("kept_states", ""))
+    hosts.read("n1", "is outvoted, and", "raft status")  # `deploy-node` looks for these words
+    for name in ("n2", "n3"):
+        hosts.read(name, "(outvoted)", "raft status")
     codes += [Counting] * 3
     hosts.check_out("correct")
     for name in ("n1", "n2", "n3"):

@@ -24,12 +24,12 @@ class Replica:
         self.results, self.applied, self.is_stuck = {}, 0, False
         self.set_state(SAME)
         record = ResultRecord(None, "", FakeCore.logger)
-        hasher = Fake(hash=lambda: self.state, timings=Timings(), snapshot_size=0)
+        hasher = Fake(hash=lambda: self.state, timings=Timings())
         self.checks = ResultChecks(
             name,
             record,
             hasher,
-            Fake(reset=lambda: None, checks_every_result=False),
+            Fake(reset=lambda: None),
             lambda: None,
             lambda *_: False,
         )
@@ -226,49 +226,3 @@ def test_a_server_that_returns_is_checked_without_the_long_pause():
     cluster.third.set_state(SAME)
     cluster.others.down.clear()
     assert (cluster.run(3), cluster.result_finding) == ([CHECK, VERDICT], None)
-
-
-def edited_cluster(state, sizes=(0, 0, 0), codes=(7, 7, 7)):
-    """Return a cluster with equal results, whose n3 has been edited under the old release name."""
-    cluster = Cluster(state, result=None, release="a")
-    for replica, size, code in zip(cluster.replicas.values(), sizes, codes, strict=True):
-        replica.checks.hasher.snapshot_size, replica.checks.code = size, code
-    cluster.third.checks.is_edited = True
-    return cluster
-
-
-@pytest.mark.parametrize(
-    ("state", "sizes", "is_reported"),
-    [
-        (SAME, (0, 0, 0), False),
-        (OTHER, (0, 0, 0), True),
-        (OTHER, (9, 9, 9), False),
-        (OTHER, (9, 9, 8), False),
-        (UNAVAILABLE, (9, 9, 0), False),
-    ],
-)
-def test_after_an_edit_the_digests_or_the_sizes_are_compared_once(state, sizes, is_reported):
-    cluster = edited_cluster(state, sizes)
-    assert cluster.run(10) == [CHECK, VERDICT]
-    assert ("`digest` method" in str(cluster.size_forecast)) == (sizes == (9, 9, 8))
-    cluster.elect()
-    assert cluster.run(10) == []
-    assert ("after an edit" in str(cluster.result_finding)) == is_reported
-    cluster.dispatch(Apply(LogType.BARRIER, b"", ACCEPT))
-    assert (cluster.run(10), cluster.result_finding) == ([], None)
-
-
-def test_an_edited_server_is_compared_only_with_servers_of_the_same_code():
-    cluster = edited_cluster(SAME, codes=(6, 6, 7))
-    cluster.replicas["n1"].set_state(OTHER)
-    assert cluster.run(10) == []
-    cluster.replicas["n2"].checks.code = 7
-    assert (cluster.run(10), cluster.result_finding) == ([CHECK, VERDICT], None)
-
-
-def test_the_comparison_after_an_edit_is_repeated_if_a_snapshot_has_prevented_it():
-    cluster = edited_cluster(BUSY)
-    assert (cluster.run(), cluster.result_finding) == ([CHECK, VERDICT], None)
-    cluster.third.set_state(OTHER)
-    assert cluster.run(10) == [CHECK, VERDICT]
-    assert "after an edit" in str(cluster.result_finding)
