@@ -99,7 +99,7 @@ FOREIGN_VARIABLES = re.compile(
 # Strings that are no variables: placeholders in `--help`, HTTP methods and the like.
 NOT_VARIABLES = re.compile(
     r"NFKC|BACKUP|COMMAND|FILE|LOCK|NAME|SOCKET|STEP|VALUE|OPTIONS|POST|UTC|OPERATOR_TOKEN"
-    r"|(CLOCK|F|LOCAL|RWF|SO|TCP)_[A-Z_]+|POLLRDHUP"
+    r"|(CLOCK|F|LOCAL|RWF|SO|TCP)_[A-Z_]+|POLLRDHUP|RAFT_MEMBERS"
 )
 # Strings that are no metrics: files, loggers, Django's checks, and spans with their attributes.
 NOT_METRICS = re.compile(
