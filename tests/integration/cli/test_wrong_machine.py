@@ -59,7 +59,6 @@ def send_stray_command(node):
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
-@pytest.mark.usefixtures("unit_release")
 def test_the_default_does_not_open_the_folder_of_an_application(snapshot):
     sell(snapshot=snapshot)
 
@@ -69,7 +68,6 @@ def test_the_default_does_not_open_the_folder_of_an_application(snapshot):
     assert sold() == 50
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_a_named_machine_may_be_wrapped_and_a_new_class_name_only_warns(caplog):
     sell()
 
@@ -115,7 +113,8 @@ def test_a_folder_that_an_application_never_wrote_to_is_free():
         assert Shared(node).counter("visits").add() == 1
 
 
-def test_an_older_folder_starts_with_a_warning_and_takes_no_snapshot(caplog):
+def test_an_older_folder_starts_with_a_warning_and_takes_no_snapshot(caplog, monkeypatch):
+    monkeypatch.setattr("raft.node._needs_release", lambda *_: False)
     sell()
     remove_record()
     next(Path().rglob("raft.results")).unlink()  # an older folder lacks this too
@@ -157,7 +156,6 @@ def test_a_stray_command_stops_neither_a_restart_nor_snapshots_of_shared_data(ca
 
 @pytest.mark.parametrize("has_record", [True, False])
 @pytest.mark.parametrize("options", [[], ["--yes"]])
-@pytest.mark.usefixtures("unit_release")
 def test_recover_needs_the_name_of_the_application(has_record, options, capsys):
     sell()
     if not has_record:
@@ -204,15 +202,14 @@ def test_a_missing_wrapper_is_not_called_too_old():
     with start_node("shop:with_locks") as node:
         Shared(node).counter("visits").add()
 
-    with start_node("shop:Shop") as node:
-        failure = str(wait_for(lambda: node.failure, WAIT_TIMEOUT))
+    with pytest.raises(TooOldError, match=r"SharedMachine\(YourMachine\(\)\)") as refusal:
+        start_node("shop:Shop")
 
-    assert "SharedMachine(YourMachine())" in failure
-    assert "too old" not in failure
+    assert "too old" not in str(refusal.value)
 
 
-@pytest.mark.usefixtures("unit_release")
-def test_a_recovery_with_a_wrong_name_can_be_undone(capsys):
+def test_a_recovery_with_a_wrong_name_can_be_undone(capsys, monkeypatch):
+    monkeypatch.setenv("RAFT_RELEASE", "a")  # a derived name would prevent that recovery
     Path("other.py").write_text(Path("shop.py").read_text().replace("+=", "-="))
     with start_node("shop:Shop") as node:
         wait_for(lambda: not awaits_opening_snapshot(node), WAIT_TIMEOUT)  # it must lack the sale
