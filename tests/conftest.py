@@ -175,21 +175,6 @@ def runtime() -> Any:
     return ManualRuntime()
 
 
-@pytest.fixture(
-    params=[pytest.param("", marks=pytest.mark.full), "0a1b2c3d4e5f"], ids=["plain", "unit"]
-)
-def unit_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Run a test with RAFT_RELEASE, as docs/install.md sets it, and in the full tier without it.
-
-    Every test that follows advice or a procedure of the manual uses this fixture. It returns the
-    variable's value. Child processes inherit the variable, and the fixture `hosts` follows it.
-    """
-    monkeypatch.setenv("RAFT_RELEASE", request.param)
-    if not request.param:
-        monkeypatch.delenv("RAFT_RELEASE")
-    return request.param
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol() -> Iterator[None]:
     """Flush each test's log records before the next test begins."""

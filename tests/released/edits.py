@@ -1,4 +1,4 @@
-"""What a node stores to notice changed code: migrations, types and hashes; and `raft.starts`.
+"""What a node stores about its code: migrations and types; and `raft.starts`.
 
 | folder | history |
 |---|---|
@@ -19,7 +19,6 @@ from typing import Any
 
 import raft
 from raft.backup import restore_backup, save_backup
-from raftsqlite import SQLiteStore
 from tests.released.children import call
 from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT
@@ -101,14 +100,9 @@ def record(base: str) -> None:
 def _start_copy(folder: Path, code: str, release: str = "") -> dict[str, Any]:
     """Return what a node finds in a copy of the folder."""
     copy = shutil.copytree(folder, folder.with_name(f"{folder.name}-{code}-{release}"))
-    with _running(copy, code, release) as (node, catalog):
-        found = {
-            "prices": catalog.prices(),
-            "reports an edit": any("writes have changed" in each for each in node.explain()),
-            "earlier starts": (copy / "raft.starts").read_text().split()[:-1],
-        }
-    with SQLiteStore(copy / "raft.db") as store:
-        return found | {"record of the code": store.get(b"MachineCode").decode()}
+    with _running(copy, code, release) as (_, catalog):
+        earlier_starts = (copy / "raft.starts").read_text().split()[:-1]
+        return {"prices": catalog.prices(), "earlier starts": earlier_starts}
 
 
 def _is_refused(folder: Path, code: str, release: str, reason: str) -> bool:
@@ -139,14 +133,12 @@ def reopen(base: str) -> dict[str, Any]:
         for name in ("unnamed", "edited")
         for code in ("first", "edited")
     }
-    return {"python": sys.version_info.minor, "stored": found, "replays": replays}
+    return {"stored": found, "replays": replays}
 
 
 def check_edits(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
         found = call(reopen, str(unpack(state / "edits.tar.xz", Path(temp))))
     yield from differences(promised["stored"], found["stored"])
-    replays = promised["replays"]
-    if found["python"] != promised["python"]:  # another Python has other hashes
-        replays = {case: {"prices": each["prices"]} for case, each in replays.items()}
-    yield from differences(replays, found["replays"])
+    prices = {case: {"prices": each["prices"]} for case, each in promised["replays"].items()}
+    yield from differences(prices, found["replays"])

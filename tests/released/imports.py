@@ -1,18 +1,16 @@
-"""What a node stores about its application's modules: `raft.app`, `raft.code`, and their hash.
+"""The record of the application's modules in `raft.app`. Older folders also have `raft.code`.
 
 | folder | history |
 |---|---|
 | served | a hand-written machine that imports a large module, run by `raft.embed` under release a |
-| compared | two servers whose states differ, after an edit of that module under the same name |
+| compared | up to 0.9.0: two servers that have found their states to differ after an edit |
 """
 
 import importlib
-import json
 import os
 import shutil
 import sys
 import tempfile
-import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -20,7 +18,6 @@ from typing import Any
 
 import raft
 from examples.ports import free_address
-from raftsqlite import SQLiteStore
 from tests.released.children import call
 from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT, wait_until
@@ -62,7 +59,7 @@ class Till:
 def till():
     return Till()
 """
-_PRICES = f"TEA = 3\nPADDING = '{'x' * 250_000}'\n"  # only a large project gets a cache
+_PRICES = "TEA = 3\n"
 _CODE = {
     "first": _PRICES,
     "commented": f"# In euros.\n{_PRICES}",
@@ -73,20 +70,14 @@ _CODE = {
 def start(folder: str, code: str, application: str) -> dict[str, Any]:
     """Start a node as `raft serve` does, and describe that start. Needs its own process."""
     sys.path.insert(0, str(Path(folder).with_name("code") / code))
-    cache = Path(folder, "raft.code")
-    cached_at = cache.stat().st_mtime_ns if cache.exists() else None
     with tempfile.TemporaryDirectory() as temp:
         os.environ.update(HOST="n1", MEMBERS=f"n1={free_address()}", FOLDER=folder)
         os.environ.update(RAFT_SOCKET=f"unix://{temp}/s", RAFT_RELEASE="a")
         with raft.embed(application) as node:
             node.call(b"tea", TIMEOUT)
-    with SQLiteStore(Path(folder, "raft.db")) as store:
-        record = json.loads(store.get(b"MachineCode"))
     return {
         "opens its port before the import": sys.modules["till"].WAS_PORT_OPEN,
         "raft.app": Path(folder, "raft.app").read_text(),
-        "hash": record[0],
-        "reuses raft.code": cache.stat().st_mtime_ns == cached_at,
     }
 
 
@@ -105,19 +96,8 @@ def _cluster(base: str, code: str) -> Iterator[list[raft.Raft]]:
         ]
 
 
-def diverge(base: str) -> None:
-    """Let the states of two servers differ. Needs its own process."""
-    with _cluster(base, "first") as nodes:
-        leading(nodes).call(b"tea", TIMEOUT)
-        for node in nodes:
-            node.read_barrier(TIMEOUT).result(TIMEOUT)
-
-
 def await_finding(base: str) -> bool:
-    """Run the edited code until the leader reports different states. Needs its own process.
-
-    The servers compare their states only once, so a later start must find the stored verdict.
-    """
+    """Run the servers until the leader reports the stored verdict. Needs its own process."""
     with _cluster(base, "edited") as nodes:
         return wait_until(lambda: _FINDING in " ".join(leading(nodes).explain()), "the finding")
 
@@ -129,8 +109,6 @@ def record(base: Path) -> None:
         (base / "code" / name / "till.py").write_text(_APPLICATION)
         (base / "code" / name / "prices.py").write_text(prices)
     call(start, str(base / "served"), "first", "till:Till")
-    call(diverge, str(base))
-    call(await_finding, str(base))
 
 
 def reopen(base: Path) -> dict[str, Any]:
@@ -142,24 +120,13 @@ def reopen(base: Path) -> dict[str, Any]:
 
     starts = {code: start_copy(code) for code in _CODE}
     starts["another name"] = start_copy("first", "till:till")
-    hashes = {name: each.pop("hash") for name, each in starts.items()}
-    reuses = {name: each.pop("reuses raft.code") for name, each in starts.items()}
-    return {
-        "python": sys.version_info.minor,
-        "build of python": zlib.crc32(sys.version.encode()),
-        "starts": starts,
-        "keeps the finding": call(await_finding, str(base)),
-        "hashes": hashes,
-        "reuses raft.code": reuses,
-    }
+    found: dict[str, Any] = {"starts": starts}
+    if (base / "compared").exists():
+        found["keeps the finding"] = call(await_finding, str(base))
+    return found
 
 
 def check_imports(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as temp:
         found = reopen(unpack(state / "imports.tar.xz", Path(temp)))
-    keys = ["starts", "keeps the finding"]
-    if found["python"] == promised["python"]:
-        keys.append("hashes")
-    if found["build of python"] == promised["build of python"]:
-        keys.append("reuses raft.code")
-    yield from differences({key: promised[key] for key in keys}, found)
+    yield from differences({key: promised[key] for key in found}, found)

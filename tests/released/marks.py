@@ -1,24 +1,18 @@
-"""The stable store's keys `FirstLeaderTerm`, `LatestConfiguration` and `MachineText`.
+"""The stable store's keys `FirstLeaderTerm` and `LatestConfiguration`.
 
 | folder | history |
 |---|---|
 | wiped | n1 started empty, and got only the first entry, in which it is the sole voter |
 | joined | n1 stored an uncommitted change from two voters to three, whose entry is now corrupt |
-| moved | a dataclass's commands, under a Python that hashes the same code differently |
 
 Each folder is also started without its key, to show that the key decides the outcome.
 """
 
-import importlib
-import json
-import logging
 import shutil
 import sqlite3
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 
@@ -27,29 +21,13 @@ from raft.messages import AppendEntriesRequest, RequestVoteRequest, RPCHeader
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
 from tests.released.children import call
-from tests.released.nodes import FAST, Ledger, differences, running, unpack
+from tests.released.nodes import FAST, Ledger, differences, unpack
 from tests.released.shop import TIMEOUT
 from tests.unit.raftsqlite.spoil import spoil
 
-_KEYS = {"wiped": b"FirstLeaderTerm", "joined": b"LatestConfiguration", "moved": b"MachineText"}
+_KEYS = {"wiped": b"FirstLeaderTerm", "joined": b"LatestConfiguration"}
 _PEER = RPCHeader("n2", "n2")
 _TERM = 3
-_OTHER_PYTHONS_HASH = 1234567
-_APPLICATION = """\
-from dataclasses import dataclass
-
-from raft.state import StateMachine, command
-
-
-@dataclass
-class Tally(StateMachine):
-    count: int = 0
-
-    @command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
-"""
 
 
 @contextmanager
@@ -95,17 +73,6 @@ def _votes_for_shorter_log(folder: Path) -> bool:
         return peer.request_vote("n1", "n1", request, TIMEOUT).granted
 
 
-def _warns_of_edit(folder: Path) -> bool:
-    """Run the stored application under release a, and send it a command."""
-    sys.path.insert(0, str(folder.with_name("code")))
-    tally, warnings = importlib.import_module("tally").Tally, BufferingHandler(sys.maxsize)
-    logging.disable(logging.INFO)
-    logging.getLogger("raft").addHandler(warnings)
-    with running(folder, {"by": "open_node"}, tally(), release="a") as node:
-        tally.connect(node, timeout=TIMEOUT).add()
-    return any("code has changed" in each.getMessage() for each in warnings.buffer)
-
-
 def record(base: str) -> None:
     """Make the folders. Needs its own process."""
     _replicate(Path(base, "wiped"), _voters(1, 1, "n1"))
@@ -115,15 +82,6 @@ def record(base: str) -> None:
     _replicate(Path(base, "joined"), _voters(1, 1, "n1", "n2"), noop, change, command)
     with closing(sqlite3.connect(Path(base, "joined", "raft.db"))) as connection, connection:
         spoil(connection, change.index, data=b"garbage")
-
-    Path(base, "code").mkdir()
-    Path(base, "code", "tally.py").write_text(_APPLICATION)
-    _warns_of_edit(Path(base, "moved"))
-    with SQLiteStore(Path(base, "moved", "raft.db")) as store:
-        source, *rest = json.loads(store.get(b"MachineCode"))
-        store.set(b"MachineCode", json.dumps([_OTHER_PYTHONS_HASH, *rest]).encode())
-        text = store.get(b"MachineText").replace(b"%d " % source, b"%d " % _OTHER_PYTHONS_HASH)
-        store.set(b"MachineText", text)
 
 
 def _read_keys(base: Path) -> dict[str, str]:
@@ -140,7 +98,6 @@ def reopen(base: str) -> dict[str, Any]:
     for what, name, observe in (
         ("leads alone", "wiped", _leads_alone),
         ("votes for a shorter log", "joined", _votes_for_shorter_log),
-        ("warns of an edit", "moved", _warns_of_edit),
     ):
         copy = shutil.copytree(Path(base, name), Path(base, f"{name} without its key"))
         with closing(sqlite3.connect(copy / "raft.db")) as connection, connection:
@@ -154,7 +111,7 @@ def check_marks(state: Path, promised: dict[str, Any]) -> Iterator[str]:
         found = call(reopen, str(unpack(state / "marks.tar.xz", Path(temp))))
     # Without a key, a later version may well be more careful than the release.
     expected = {
-        what: {"with the key": each["with the key"]} if what != "keys" else each
-        for what, each in promised.items()
+        what: {"with the key": promised[what]["with the key"]} for what in found.keys() - {"keys"}
     }
+    expected["keys"] = {key: promised["keys"][key] for key in found["keys"]}
     yield from differences(expected, found)

@@ -1,7 +1,7 @@
 """Upgrade three hosts from the folders that a release left behind, stopped or killed.
 
-The hosts run `raft serve` with the variables of docs/install.md. Its unit names a release by the
-commit, which an upgrade of the library changes. So the folders of release a start under release b.
+The hosts run `raft serve` with the variables of docs/install.md. The folders of release a start
+under release b, as after a deployment, and the others under the name that the nodes derive.
 """
 
 import json
@@ -96,7 +96,7 @@ def _record_case(folder: Path, ending: str, release: str) -> list[str]:
     (folder / "secret").write_text("This secret protects nothing but a test.")
     in_snapshot, in_log = ([f"{place} {i}" for i in range(6)] for place in ("snapshot", "log"))
     with _serving(folder, release) as hosts:
-        _await_release("active" if release else None, *hosts)
+        _await_release("active", *hosts)
         _write(hosts, in_snapshot)
         for host in hosts:
             _read(host)  # waits until the host has applied all writes
@@ -130,7 +130,7 @@ def _upgrade(folder: Path, ending: str, release: str, orders: list[str]) -> Iter
                 hosts[0].stop()
                 hosts[0].start(RAFT_RELEASE=name)
                 hosts[0].until(RaftClient.is_ready, "readiness")
-        _await_release("active" if release else None, *hosts)
+        _await_release("active", *hosts)
         for when, items in ("before", []), ("after", [orders[0], orders[-1], "a", "b", "c"]):
             orders = list(dict.fromkeys(orders + items))  # a retry gets its stored result
             numbers = {item: number for number, item in enumerate(orders, 1)}

@@ -47,7 +47,7 @@ class FakeSnapshotter:
     def request(self, future=None):
         self.requests.append(future)
 
-    take_now = request
+    take_now = take_interim = request
 
 
 class FakePeers:

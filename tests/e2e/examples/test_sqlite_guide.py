@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from examples.ports import free_address
-from raft import Config, Raft
+from raft import Raft
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import wait_for
@@ -36,11 +36,10 @@ def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 @contextmanager
-def running(program: str, address: str, release: str = "") -> Iterator[Raft]:
+def running(program: str, address: str) -> Iterator[Raft]:
     names = runpy.run_path(program)
     fsm = SQLiteFSM("data/n1", names["transfer"], migrations=names["MIGRATIONS"])
-    config = Config(release=release)
-    with open_node("data/n1", ExactlyOnce(fsm), "n1", {"n1": address}, config=config) as node:
+    with open_node("data/n1", ExactlyOnce(fsm), "n1", {"n1": address}) as node:
         yield node
 
 
@@ -90,11 +89,11 @@ def test_a_failed_transfer_changes_no_account(address: str) -> None:
         assert balances() == [70, 30]
 
 
-def test_the_appended_migration_keeps_the_rows(address: str, unit_release: str) -> None:
-    with running("bank.py", address, unit_release) as node:
+def test_the_appended_migration_keeps_the_rows(address: str) -> None:
+    with running("bank.py", address) as node:
         node.call(b'["ada", "bob", 30]', TIMEOUT)
 
-    with running("bank2.py", address, unit_release and "v2") as node:
+    with running("bank2.py", address) as node:
         wait_for(lambda: migrations_applied() == 3, TIMEOUT, "the migration")
         node.call(b'["ada", "bob", 5]', TIMEOUT)
 

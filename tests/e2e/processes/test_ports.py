@@ -152,7 +152,6 @@ def test_programs_and_commands_use_the_port_by_their_environment(
         client.is_ready(0.5)
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_a_client_that_dials_the_port_of_the_peers_is_told_so(start, tmp_path, monkeypatch):
     (secret := tmp_path / "secret").write_text("s" * 32)
     monkeypatch.setenv("SECRET_FILE", str(secret))

@@ -35,7 +35,7 @@ def make_node():
 
 
 @pytest.fixture
-def services(tmp_path: Path, unit_release: str) -> Iterator[dict[str, Host]]:
+def services(tmp_path: Path) -> Iterator[dict[str, Host]]:
     (tmp_path / "app.py").write_text(_APP)
     services = {host.name: host for host in start_hosts(tmp_path, "app:make_node")}
     yield services
@@ -44,9 +44,7 @@ def services(tmp_path: Path, unit_release: str) -> Iterator[dict[str, Host]]:
 
 
 @pytest.mark.timeout(180)
-def test_every_command_counts_once_while_all_servers_restart(
-    services: dict[str, Host], unit_release: str
-) -> None:
+def test_every_command_counts_once_while_all_servers_restart(services: dict[str, Host]) -> None:
     counted = dict.fromkeys(services, 0)
     failures: list[BaseException] = []
     is_over = threading.Event()
@@ -78,7 +76,7 @@ def test_every_command_counts_once_while_all_servers_restart(
         wait_for_more()
         for service in services.values():  # a new version is rolled out
             assert service.end(signal.SIGTERM) == 0
-            service.start(RAFT_RELEASE=unit_release and "v2")
+            service.start(RAFT_RELEASE="v2")
             wait_for_more()
         with RaftClient(services["n1"].address) as client:
             leader = client.leader_with_id()[1]

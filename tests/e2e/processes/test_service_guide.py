@@ -92,7 +92,7 @@ def test_a_celery_task_that_runs_twice_counts_once(hosts: list[str], tmp_path: P
 
 
 @pytest.fixture
-def guide(tmp_path: Path, unit_release: str) -> str:
+def guide(tmp_path: Path) -> str:
     """Save the programs of the guide, with a free address on loopback, and return its text."""
     pages = "servers.md", "porting.md", "metrics.md"
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
@@ -107,7 +107,7 @@ def guide(tmp_path: Path, unit_release: str) -> str:
 
 @pytest.mark.timeout(120)
 def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
-    guide: str, tmp_path: Path, unit_release: str
+    guide: str, tmp_path: Path
 ) -> None:
     (peers,) = re.findall(r"```json\n(.*?)```", guide, re.DOTALL)
     (tmp_path / "peers.json").write_text(json.dumps(json.loads(peers)[:1]))  # only n1 exists
@@ -118,7 +118,7 @@ def test_a_node_that_you_build_yourself_is_served_and_bootstrapped(
         shop = runpy.run_path(str(tmp_path / "shop.py"))["Shop"]
         with RaftClient(host.address) as client:
             assert shop.connect(client, timeout=WAIT_TIMEOUT).buy("tea") == 1, said
-            assert client.stats().get("release", "") == unit_release
+            assert client.stats()["release_state"] == "active"
 
 
 DJANGO_REQUESTS = """

@@ -20,7 +20,6 @@ def post(address: str, path: str) -> str:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.usefixtures("unit_release")
 def test_the_application_counts_its_visits(tmp_path):
     text = (ROOT / "docs" / "asyncio.md").read_text()
     programs = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL)

@@ -81,7 +81,7 @@ class Hosts:
         self.config = QUICK
         self.variables = {}  # replace those of `log_in`
         self.make_fsm = lambda: ExactlyOnce(Ledger())
-        self.release = ""  # RAFT_RELEASE for the next start or command
+        self.release = ""  # RAFT_RELEASE for the next start or command; empty for a derived name
         self._running = {}
 
     def choose_members(self, count):
@@ -98,8 +98,8 @@ class Hosts:
         self.settle()
 
     def check_out(self, commit):
-        """Change the name of the code, if the hosts use releases."""
-        self.release = self.release and commit
+        """Name the code, as a stand-in for an edit that would change its derived name."""
+        self.release = commit
 
     def start(self, *names, members=None, **settings):
         for name in names:
@@ -223,7 +223,7 @@ class Hosts:
 
 
 @pytest.fixture
-def hosts(request, tmp_path_factory, monkeypatch, capsys):
+def hosts(tmp_path_factory, monkeypatch, capsys):
     root = tmp_path_factory.mktemp("hosts")  # short enough for a socket's path
     monkeypatch.chdir(root)
     monkeypatch.syspath_prepend(root)
@@ -236,7 +236,5 @@ def hosts(request, tmp_path_factory, monkeypatch, capsys):
     ):
         monkeypatch.setattr(f"raft.{name}", math.inf)
     hosts = Hosts(root, monkeypatch, capsys)
-    if "unit_release" in request.fixturenames:
-        hosts.release = request.getfixturevalue("unit_release")
     yield hosts
     hosts.stop(*hosts.nodes)

@@ -73,7 +73,7 @@ def follows(**commands):
 
     def mark(test):
         test.commands = set(" ".join(commands.values()).split())
-        return pytest.mark.slow(pytest.mark.usefixtures("unit_release")(test))
+        return pytest.mark.slow(test)
 
     return mark
 
@@ -702,8 +702,7 @@ def test_lost_writes_are_repeated_once_by_the_loop_of_the_manual(hosts):
     )  # its client was first
 
     repeat_lost_writes(hosts)
-    if hosts.release:  # n1 took a snapshot at its stop
-        back_up_and_rebuild(hosts, lost)
+    back_up_and_rebuild(hosts, lost)  # n1 took a snapshot at its stop
 
     hosts.assert_healthy()
 
@@ -715,11 +714,8 @@ def test_lost_writes_that_cannot_be_saved_are_kept_until_they_can(hosts):
 
     message(hosts, "n2", "cannot save them")
     obstacle.rmdir()
-    if hosts.release:  # n1 took a snapshot at its stop
-        back_up_and_rebuild(hosts, lost)
-        hosts.elsewhere = lost
-    else:
-        repeat_lost_writes(hosts)
+    back_up_and_rebuild(hosts, lost)  # n1 took a snapshot at its stop
+    hosts.elsewhere = lost
 
     hosts.assert_healthy()
 
@@ -1027,6 +1023,7 @@ class Tripling(Doubling):
 @follows(_describe_outvoting="restore")
 def test_the_state_of_a_correct_server_that_was_outvoted_is_restored(hosts):
     codes = [Counting, Doubling, Doubling]
+    hosts.check_out("wrong")
     hosts.make_fsm = lambda: ExactlyOnce(codes.pop(0)())
     hosts.form()
 
@@ -1049,6 +1046,7 @@ def test_the_state_of_a_correct_server_that_was_outvoted_is_restored(hosts):
 @follows(_describe="log", REPAIR_ADVICE="backup restore")
 def test_the_state_of_the_only_correct_server_is_restored(hosts):
     codes = [Counting, Doubling, Tripling]
+    hosts.check_out("wrong")
     hosts.make_fsm = lambda: ExactlyOnce(codes.pop(0)())
     hosts.form()
     hosts.succeed("n2", "raft snapshot")

@@ -167,7 +167,6 @@ def test_doctor_complains_once_when_the_last_backup_exceeds_the_limit(hosts):
     hosts.succeed(name, "raft doctor")
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_the_recipe_fetches_a_backup_from_a_host_that_is_up_and_keeps_48(hosts):
     hosts.form(1)
     script = (ROOT / "examples/deploy/fetch-backup").read_text().replace("/srv/backups", "backups")

@@ -1,7 +1,8 @@
-"""A dataclass's code changes under running nodes: with migrations, and without a new name."""
+"""A dataclass's code changes under running nodes, under derived names and the user's own."""
 
 import json
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -57,9 +58,7 @@ def begin(hosts, release="", count=1, source=SHOP):
     check_out(hosts, source, release)
     hosts.start(*hosts.members)
     for node in hosts.nodes.values():
-        wait_for(
-            lambda node=node: not release or node.stats()["release_state"] == "active", WAIT_TIMEOUT
-        )
+        wait_for(lambda node=node: node.stats()["release_state"] == "active", WAIT_TIMEOUT)
     buy(hosts)
 
 
@@ -100,13 +99,12 @@ def test_the_servers_are_compared_after_a_migration(hosts, monkeypatch):
     hosts.read("n2", "raft backup right.raft")
 
 
-@pytest.mark.parametrize(("before", "after"), [("a", "a"), ("", ""), ("", "a"), ("a", "")])
-def test_a_new_migration_needs_a_new_release_also_in_a_recovery(hosts, before, after):
-    begin(hosts, before)
+def test_a_new_migration_needs_a_new_release_also_in_a_recovery(hosts):
+    begin(hosts, "a")
 
-    with pytest.raises(raft.InvalidConfigError, match="to_cents needs a new RAFT_RELEASE"):
-        deploy(hosts, IN_CENTS, after)
-    assert "needs a new RAFT_RELEASE" in hosts.repair("n1", "recover")
+    with pytest.raises(raft.InvalidConfigError, match="to_cents needs a new release"):
+        deploy(hosts, IN_CENTS, "a")
+    assert "needs a new release" in hosts.repair("n1", "recover")
 
     deploy(hosts, SHOP, "a")
     hosts.read("n1", "active", "raft status --json")
@@ -130,73 +128,6 @@ def test_a_new_cluster_skips_its_migrations_and_restarts(hosts, release):
         deploy(hosts, IN_CENTS, name)
 
     assert prices(hosts) == [500]
-
-
-@pytest.mark.parametrize("takes_snapshot", [False, True])
-def test_the_advice_for_an_edit_gets_the_old_state_back(hosts, caplog, takes_snapshot):
-    begin(hosts)
-    deploy(hosts, DEARER)
-    if takes_snapshot:
-        hosts.succeed("n1", "raft snapshot")
-    deploy(hosts, DEARER)
-    assert (prices(hosts), "Earlier writes have changed" in caplog.text) == ([7], True)
-    assert hosts.run("n1", "raft doctor")[0] != 0
-
-    deploy(hosts, SHOP)
-    commands = re.findall("`(raft (?:backup|restore) .*?)`", " ".join(hosts.nodes["n1"].explain()))
-    assert len(commands) == 2 * takes_snapshot
-    for command in commands:
-        hosts.succeed("n1", command)
-
-    assert prices(hosts) == [5]
-    assert "Earlier writes" not in hosts.succeed("n1", "raft doctor")
-
-
-def test_an_edit_in_an_imported_file_is_noticed(hosts):
-    source = f"{SHOP}\ndef later():\n    from settings import PRICE"
-    (hosts.root / "settings.py").write_text("PRICE = 5")
-    begin(hosts, source=source)
-    hosts.stop("n1")
-    (hosts.root / "n1/raft.results").unlink()  # as after a crash, there is no hash of the state
-
-    (hosts.root / "settings.py").write_text("PRICE = 7")
-    deploy(hosts, source)
-
-    hosts.read("n1", "Earlier writes may have changed")
-
-
-def test_a_harmless_edit_does_not_change_the_exit_status(hosts, caplog):
-    begin(hosts)
-    deploy(hosts, SHOP + "\nUNUSED = 1")
-    assert "Earlier writes" not in caplog.text + hosts.succeed("n1", "raft doctor")
-
-    deploy(hosts, SHOP + "\n    note: str = ''")  # so the digest proves nothing
-    hosts.until("n1", "raft doctor", lambda status, text: not status and "may have changed" in text)
-
-    hosts.succeed("n1", "raft accept-results")
-    hosts.until("n1", "raft doctor", lambda _, text: "Earlier writes" not in text)
-
-
-def test_an_edit_under_the_old_name_checks_the_results_of_other_servers(hosts):
-    begin(hosts, "a", 3)
-    wait_for(lambda: hosts.nodes["n3"].stats()["last_snapshot_index"] != "0", WAIT_TIMEOUT)
-    buy(hosts)
-    prices(hosts, "n3")
-    hosts.crash("n3")
-
-    deploy(hosts, DEARER.replace("len(self.paid)", "-1"), "a", ["n3"])
-
-    hosts.read("n3", "has another result")
-
-
-def test_the_development_node_prints_one_line_for_an_edit(tmp_path, caplog):
-    for source in SHOP, SHOP, IN_CENTS:
-        with open_dev_node(tmp_path / "dev", load(source, tmp_path / "shop.py").Shop()) as node:
-            node.call(b"@buy {}", WAIT_TIMEOUT)
-            assert node.explain() == []
-
-    (line,) = [each.message for each in caplog.records if "replayed" in each.message]
-    assert "edited code, so the migration to_cents could not convert" in line
 
 
 @pytest.mark.parametrize("source", ["", "--from old.raft"])
@@ -230,13 +161,58 @@ def test_an_export_needs_no_code_and_overwrites_nothing(hosts, source):
     assert "SharedMachine" in hosts.run("n1", "raft shared")[1]
 
 
-def test_the_development_node_migrates_a_snapshot_as_it_advises(tmp_path):
+def test_the_development_node_migrates_its_state_after_an_edit(tmp_path):
     def start(source):
         return open_dev_node(tmp_path / "dev", load(source, tmp_path / "shop.py").Shop())
 
     with start(DEARER) as node:
         node.call(b"@buy {}", WAIT_TIMEOUT)
-        node.snapshot().result(WAIT_TIMEOUT)
 
     with start(IN_CENTS) as node:
         assert node.query(b"@prices {}", WAIT_TIMEOUT) == ["list", 700]
+
+
+def crash_after_a_write(hosts, monkeypatch):
+    """Run a sole voter that takes no snapshot while it is idle, and crash it."""
+    monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", 0)
+    begin(hosts)
+    wait_for(lambda: hosts.nodes["n1"].stats()["last_snapshot_index"] != "0", WAIT_TIMEOUT)
+    buy(hosts)
+    hosts.crash("n1")
+
+
+def test_a_sole_voter_names_the_edit_after_a_crash_and_the_way_out_takes_one_start(
+    hosts, monkeypatch
+):
+    crash_after_a_write(hosts, monkeypatch)
+
+    with pytest.raises(raft.TooOldError, match=r"which differs in \S*shop.py") as refusal:
+        deploy(hosts, DEARER)
+
+    deploy(hosts, DEARER, re.search(r"RAFT_RELEASE=([\w+.]+)", str(refusal.value))[1])
+    buy(hosts)
+    expected = prices(hosts)
+    hosts.crash("n1")
+    deploy(hosts, DEARER)
+    assert (prices(hosts), expected[1:]) == (expected, [7, 7])
+
+
+def test_an_earlier_backup_reaches_back_to_the_switch_through_restarts_and_idle_snapshots(hosts):
+    def stat(name):
+        return int(hosts.nodes["n1"].stats()[name])
+
+    hosts.config = replace(hosts.config, trailing_logs=0)
+    begin(hosts)
+    deploy(hosts, DEARER)
+    buy(hosts)
+    before = stat("applied_index") + 1
+    for _ in range(2):
+        buy(hosts)
+        wait_for(lambda: stat("last_snapshot_index") >= stat("applied_index"), WAIT_TIMEOUT)
+        deploy(hosts, DEARER)
+
+    hosts.succeed("n1", f"raft backup earlier.raft --before {before}")
+    hosts.succeed("n1", "raft restore earlier.raft")
+
+    assert prices(hosts) == [5, 7]
+    assert len(list((hosts.root / "n1/snapshots").iterdir())) <= 3

@@ -37,7 +37,6 @@ def test_a_member_logs_the_file_of_its_application(member, caplog):
 
 @pytest.mark.parametrize("is_member", [True, False])
 @pytest.mark.parametrize("name", ["shop:Shop", ""])
-@pytest.mark.usefixtures("unit_release")
 def test_a_node_follows_the_line_of_the_manual(name, is_member, monkeypatch, request):
     if is_member:
         request.getfixturevalue("member")
@@ -163,7 +162,7 @@ def halt():
     return re.search(r"add `(\S+)` to RAFT_CONFIG", str(node.failure))[1]
 
 
-def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch, unit_release):
+def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch):
     page = (DOCS / "messages.md").read_text()
     steps = re.search("# When a node has halted(.*?)Deploy the fix", page, re.S)[1]
     setting = halt()
@@ -175,14 +174,13 @@ def test_the_steps_after_a_halt_keep_acknowledged_results(member, monkeypatch, u
         for command in re.findall(r"`raft (\w+)`", steps):
             assert main([command, "--socket", "n1.sock"]) == 0
     monkeypatch.setattr(Seat, "is_fixed", True)
-    monkeypatch.setenv("RAFT_RELEASE", unit_release and "fixed")
+    monkeypatch.setenv("RAFT_RELEASE", "fixed")  # the patch is invisible to a derived name
     monkeypatch.delenv("RAFT_CONFIG")
 
     with start_node(SEAT) as node:
         assert node.call(b"eve", WAIT_TIMEOUT) == b"bob"
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_a_recovery_follows_the_variable(member, monkeypatch):
     setting = halt()
     assert main(["recover", SEAT, "--yes"]) != 0

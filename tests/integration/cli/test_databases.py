@@ -152,7 +152,6 @@ def test_an_import_warns_of_a_schema_on_which_writes_will_fail(hosts, start):
     assert "fine" not in output
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_the_advice_of_an_export_keeps_recursive_triggers(hosts, start):
     node = start([*MIGRATIONS, "create trigger g after delete on notes begin select 1; end"])
     flags = hosts.run("n1", "raft export out.db")[1].partition("`raft restore` with")[2]
@@ -186,7 +185,6 @@ def test_an_import_whose_migrations_fail_has_no_effect(hosts, start):
     assert node.call(b"select * from kept") == []
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_all_servers_run_the_migrations_that_an_imported_database_lacks(hosts, start):
     start([*MIGRATIONS, "alter table notes add column is_done default 0"], count=3)
     create(APP)
@@ -206,7 +204,6 @@ def test_all_servers_run_the_migrations_that_an_imported_database_lacks(hosts, s
         wait_for(lambda name=name: notes(name) == [("first", 1, 0), ("orphan", 99, 0)])
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_an_import_over_data_needs_yes_names_what_is_lost_and_can_be_undone(hosts, start):
     node = start(wrap=SharedMachine)
     node.call(b"create table old (a)")
@@ -419,7 +416,6 @@ def test_the_advice_for_a_damaged_page_saves_the_other_rows(tmp_path):
 
 
 @pytest.mark.parametrize("wrap", [ExactlyOnce, SharedMachine])
-@pytest.mark.usefixtures("unit_release")
 def test_an_export_is_one_plain_file_with_every_acknowledged_write(hosts, start, wrap):
     node = start(MIGRATIONS, wrap=wrap)
     if wrap is SharedMachine:

@@ -154,7 +154,6 @@ def test_the_log_shows_the_latest_commands_or_a_range(hosts, node):
 
 @pytest.mark.parametrize("after_snapshot", [1, 5])
 @pytest.mark.parametrize("column", [0, 1])
-@pytest.mark.usefixtures("unit_release")
 def test_an_index_or_a_time_of_the_log_gives_the_state_before(hosts, column, after_snapshot):
     hosts.form(1)
     node = hosts.nodes["n1"]
@@ -281,7 +280,6 @@ def test_the_node_may_compact_its_log_during_the_replay(hosts, node, monkeypatch
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("unit_release")
 def test_a_backup_continues_with_the_log_but_not_across_a_restore(hosts):
     hosts.form(1)
     run(hosts, "backup old.raft")
@@ -304,7 +302,6 @@ def test_a_backup_of_an_earlier_cluster_with_the_same_id_is_refused(hosts, node)
     assert "history" in run(hosts, f"backup x.raft --before {write(hosts, 4)} --from old.raft", 1)
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_a_folder_gives_its_committed_entries_and_stays_unchanged(hosts, node):
     node.snapshot().result()
     last, term = write(hosts, 2), node.current_term()
@@ -337,7 +334,6 @@ def test_the_folder_that_a_changed_replay_keeps_has_the_earlier_state(hosts, nod
     assert restored(hosts) == hosts.acknowledged
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_the_served_machine_is_replayed_as_in_service(hosts):
     hosts.make_fsm, hosts.variables = with_shared, {"RAFT_APP": ""}
     hosts.form(1)
@@ -413,7 +409,6 @@ def test_the_database_of_a_node_factory_is_replayed_elsewhere_with_its_aborts(ho
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("unit_release")
 def test_a_delete_without_where_is_found_and_undone_under_writes(hosts):
     machines = (ExactlyOnce(sql_machine(name)) for name in ("n1", "n2", "n3"))
     hosts.make_fsm, hosts.write = machines.__next__, hosts.leader

@@ -1,12 +1,13 @@
 """Test that `raft ping` and the log keep a deployment from going wrong."""
 
 import re
+import sqlite3
 
 import pytest
 
 from raft import Config
 from raft.service.dev_node import open_dev_node
-from raftsqlite import SQLiteFSM, sql_machine
+from raftsqlite import sql_machine
 from tests.integration.cli.hosts import Ledger
 
 
@@ -35,18 +36,12 @@ def test_ping_fails_until_a_broken_snapshot_is_fixed_under_the_old_name(hosts):
     hosts.until("n2", "raft status", lambda _, text: re.search(r"\nn2 .*  b  ", text))
 
 
-def test_a_node_warns_if_it_ignores_the_variable(tmp_path, monkeypatch, caplog):
+def test_a_node_of_the_users_own_program_takes_its_name_from_the_variable(tmp_path, monkeypatch):
     monkeypatch.setenv("RAFT_RELEASE", "a")
-    with open_dev_node(tmp_path, Ledger()):
-        assert "RAFT_RELEASE has no effect" in caplog.text
+    with open_dev_node(tmp_path, Ledger()) as node:
+        assert node.stats()["release"] == "a"
 
 
-def test_a_node_says_what_releases_cost_with_a_state_on_disk(tmp_path, caplog):
-    with open_dev_node(tmp_path, SQLiteFSM(tmp_path, lambda *_: None), Config(release="a")):
-        assert "RAFT_RELEASE is costly for a SQLiteFSM" in caplog.text
-
-
-def test_plain_sql_ignores_the_name(tmp_path, caplog):
+def test_plain_sql_is_named_after_sqlite_whatever_the_user_sets(tmp_path):
     with open_dev_node(tmp_path, sql_machine(tmp_path), Config(release="a")) as node:
-        assert "release" not in node.stats()
-        assert "RAFT_RELEASE" not in caplog.text
+        assert node.stats()["release"] == "sqlite{}.{}".format(*sqlite3.sqlite_version_info)

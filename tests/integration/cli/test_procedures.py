@@ -11,7 +11,7 @@ from raft.hosting.node_start import start_node
 from raft.shared import Shared, SharedMachine
 from tests.integration.cli.hosts import TIMEOUT, WAIT_TIMEOUT, Ledger
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("unit_release")]
+pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).parents[3] / "docs"
 

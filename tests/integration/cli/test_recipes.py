@@ -69,8 +69,6 @@ class Site:
 
     def __init__(self, hosts, make_machine):
         self.hosts, self._make_machine, self._has_bugs = hosts, make_machine, True
-        if make_machine is sqlite_machine:
-            hosts.release = ""  # as its page demands
         hosts.variables["RAFT_APP"] = f"{__name__}:{make_machine.__name__}"
         self._proxy_class = type(dataclass_machine("client"))
 
@@ -114,7 +112,7 @@ class Site:
 
 
 @pytest.fixture(params=[HandWritten, dataclass_machine, sqlite_machine])
-def site(request, hosts, unit_release):
+def site(request, hosts):
     site = Site(hosts, request.param)
     hosts.choose_members(3)
     site.start(*hosts.members)

@@ -71,7 +71,6 @@ def test_migrations_run_on_a_copy_under_the_rules_of_a_node(hosts, deploy, name,
         assert (db.version, db["users"].count) == (1, 2)
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_a_backup_or_a_plain_file_needs_no_node(hosts, deploy):
     deploy(USERS)
     hosts.succeed("n1", "raft backup old.raft")
@@ -86,7 +85,6 @@ def test_a_backup_or_a_plain_file_needs_no_node(hosts, deploy):
     assert "not a SQLiteFSM" in hosts.run("n1", "raft rehearse --from old.raft")[1]
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_doctor_names_a_failed_migration_once_on_every_host(hosts, deploy):
     deploy(USERS, count=3)
     deploy(USERS, UNIQUE, count=3)

@@ -248,7 +248,6 @@ def test_a_node_without_a_database_says_so(start, run):
     assert "reports no SQLite database" in run("'select 1'", 1)
 
 
-@pytest.mark.usefixtures("unit_release")
 def test_followers_write_and_read_and_a_lone_host_reads_stale_data(hosts, start, run):
     start(count=3)
     one, other = hosts.followers()

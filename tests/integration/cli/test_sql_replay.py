@@ -14,7 +14,7 @@ from raftsqlite import SQLiteFSM
 from raftsqlite.fsm import budget
 from tests.integration.cli.hosts import WAIT_TIMEOUT
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("unit_release")]
+pytestmark = pytest.mark.slow
 
 COUNT = "with recursive n(i) as (select 1 union all select i from n limit ?) select count(*) from n"
 

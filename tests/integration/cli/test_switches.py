@@ -150,19 +150,6 @@ def test_the_steps_of_the_manual_get_forgotten_data_back(hosts, count, broken, i
     assert rows_of(hosts) == [hosts.acknowledged] * count
 
 
-def test_changed_code_under_the_old_name_is_logged_even_without_a_snapshot(hosts, caplog):
-    form(hosts, 1)
-    hosts.write()
-    hosts.crash("n1")
-
-    hosts.make_fsm = lambda: ExactlyOnce(type("Edited", (Ledger,), {"__module__": __name__})())
-    hosts.start("n1")
-
-    assert "code has changed, but its release name has not" in caplog.text
-    steps = hosts.succeed("n1", re.search("`(raft help .*?)`", caplog.text)[1])
-    assert re.search("raft backup .* --before.*raft restore", steps, re.DOTALL)
-
-
 def test_a_snapshot_that_restore_has_refused_at_the_start_is_reported(hosts):
     class Picky(Ledger):
         def restore(self, reader):
@@ -231,7 +218,8 @@ class Unconfigured(Ledger):
 
 
 @pytest.mark.parametrize("insists", [False, True])
-def test_a_recovery_refuses_code_that_fails_a_completed_command(hosts, unit_release, insists):
+def test_a_recovery_refuses_code_that_fails_a_completed_command(hosts, insists):
+    hosts.check_out("a")  # the settings are no part of the code
     hosts.form()
     survivor = hosts.followers()[0]  # it has not acknowledged the write itself
     record = hosts.nodes[survivor]._core.fsm.checks.record

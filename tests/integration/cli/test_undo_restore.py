@@ -47,7 +47,7 @@ def fail(_):
     raise ValueError("broken")
 
 
-@pytest.mark.usefixtures("during_upload", "unit_release")
+@pytest.mark.usefixtures("during_upload")
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_the_undo_has_the_writes_that_arrive_during_the_upload(hosts, role):
     begin(hosts)

@@ -6,7 +6,7 @@ from typing import BinaryIO
 
 import pytest
 
-from raft import Config, Log, Raft
+from raft import Log, Raft
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.transport import InmemTransport
@@ -42,16 +42,13 @@ def program(word: str) -> str:
     return found
 
 
-def start(release: str) -> Raft:
+def start() -> Raft:
     transport = InmemTransport(ADDRESS)
-    config = Config("n1", release=release)
-    return open_node(
-        "data/n1", ExactlyOnce(Shop()), "n1", {"n1": ADDRESS}, config=config, transport=transport
-    )
+    return open_node("data/n1", ExactlyOnce(Shop()), "n1", {"n1": ADDRESS}, transport=transport)
 
 
-def test_a_backup_is_saved_and_restored(unit_release: str) -> None:
-    with start(unit_release) as node:
+def test_a_backup_is_saved_and_restored() -> None:
+    with start() as node:
         assert node.call(b"buy", timeout=20) == 1
 
         exec(program("save_backup"), {"node": node})

@@ -20,15 +20,13 @@ def blocks(page: str) -> list[str]:
 
 
 @pytest.fixture
-def known(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unit_release: str
-) -> Iterator[dict[str, Any]]:
+def known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
     """What the programs of a page define, beside a node at RAFT_SOCKET."""
     address = f"unix://{tmp_path}/raft.sock"
     monkeypatch.setenv("RAFT_SOCKET", address)
     settings = {"HOST": "n1", "MEMBERS": f"n1={free_address()}", "FOLDER": f"{tmp_path}/n1"}
     known: dict[str, Any] = {}
-    with make_node(settings | {"RAFT_RELEASE": unit_release}) as node, Endpoint(node, address):
+    with make_node(settings) as node, Endpoint(node, address):
         node.wait_for_leader(20)
         yield known
         known["shared"].close()

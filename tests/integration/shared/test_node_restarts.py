@@ -67,7 +67,7 @@ def site(hosts, monkeypatch):  # noqa: F811 - requests the imported fixture
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_restart_costs_no_run_even_if_the_leader_changes(site, role, unit_release):
+def test_a_restart_costs_no_run_even_if_the_leader_changes(site, role):
     name = site.hosts.leader() if role == "leader" else site.hosts.followers()[0]
     site.begin_step(name)
 
@@ -80,7 +80,7 @@ def test_a_restart_costs_no_run_even_if_the_leader_changes(site, role, unit_rele
     site.assert_run_succeeds()
 
 
-def test_the_last_node_to_stop_needs_no_quorum(site, unit_release):
+def test_the_last_node_to_stop_needs_no_quorum(site):
     site.begin_step("n3")
     site.hosts.settle()
 
@@ -93,8 +93,7 @@ def test_the_last_node_to_stop_needs_no_quorum(site, unit_release):
     site.assert_run_succeeds()
 
 
-@pytest.mark.parametrize("unit_release", ["v1"], indirect=True)
-def test_the_worker_of_a_standby_keeps_its_run_across_a_switch(site, unit_release):
+def test_the_worker_of_a_standby_keeps_its_run_across_a_switch(site):
     site.hosts.check_out("v2")
     site.hosts.stop("n1")
     site.hosts.start("n1")

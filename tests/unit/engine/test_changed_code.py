@@ -1,15 +1,10 @@
 """Test what a node concludes from its record of a machine's code."""
 
-import ast
-import sys
-import zlib
-
 import pytest
 
 from raft import ExactlyOnce
 from raft.engine.diagnostics.growth import forecasts
 from raft.engine.fsm.releases import RELEASE_KEY, UnreadableStateError
-from raft.engine.lifecycle.code_hash import hash_code
 from raft.engine.lifecycle.code_record import CodeRecord
 from raft.engine.lifecycle.rehearsal import needs_rehearsal
 from raft.errors import InvalidConfigError
@@ -27,7 +22,6 @@ class Shop(StateMachine):
 """
 DEARER = SHOP.replace("5", "7")
 MIGRATED = f"{SHOP}\n    @migration\n    def double(self): self.paid *= 2"
-HAND_WRITTEN = "from raft.testing.fsm import RecordingFSM\nclass Shop(RecordingFSM): pass\n"
 BUY = b"@buy {}"
 
 
@@ -52,7 +46,7 @@ def server(tmp_path):
 
 @pytest.mark.parametrize(
     ("before", "after", "advice"),
-    [("a", "a", "release a"), ("", "", "no releases"), ("", "a", "no releases"), ("a", "", "")],
+    [("a", "a", "release a"), ("", "", "no releases"), ("", "a", "no releases")],
 )
 def test_a_new_migration_is_refused_without_a_new_release(server, before, after, advice):
     server.deploy(SHOP, before, BUY)
@@ -112,127 +106,9 @@ def test_the_record_keeps_the_latest_releases(server):
     assert "".join(record.migrations) == "24567893"
 
 
-@pytest.mark.parametrize("release", ["", "a"])
-def test_an_edit_that_changes_a_write_is_reported_unless_releases_are_in_use(server, release):
-    server.deploy(SHOP, "", BUY, BUY)
-
-    assert server.deploy(DEARER, release).startswith("Earlier writes have changed")
-    assert "--before 5" in server.deploy(DEARER, release)
-
-
-def test_the_finding_ends_when_the_earlier_code_is_back(server):
-    server.deploy(SHOP, "", BUY)
-    server.deploy(DEARER)
-
-    assert server.deploy(SHOP) == ""
-
-
-def test_the_finding_stays_if_the_edited_code_has_applied_a_new_command(server):
-    server.deploy(SHOP, "", BUY)
-    server.deploy(DEARER, "", BUY)
-
-    assert "Earlier writes" in server.deploy(SHOP)
-
-
-def test_an_edit_of_the_fields_gets_only_a_forecast(server):
-    server.deploy(SHOP, "", BUY)
-
-    assert server.deploy(f"{SHOP}    note: str = ''").startswith("Forecast: Earlier writes may")
-
-
-@pytest.mark.parametrize(
-    ("commands", "edit"), [([], f"{SHOP}    n: int = 0"), ([BUY], f"{SHOP}N = 1")]
-)
-def test_an_edit_that_changes_no_write_is_not_reported(server, commands, edit):
-    server.deploy(SHOP, "", *commands)
-
-    assert server.deploy(edit) == ""
-    assert server.core.fsm.checks.replay.hashes_every_stop
-
-
-def test_the_first_start_after_0_5_0_is_no_edit(server):
-    server.deploy(SHOP, "", BUY)
-    CodeRecord().save(server.store)
-
-    assert server.deploy(DEARER) == ""
-
-
-@pytest.mark.parametrize("is_edited", [False, True])
-@pytest.mark.parametrize("shop", [SHOP, HAND_WRITTEN], ids=["dataclass", "hand-written"])
-def test_an_imported_file_is_part_of_a_release(server, tmp_path, caplog, is_edited, shop):
-    source = f"{shop}def later(): import prices"
-    (tmp_path / "prices.py").write_text("TEA = 5")
-    server.deploy(source, "a", BUY, seals=False)
-    (tmp_path / "prices.py").write_text(f"TEA = {5 + is_edited}  # a comment is no edit")
-
-    assert server.deploy(f"{source}  # nor is this one", "a") == ""
-
-    assert ("its release name has not" in caplog.text) == is_edited
-    assert server.core.fsm.checks.replay.checks_every_result == is_edited
-    assert server.core.fsm.checks.report().is_edited == is_edited
-    assert not server.core.fsm.checks.replay.hashes_every_stop
-
-
-@pytest.mark.parametrize(
-    ("root", "statement", "file", "counts"),
-    [
-        ("src", "import rules.prices", "rules/prices.py", True),
-        ("src", "from rules import TEA", "rules/__init__.py", True),
-        ("src", "from . import prices", "app/sales/prices.py", True),
-        ("src", "from ..prices import TEA", "app/prices.py", True),
-        ("src", "import app.sales.shop", "views.py", False),
-        ("src", "import raft", "raft/__init__.py", False),
-        ("site-packages", "import app.prices", "app/prices.py", True),
-        ("site-packages", "import flask", "flask/__init__.py", False),
-    ],
-)
-def test_the_hash_follows_the_imports_within_the_project(tmp_path, root, statement, file, counts):
-    own, other, hashes = tmp_path / root / "app/sales/shop.py", tmp_path / root / file, set()
-    for path in own, other:
-        path.parent.mkdir(parents=True, exist_ok=True)
-
-    for price in 5, 7:
-        other.write_text(f"TEA = {price}")
-        module = load(f"{SHOP}def later(): {statement}", own)
-        module.__package__ = "app.sales"
-        hashes.add(CodeRecord().after(module.Shop(), "").source)
-
-    assert len(hashes) == 1 + counts
-
-
-@pytest.mark.parametrize("is_edited", [False, True])
-@pytest.mark.parametrize("record", [CodeRecord(), CodeRecord(123, 0, {"a": [], "b": []})])
-def test_after_0_6_0_a_hand_written_machine_is_judged_by_its_file(
-    server, caplog, record, is_edited
-):
-    server.deploy(HAND_WRITTEN, "a")
-    record.save(server.store)
-
-    server.deploy(HAND_WRITTEN + "N = 1" * is_edited, "a")
-
-    assert ("its release name has not" in caplog.text) == is_edited
-
-
-@pytest.mark.parametrize(("event", "parsed"), [("none", 0), ("edit", 1), ("torn cache", 2)])
-def test_the_cache_saves_parsing_and_never_changes_the_hash(server, monkeypatch, event, parsed):
-    source, prices = f"{SHOP}def later(): import prices\n", server.path.with_name("prices.py")
-    prices.write_text(f"TEA = '{'5' * 200_000}'")
-    server.deploy(source)
-    cache = server.path.with_name("raft.code")
-    if event == "torn cache":
-        cache.write_bytes(cache.read_bytes()[:-9])
-    kind = type(server.machine(source + "N = 1" * (event == "edit")))
-    trees = "".join(ast.dump(ast.parse(path.read_text())) for path in (server.path, prices))
-    calls, dump = [], ast.dump
-    monkeypatch.setattr(ast, "dump", lambda tree: calls.append(tree) or dump(tree))
-
-    assert hash_code(kind, cache) == zlib.crc32(trees.encode(), sys.version_info.minor)
-    assert len(calls) == parsed
-
-
 def test_a_class_without_a_file_starts_and_an_unchanged_record_is_not_written_again(server):
     for _ in range(2):
-        server.run(BUY, fsm=load(SHOP).Shop())
+        server.run(BUY, fsm=load(SHOP).Shop(), release="a")
 
     assert server.store.writes.count("set MachineCode") == 1
 
@@ -260,35 +136,10 @@ def test_only_new_code_is_refused_for_the_order_of_its_migrations(server):
     server.deploy(MIGRATED, "a", BUY)
     with pytest.raises(UnreadableStateError, match="first is above one that has run"):
         server.deploy(above, "b")
-    assert not server.core.fsm.checks.is_edited
 
     # 0.6.0 has started this code, and has taken no snapshot since.
     CodeRecord().after(server.machine(above), "b").save(server.store)
     server.store.set(RELEASE_KEY, b"b ")
     server.deploy(above, "b", BUY)
 
-    assert server.core.fsm.checks.is_edited  # so the servers compare their states
-
-
-@pytest.mark.parametrize(("source", "is_edited"), [(SHOP, False), (DEARER, True)])
-def test_another_version_of_python_is_no_edit(server, monkeypatch, caplog, source, is_edited):
-    server.deploy(SHOP, "a", BUY)
-    monkeypatch.setattr("raft.engine.lifecycle.code_hash.NO_SOURCE", sys.version_info.minor + 1)
-
-    server.deploy(source, "a")
-
-    assert ("code has changed" in caplog.text) == is_edited
-
-
-@pytest.mark.parametrize(("release", "is_compared"), [("a", True), ("b", False)])
-def test_another_version_of_python_under_the_old_name_asks_for_one_comparison(
-    server, monkeypatch, release, is_compared
-):
-    server.deploy(SHOP, "a", BUY)
-    monkeypatch.setattr("raft.engine.lifecycle.code_hash.NO_SOURCE", sys.version_info.minor + 1)
-
-    server.deploy(SHOP, release)
-    assert server.core.fsm.checks.is_edited == is_compared
-
-    server.deploy(SHOP, release)
-    assert not server.core.fsm.checks.is_edited
+    assert server.fsm.paid == [5, 5]

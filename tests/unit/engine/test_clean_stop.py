@@ -22,7 +22,7 @@ class Stopping(FakeCore):
         self.report = Report("old", "sealed" if label == SEALED else "active")
         self.inbox, self.main_exited = Fake(post=self.emit), self.runtime.event()
         self.leader_client.is_local_leader = lambda: leads and not self.waited()
-        self.fsm.checks = Fake(replay=Fake(has_acknowledged=True))
+        self.storage_error = None
         self.fsm.applying_since = None
 
     def waited(self):
@@ -52,7 +52,7 @@ class Stopping(FakeCore):
             else:
                 future.respond("id")
 
-        def request(_future):
+        def request(_future, **_):
             snapshotter.busy = True
             snapshotter.requests.append(future)
             self.runtime.spawn("snapshots", write)
@@ -105,6 +105,16 @@ def test_a_server_that_cannot_pass_the_state_on_waits_no_longer(cause):
     assert node.ask() == TIMEOUT
 
 
+def test_a_server_that_has_never_run_under_a_release_waits_for_no_leader():
+    assert Stopping("").ask(leader_lost_at=0) == 0
+
+
+def test_a_server_whose_stores_have_failed_waits_for_no_leader():
+    node = Stopping()
+    node.storage_error = OSError()
+    assert node.ask(leader_lost_at=0) == 0
+
+
 def test_a_non_voter_needs_no_consent():
     node = Stopping()
     node.membership.latest = servers("n2", nonvoters=["n1"])
@@ -142,7 +152,6 @@ def test_a_stop_takes_the_snapshot_that_the_next_release_needs(label, is_on_disk
     node = Stopping(label)
     node.fsm.persistent = object() if is_on_disk else None
     assert (node.save(), len(node.snapshotter.requests)) == (0.5 * count, count)
-    assert node.fsm.checks.replay.has_acknowledged == (not label)
 
 
 def test_a_state_machine_that_has_failed_is_not_saved():
@@ -163,8 +172,7 @@ def test_a_snapshot_may_outlast_the_timeout_only_while_it_writes(shows_progress,
     assert ("outlasted" in caplog.text) != shows_progress
 
 
-def test_after_a_failed_snapshot_the_next_replay_is_still_checked(caplog):
+def test_a_failed_snapshot_at_the_stop_is_logged(caplog):
     node = Stopping()
     node.save(failure="no space")
-    assert node.fsm.checks.replay.has_acknowledged
     assert "no space" in caplog.text

@@ -112,7 +112,7 @@ def test_a_leader_computes_the_result_of_a_relayed_command():
 def test_a_leader_records_a_relayed_result_as_one_that_it_has_acknowledged():
     leader = LeaderHarness(storing=["n2"]).node
     leader.deliver(relayed(commands=((b"call/n2/1", b"x"),)))
-    assert leader.core.fsm.checks.replay.has_acknowledged
+    assert leader.core.fsm.checks.record.slot(leader.core.raft_log.last_index())[3]
 
 
 def test_a_read_that_begins_on_standby_fails_even_if_its_index_is_applied(node):

@@ -15,6 +15,7 @@ class Reworded(Machine):
 
 class Forgetful(Machine):
     def apply(self, log):
+        super().apply(log._replace(data=b""))
         return "ignored"
 
 
@@ -41,19 +42,6 @@ def test_a_recovery_in_which_an_acknowledged_command_raises_changes_nothing(serv
     with pytest.raises(CantRecoverError, match="entry 3 raised ValueError"):
         server.recover(Machine(raiser(ValueError())))
     assert (server.store.last_index(), server.snapshots.list()) == (4, [])
-
-
-def test_new_exceptions_are_only_logged_if_the_state_is_that_of_the_last_stop(server, caplog):
-    server.recover(RaisingLate())
-    assert "count=2 first=ValueError(1)" in caplog.text
-
-
-def test_the_state_of_the_last_stop_excuses_nothing_once_the_node_has_run_again(server):
-    server.start().apply(b"c").result(1)
-    server.core.fsm.checks.replay.on_stop = lambda _: None  # as in a crash
-    server.stop()
-    with pytest.raises(CantRecoverError, match="entry 3"):
-        server.recover(RaisingLate())
 
 
 def test_a_command_that_failed_on_the_node_may_fail_in_the_recovery(tmp_path, caplog):
@@ -95,9 +83,8 @@ def test_a_known_host_without_its_port_is_refused(server):
 # ---- replays ----
 
 
-@pytest.mark.parametrize("machine", [Machine, Reworded])
-def test_a_replay_that_reaches_the_same_state_is_not_reported(server, machine):
-    assert server.run(fsm=machine()) == server.run(fsm=machine()) == ""
+def test_a_replay_with_the_same_results_is_not_reported(server):
+    assert server.run() == server.run() == ""
 
 
 @pytest.mark.parametrize("machine", [Forgetful, RaisingLate])
@@ -105,11 +92,6 @@ def test_a_changed_replay_is_reported_until_the_earlier_code_is_back(server, mac
     for _ in range(2):
         assert "entry 3 has another result than n1" in server.run(fsm=machine())
     assert server.run() == ""
-
-
-def test_results_that_have_varied_do_not_excuse_a_changed_state(server):
-    server.run(fsm=Reworded())
-    assert "entry 3" in server.run(fsm=Forgetful())
 
 
 def test_a_write_that_the_wrong_code_has_acknowledged_is_reported_after_the_rollback(server):
@@ -132,15 +114,3 @@ def test_an_operator_accepts_the_present_results_but_no_later_change(server):
     server.stop()
     assert server.run(fsm=Forgetful()) == ""
     assert "entry 3" in server.run()
-
-
-def test_the_state_of_the_last_stop_does_not_excuse_the_loss_of_a_later_write(server):
-    class Outdated(RaisingLate):
-        def apply(self, log):
-            return None if log.data == b"c" else super().apply(log)
-
-    server.start().apply(b"c").result(1)
-    server.core.fsm.checks.replay.on_stop = lambda _: None  # as in a crash
-    server.stop()
-    with pytest.raises(CantRecoverError, match="entry 3"):
-        server.recover(Outdated())

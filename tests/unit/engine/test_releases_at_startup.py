@@ -5,8 +5,8 @@ import pytest
 from raft.engine.fsm.releases import RELEASE_KEY, OtherReleaseError, UnreadableStateError
 from raft.engine.snapshotting.kept_states import KeptStates
 from raft.errors import StoreError
-from raft.testing.fsm import RecordingFSM
 from raft.testing.script import configuration_entry, servers
+from raft.types import Log
 from tests.unit.sole_server import Machine, OnDisk, SoleServer, raiser
 
 
@@ -48,6 +48,34 @@ def test_another_release_applies_no_command_of_one_that_is_still_open():
     with pytest.raises(OtherReleaseError, match=r"Run old once more.*embedded.*`raft serve`"):
         server.start(Machine(applied.append), release="new")
     assert applied == []
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
+@pytest.mark.parametrize("release", ["new", ""])
+def test_other_code_follows_a_crash_if_the_snapshot_has_every_command(release, is_recovered):
+    server, applied = SoleServer(), []
+    node = server.start(release="old")
+    node.apply(b"a").result(1)
+    node.snapshot().result(1)
+    node.barrier().result(1)
+    server.stop_without_sealing()
+
+    if is_recovered:
+        server.recover(Machine(applied.append), release=release)
+    assert server.run(b"b", fsm=Machine(applied.append), release=release) == ""
+
+    assert (server.fsm.commands(), [log.data for log in applied]) == ([b"a", b"b"], [b"b"])
+
+
+def test_a_server_that_has_taken_a_release_over_still_refuses_its_commands():
+    server = SoleServer()
+    server.run(release="old", seals=False)
+    server.start(release="new")
+    server.core.features.release.label = "old"  # as if a host of that release had led first
+
+    with pytest.raises(OtherReleaseError, match="belongs to release old"):
+        server.core.features.next_batch([Log(99, 9, data=b"a")])
+    server.stop_without_sealing()
 
 
 @pytest.mark.parametrize(
@@ -94,30 +122,11 @@ def test_the_first_release_is_not_rehearsed():
     assert server.fsm.restores == 1
 
 
-def test_sealed_state_on_disk_is_restored_once_and_not_rehearsed():
+def test_the_state_on_disk_of_a_sole_voter_reaches_other_code_without_a_restore():
     server, disk = SoleServer(), OnDisk()
     server.run(b"a", fsm=disk, release="old")
     server.run(fsm=disk, release="new")
-    assert (disk.restores, disk.commands()) == (1, [b"a"])
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "machine", "warns"),
-    [
-        ("old", "old", Converting, True),
-        ("old", "old", RecordingFSM, False),  # a class of the library
-        ("old", "old", Machine, False),
-        ("old", "new", Converting, False),
-        ("", "", Converting, False),
-    ],
-)
-def test_changed_code_under_the_same_name_gets_one_warning(
-    server, before, after, machine, warns, caplog
-):
-    server.run(release=before)
-    server.run(fsm=machine(), release=after)
-    server.run(fsm=machine(), release=after)
-    assert caplog.text.count("its release name has not") == warns
+    assert (disk.restores, disk.commands()) == (0, [b"a"])
 
 
 def test_a_full_disk_prevents_only_the_first_start_with_a_release(server):

@@ -74,11 +74,10 @@ def replay_random_history(seed):
     record.add(logs, before, acknowledged)
     if chance.random() < 0.1:
         logs[at] = logs[at]._replace(appended_at=-1)
-    finding = chance.choice(["changed", "disputed", "stopped", "checked"])
+    finding = chance.choice(["changed", "disputed", "checked"])
     setattr(record.findings, finding, chance.choice(logs).index)
     replay = ReplayCheck("n1", record, hasher, logger, keep_copy=str, is_development=False)
-    replay.checks_every_result, states = chance.random() < 0.3, []
-    replay.at_last_stop = lambda: states.append("at the last stop")
+    states = []
     checks = ResultChecks("n1", record, hasher, replay, lambda: None, lambda index, mark: False)
     for start in range(0, len(logs), 8):
         checks.on_applied(logs[start : start + 8], marks[start : start + 8], ())

@@ -102,7 +102,7 @@ def test_the_first_release_opens_once_behind_a_fence():
 def test_the_first_release_waits_for_every_voter_and_holds_no_command(third):
     cluster = Cluster(PENDING, PENDING, third, label="")
     assert cluster.tick() == []
-    assert "Start n3 with RAFT_RELEASE=old" in str(cluster.release_finding)
+    assert "Start n3 with release old" in str(cluster.release_finding)
     assert not cluster.policy.delays_commands()
 
 

@@ -85,7 +85,7 @@ def test_an_abort_that_needs_all_voters_waits_for_a_staging_server():
 
 def test_the_first_release_waits_for_a_staging_server():
     led = lead(running("n2", "a", "pending"), program("n3"), config={"release": "a"})
-    assert "Start n3 with RAFT_RELEASE=a" in str(led.core.release_finding)
+    assert "Start n3 with release a" in str(led.core.release_finding)
 
     restart(led, running("n3", "a", "pending"))
     assert led.core.features.release.label == "a"
