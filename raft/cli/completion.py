@@ -88,7 +88,7 @@ def _make_completer(offer: _CandidateSource) -> Callable[..., list[str]]:
 def _connect(options: argparse.Namespace) -> RaftClient:
     """Connect to the node, and raise if it does not respond within the completion timeout."""
     client = RaftClient((options.sockets or [find_address()])[-1])
-    client.is_ready(_COMPLETION_TIMEOUT)
+    client._ask_if_ready(_COMPLETION_TIMEOUT)
     return client
 
 

@@ -32,3 +32,8 @@ def test_the_error_names_the_variable_if_the_client_used_the_default_socket(
         client.query(b"x", 0.01)
 
     assert ("set RAFT_SOCKET" in str(caught.value)) == is_named
+
+
+def test_a_node_that_is_down_is_not_ready(tmp_path_factory):
+    with RaftClient(tmp_path_factory.mktemp("node") / "s") as client:
+        assert client.is_ready(0.01) is False

@@ -58,7 +58,7 @@ def _check_reachable(client: RaftClient, *, needs_leader: bool) -> None:
     action's full timeout.
     """
     try:
-        client.is_ready(QUERY_TIMEOUT)
+        client._ask_if_ready(QUERY_TIMEOUT)
     except RaftError, TimeoutError:
         raise NotAppliedError("the local node is not responding") from None
     if needs_leader and not wait_for(lambda: bool(client.leader_with_id()[1]), QUERY_TIMEOUT):

@@ -131,9 +131,9 @@ class ClusterMonitor:
     def get_status(self) -> PageStatus:
         """Return the cluster's current status. Raise `RaftError` if the local node is down."""
         client = self._client
-        # Call is_ready() first, so that an unreachable node fails fast. The other calls have much
+        # Ask this first, so that an unreachable node fails fast. The other calls have much
         # longer timeouts.
-        client.is_ready(QUERY_TIMEOUT)
+        client._ask_if_ready(QUERY_TIMEOUT)
         report, read = (
             self._probe_leader() if client.leader_with_id()[1] else (None, _ProbeResult())
         )

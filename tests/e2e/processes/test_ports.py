@@ -173,7 +173,7 @@ def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path
     def is_admitted(folder: Path, timeout: float) -> bool:
         monkeypatch.setenv("RAFT_TLS", str(folder))
         with suppress(RaftError), RaftClient(f"tcp://{port}") as client:
-            client.is_ready(timeout)
+            client._ask_if_ready(timeout)
             return True
         return False
 

@@ -1021,7 +1021,7 @@ def test_a_connection_that_is_begun_with_old_certificates_is_not_used(
         ThreadPoolExecutor(1) as pool,
     ):
         listening.settimeout(WAIT_TIMEOUT)
-        call = pool.submit(client.is_ready, 1.0)
+        call = pool.submit(client.query, b"", 1.0)
         with listening.accept()[0]:
             client.reload(contexts)
             listening.accept()[0].close()  # the call has begun anew

@@ -161,7 +161,7 @@ def test_the_error_names_the_cause_for_each_address():
         RaftClient([one, other], secret=SECRET) as client,
         pytest.raises(EnqueueTimeoutError, match=f"{one}: .*refused; {other}: .*refused"),
     ):
-        client.is_ready(0.1)
+        client.query(b"", 0.1)
 
 
 @pytest.mark.slow
@@ -191,7 +191,7 @@ def test_a_full_node_is_passed_over_and_gets_no_advice_to_start_one(ports, monke
 
 def advice_if_full(client: RaftClient) -> str:
     with pytest.raises(EnqueueTimeoutError) as caught:
-        client.is_ready(0.05)
+        client.query(b"", 0.05)
     return advise_on_socket(caught.value) if "too many clients" in str(caught.value) else ""
 
 
