@@ -8,10 +8,10 @@ from concurrent import futures
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from raft._deadlines import DeadlineTimer, ExpiringFuture
 from raft.encoding.results import Raised, decode_answer, undecodable_result
 from raft.errors import ForkedProcessError, ProtocolError
 from raft.futures import STANDALONE, Future, IndexFuture
+from raft.ipc.protocol import INDEX_BYTES
 from raft.logs import get_logger
 from raft.observer import Events
 from raft.runtime import THREADS, Deadline, LazyThread
@@ -68,8 +68,6 @@ class ClientFutureHost:
         self._events = _LazyEvents("raft-client-events")
         self._unfinished: set[Future[Any]] = set()
         self._finish_waiters = Waiters(THREADS)
-        self.timer = DeadlineTimer(THREADS, ExpiringFuture.expire)
-        self.timer_thread = LazyThread("raft-client-deadlines", self.timer.run)
 
     def track(self, future: Future[Any]) -> None:
         """Make `close` wait until `finish` is called for a future that has no callbacks yet."""
@@ -92,7 +90,6 @@ class ClientFutureHost:
         """Let the threads exit once they are idle. Lock-free, for use in `__del__`."""
         self._events.close()
         self.resender.close()
-        self.timer.stop()
 
     def close(self) -> None:
         """Wait until the futures of a closed connection have completed and run their callbacks."""
@@ -124,14 +121,18 @@ class ClientFutureHost:
 
 
 def complete_from_reply(future: IndexFuture[Any], reply: futures.Future[Any]) -> None:
-    """Complete the user's future from the node's reply: a log index and a packed outcome."""
+    """Complete the user's future from the node's reply, which may be an error."""
     if (error := reply.exception(0)) is not None:
         future.fail(error)
-        return
-    index, packed = reply.result(0)
-    future.set_index(index)
+    else:
+        complete_from_answer(future, reply.result(0))
+
+
+def complete_from_answer(future: IndexFuture[Any], answer: bytes) -> None:
+    """Complete the user's future from a log index and a packed outcome."""
+    future.set_index(int.from_bytes(answer[:INDEX_BYTES]))
     try:
-        outcome = decode_answer(packed)
+        outcome = decode_answer(answer[INDEX_BYTES:])
     except (ProtocolError, ValueError, TypeError) as unreadable:
         outcome = Raised(undecodable_result(unreadable))
     if isinstance(outcome, Raised):

@@ -29,10 +29,11 @@ class SequenceNumbers:
         """Return True if this process opened the session. A forked child must open its own."""
         return self._pid == os.getpid()
 
-    def allocate(self) -> tuple[int, bytes]:
+    def allocate(self, operation_id: str = "") -> tuple[int, bytes]:
         """Return the next sequence number, and the session tag to store with its command."""
         number = next(self._next)
-        return number, f"once/{self._session}/{number}/{self._lowest_pending}/".encode()
+        tag = f"once/{self._session}/{number}/{self._lowest_pending}/{operation_id}"
+        return number, tag.encode()
 
     def finish(self, number: int) -> None:
         """Mark a command as finished, so that the servers may discard its cached result."""

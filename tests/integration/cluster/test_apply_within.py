@@ -74,7 +74,7 @@ def test_a_command_that_is_in_time_gives_its_result_and_index(host, either, with
     future = either.apply(b"x", within=within)
 
     assert (future.result(WAIT_TIMEOUT), future.index()) == (2, host.node.last_index())
-    assert host.machine.logs()[-1].extensions == b""
+    assert either is host.client or host.machine.logs()[-1].extensions == b""
 
 
 def test_the_usual_errors_arrive_in_the_future(host, either):
@@ -85,13 +85,14 @@ def test_the_usual_errors_arrive_in_the_future(host, either):
     assert isinstance(error_in_time(either, bytes(9), WAIT_TIMEOUT), CommandTooLargeError)
 
 
-def test_a_follower_refuses_the_command(tmp_path):
+def test_a_follower_refuses_the_command_unless_it_comes_from_a_client(tmp_path):
     with Cluster(2) as cluster, ExitStack() as stack:
         node = cluster.followers()[0].node
         stack.enter_context(Endpoint(node, tmp_path / "s"))
+        client = stack.enter_context(RaftClient(tmp_path / "s"))
 
-        for target in node, stack.enter_context(RaftClient(tmp_path / "s")):
-            assert isinstance(error_in_time(target, b"x", WAIT_TIMEOUT), NotLeaderError)
+        assert isinstance(error_in_time(node, b"x", WAIT_TIMEOUT), NotLeaderError)
+        assert error_in_time(client, b"x", WAIT_TIMEOUT) is None
 
 
 def test_a_bad_argument_raises_and_sends_nothing(host, either):
@@ -132,10 +133,10 @@ def test_a_command_in_the_log_of_a_hanging_state_machine_has_an_unknown_outcome(
 
 
 @pytest.mark.slow
-def test_a_command_is_withdrawn_from_a_hanging_main_thread(host, either, monkeypatch):
+def test_a_command_is_withdrawn_from_a_hanging_main_thread(host, monkeypatch):
     with hanging(monkeypatch, Leader, "handle"):
         host.node.barrier()
-        error = error_in_time(either, b"late", refuse_early(monkeypatch))
+        error = error_in_time(host.node, b"late", refuse_early(monkeypatch))
 
     assert isinstance(error, EnqueueTimeoutError)
     host.node.barrier().result(WAIT_TIMEOUT)
@@ -185,7 +186,8 @@ def test_a_barrier_waits_for_an_earlier_command_with_a_deadline(host, either):
     host.fill_window()
     waiting = host.waiting()
     command, barrier = either.apply(b"timed", within=WAIT_TIMEOUT), either.barrier()
-    wait_for(lambda: host.waiting() == waiting + 2, WAIT_TIMEOUT)
+    # A client holds its barrier back.
+    wait_for(lambda: host.waiting() == waiting + 1 + (either is host.node), WAIT_TIMEOUT)
 
     host.machine.gate.set()
 

@@ -81,7 +81,7 @@ def test_apply_gives_the_result_and_the_index(either, leader):
 
     assert (future.result(WAIT_TIMEOUT), future.response(), future.error()) == (1, 1, None)
     assert future.index() == leader.fsm.logs()[-1].index
-    assert leader.fsm.logs()[-1].extensions == b""
+    assert either is not leader.node or leader.fsm.logs()[-1].extensions == b""
 
 
 def test_the_admin_code_of_go_runs_on_both(either, leader):
@@ -123,13 +123,14 @@ def test_commands_keep_their_order_when_the_queue_is_full(either, leader):
     assert [each.result(WAIT_TIMEOUT) for each in pending] == list(range(1, 101))
 
 
-def test_a_command_that_finds_no_room_in_time_has_no_effect(either, leader):
-    first = either.apply(b"wait")
+def test_a_command_that_finds_no_room_in_time_has_no_effect(leader):
+    node = leader.node
+    first = node.apply(b"wait")
     assert leader.fsm.entered.wait(WAIT_TIMEOUT)
 
-    late = either.apply(b"too late", 0.01).exception(WAIT_TIMEOUT)
+    late = node.apply(b"too late", 0.01).exception(WAIT_TIMEOUT)
     leader.fsm.resume.set()
-    either.barrier().result(WAIT_TIMEOUT)
+    node.barrier().result(WAIT_TIMEOUT)
 
     assert isinstance(late, EnqueueTimeoutError)
     assert (first.result(WAIT_TIMEOUT), leader.fsm.commands()) == (1, [b"wait"])
@@ -161,17 +162,16 @@ def test_the_futures_work_with_the_standard_library(either):
     assert not futures.wait([either.apply(b"b"), either.barrier()], WAIT_TIMEOUT).not_done
 
 
-def test_a_follower_rejects_writes_and_serves_read_barriers(cluster, leader, address):
+def test_a_follower_rejects_barriers_and_serves_read_barriers(cluster, leader, address):
     follower = cluster.followers()[0]
     leader.node.apply(b"a").result(WAIT_TIMEOUT)
 
     with Endpoint(follower.node, address), RaftClient(address) as client:
         client.read_barrier().result(WAIT_TIMEOUT)
         assert follower.fsm.commands() == [b"a"]
-        with pytest.raises(NotLeaderError, match="use `call`") as raised:
-            client.apply(b"b").result(WAIT_TIMEOUT)
+        with pytest.raises(NotLeaderError, match="use `read_barrier`") as raised:
+            client.barrier().result(WAIT_TIMEOUT)
         assert raised.value.leader_id == leader.id
-        assert isinstance(client.barrier().exception(WAIT_TIMEOUT), NotLeaderError)
 
 
 def test_a_future_keeps_its_client_connected(client, leader, address):
@@ -182,14 +182,15 @@ def test_a_future_keeps_its_client_connected(client, leader, address):
     assert future.result(WAIT_TIMEOUT) == 1
 
 
-def test_the_outcome_is_unknown_if_the_connection_ends(leader, address, monkeypatch):
+def test_without_a_session_the_outcome_is_unknown_if_the_connection_ends(
+    leader, address, monkeypatch
+):
     monkeypatch.setattr("raft.endpoint.APPLY_DRAIN_TIMEOUT", 0)
     with RaftClient(address) as client:
         with Endpoint(leader.node, address):
-            sent, queued = client.apply(b"wait"), client.apply(b"no room")
+            sent = client.apply(b"wait")
             assert leader.fsm.entered.wait(WAIT_TIMEOUT)
         assert isinstance(sent.exception(WAIT_TIMEOUT), OutcomeUnknownError)
-        assert queued.exception(WAIT_TIMEOUT) is not None
 
         leader.fsm.resume.set()
         with Endpoint(leader.node, address):

@@ -427,7 +427,7 @@ def test_a_command_in_doubt_is_not_sent_again_for_ever(
     follower: Member, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its operation id would be forgotten, and it would count twice."""
-    monkeypatch.setattr("raft.client._MAX_RESEND_SECONDS", 0.2)
+    monkeypatch.setattr("raft.ipc.commands._MAX_RESEND_SECONDS", 0.2)
 
     assert type(call_a_process_that_ends(follower, address, None)) is ResultTimeoutError
 

@@ -28,7 +28,7 @@ from raft import (
 )
 from raft.cli.main import main
 from raft.contrib.http import answer_to
-from raft.endpoint import Endpoint
+from raft.endpoint import _HANDLERS, Endpoint
 from raft.ipc.submissions import SUBMISSIONS
 from raft.service.dev_node import open_dev_node
 from raft.snapshots import InmemSnapshotStore
@@ -209,9 +209,11 @@ def status_of(action):
     return answer_to(caught.value).status
 
 
-def test_a_read_that_times_out_is_a_503_and_a_write_is_a_504(node, client, hold_request):
+def test_a_read_that_times_out_is_a_503_and_a_write_is_a_504(
+    node, client, hold_request, monkeypatch
+):
     hold_request("read_barrier")
-    hold_request("apply")
+    monkeypatch.setitem(_HANDLERS, "apply", lambda *_: None)
 
     assert status_of(lambda: node.query(b"hang", 0.05)) == 503
     assert status_of(lambda: client.query(b"hang", 0.05)) == 503

@@ -335,7 +335,7 @@ def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(
             pages = [visitor.get(path).text for path in ("/", "/locks", f"/runs/{run.number}")]
             refusal = press(visitor, before, "Cancel run")
 
-            may_need_leader = {"call", "timed_call", "query", "of_leader"}
+            may_need_leader = {"call", "query", "of_leader"}
             assert (
                 max(left for method, left in requests if method in may_need_leader) <= QUERY_TIMEOUT
             )

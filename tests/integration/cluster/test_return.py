@@ -90,10 +90,10 @@ def test_a_stale_query_after_a_return_needs_no_leader(site):
     assert site.client.query(b"abc", is_consistent=False) == 3
 
 
-@pytest.mark.parametrize("reason", ["apply", "not ready"])
+@pytest.mark.parametrize("reason", ["barrier", "not ready"])
 def test_a_client_stays_if_the_first_node_could_not_serve_it(site, monkeypatch, reason):
-    if reason == "apply":
-        site.client.apply(b"second").exception(WAIT_TIMEOUT)
+    if reason == "barrier":
+        site.client.barrier().exception(WAIT_TIMEOUT)
     else:
         monkeypatch.setattr(site.home.node, "is_ready", lambda: False)
     site.open_home()

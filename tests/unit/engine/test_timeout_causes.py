@@ -2,7 +2,6 @@
 
 import pytest
 
-from raft.engine.fsm.forwarded_calls import NOT_TRIED
 from raft.errors import EnqueueTimeoutError, ResultTimeoutError
 from raft.futures import ApplyFuture
 from raft.messages import ForwardResponse
@@ -73,8 +72,23 @@ def test_a_node_that_does_not_shed_blames_no_overload_for_a_call_that_it_has_not
 
     error, shed = time_out(way, submit(way))
 
-    assert f"no leader took the command in time: {NOT_TRIED}" in str(error)
+    assert "in time: this server had not sent it yet" in str(error)
     assert shed == []
+
+
+@pytest.mark.parametrize("state", ["not looked at", "deferred", "without a leader", "late"])
+def test_a_call_that_times_out_after_an_election_blames_the_change_of_leader(way, state):
+    if state == "without a leader":
+        way.state.leader_id, way.forwarder._is_too_far_behind = "", lambda *_: False
+    call = submit(way)
+    if state in ("deferred", "without a leader"):
+        way.runtime.run()
+    way.state.leader_id, way.state.leader_since = "n3", 1.0
+
+    way.forwarder.time_out(call, is_late=state == "late")
+
+    assert "in time: the leader changed while it waited" in str(call.future.exception(0))
+    assert way.forwarder._workload.recently_shed() == []
 
 
 @pytest.mark.parametrize("leader", ["n2", ""], ids=["leader", "no leader"])

@@ -154,3 +154,19 @@ def test_a_member_that_reports_an_uncommitted_index_as_applied_opens_no_window(b
     busy.answer(ForwardRequest(header("n2"), (), line=line.encode()))
 
     assert busy.core.raft_log.last_index() == before
+
+
+@pytest.mark.parametrize("timeout", [math.inf, 60.0], ids=["no deadline", "deadline"])
+@pytest.mark.parametrize(
+    "config", [{"max_command_bytes": 100}, {"max_command_bytes": 100, "max_pending_bytes": 5000}]
+)
+def test_only_a_command_with_a_deadline_may_pass_one_that_is_refused(config, timeout):
+    busy = BusyLeader(**config)
+    ticket = busy.send(b"a", bytes(10_000), b"c", timeout=timeout).first_ticket
+
+    busy.resume()
+
+    receipts, passing = busy.receipts(), busy.index_of(b"c")
+    assert (receipts[ticket], receipts[ticket + 1]) == (busy.index_of(b"a"), TRY_AGAIN)
+    assert receipts[ticket + 2] == (passing or TRY_AGAIN)
+    assert (passing is None) == (timeout == math.inf)

@@ -7,7 +7,8 @@ the unapplied commands, and appends another only while there is room in the wind
 It counts against the state machine that has got furthest, its own or that of a member with calls.
 So a slow leader, or its snapshot, does not hold up the other hosts.
 
-The library's own commands neither wait nor count.
+Of a request's commands without a deadline, only a prefix is appended, because they may depend on
+their order (`forwarding/chain.py`). The library's own commands neither wait nor count.
 """
 
 import math
@@ -140,7 +141,7 @@ class Admission:
         admitted = []
         for each in batch:
             try:
-                admitted += self._issue_tickets(*each)
+                admitted += self._issue_tickets(each.rpc, each.request)
             except ProtocolError as error:  # the field `line` is read only when it is needed
                 each.rpc.respond(None, error)
         return admitted
@@ -157,16 +158,22 @@ class Admission:
             ForwardResponse(core.header, self._term, line=LineResponse(first_ticket).encode())
         )
         exempt, now, idle = [], self._now(), self._window.idle_seconds()
+        no_wait, refused_in_order = Deadline(core.runtime, 0.0), list[int]()
+        is_full = False  # for the commands without a deadline
         for place, command in enumerate(request.commands):
             ticket, size = first_ticket + place, 0 if is_exempt[place] else sum(map(len, command))
             single = replace(request, commands=(command,))
-            call = Forwarded(RPC(single, partial(self._add_receipt, sender, ticket, size)), single)
+            is_ordered = timeouts[place] == math.inf and not is_exempt[place]
+            refused = refused_in_order if is_ordered else []
+            on_response = partial(self._add_receipt, sender, ticket, size, refused)
+            call = Forwarded(RPC(single, on_response), single, refused)
             if is_exempt[place]:
                 exempt.append(call)
-            elif self._call_bytes.acquire(size, Deadline(core.runtime, 0.0)):
+            elif not (is_ordered and is_full) and self._call_bytes.acquire(size, no_wait):
                 expires_at = now + timeouts[place]
                 self.line.add(sender, Waiting(call, now, expires_at, idle))
             else:
+                is_full |= is_ordered
                 core.receipts.add(sender, ticket, TRY_AGAIN)
         return exempt
 
@@ -175,10 +182,13 @@ class Admission:
         sender: ServerID,
         ticket: int,
         size: int,
+        refused: list[int],
         response: Response | None,
         error: Exception | None,
     ) -> None:
         self._call_bytes.release(size)
+        if not (isinstance(response, ForwardResponse) and response.first_index):
+            refused.append(ticket)
         if isinstance(response, ForwardResponse):
             self._core.receipts.add(sender, ticket, response.first_index or TRY_AGAIN)
         elif isinstance(error, EnqueueTimeoutError):  # another error ends the term
@@ -208,7 +218,10 @@ class Admission:
                 command = line.take_delayed(now, needed, idle)
             if command is None:
                 break
-            due.append(command)
+            if isinstance(command, Forwarded) and command.refused:  # it must not use up the room
+                command.rpc.respond(ForwardResponse(self._core.header, self._term))
+            else:
+                due.append(command)
         self._schedule()
         return due
 

@@ -15,7 +15,7 @@ BUGS = (
         "forwarded call bypasses the line",
         "0.8.0: the leader appended all that a standby host relayed, and the cluster stopped",
         "Admission.admit_requests",
-        "self._issue_tickets(*each)",
+        "self._issue_tickets(each.rpc, each.request)",
         "[each]",
         caught_by="tests/unit/roles/test_receipts.py::test_each_waiting_command_gets_a_ticket_and_later_the_index_of_its_entry",
     ),
@@ -62,9 +62,9 @@ BUGS = (
     bug(
         "client denies a command that it has sent",
         "only the node knows whether a command with a deadline has reached the log",
-        "RaftClient._apply_within",
-        "future.claim()",
-        "pass",
+        "CommandSender._submit",
+        "if not future.claim():",
+        "if False:",
         caught_by="tests/integration/cluster/test_apply_within.py::test_a_client_completes_the_future_although_the_whole_node_hangs",
     ),
     bug(
@@ -79,8 +79,8 @@ BUGS = (
         "client keeps its timeout to itself",
         "0.7.0: the node cannot know that a client's call will be late",
         "ClientBatcher.call",
-        "numbered, timeout)",
-        "numbered)",
+        "numbered, timeout, chain)",
+        "numbered, None, chain)",
         caught_by="tests/integration/cluster/test_overload.py::test_a_call_that_would_be_late_has_no_effect",
     ),
     bug(
