@@ -6,7 +6,7 @@ import os
 from flask import Flask, request
 
 from benchmarks.deployments.seats import DataclassSeats, is_dataclass_state
-from raft import NotLeaderError, RaftClient
+from raft import RaftClient
 from raft.contrib.flask import handle_errors
 
 app = Flask(__name__)
@@ -23,11 +23,7 @@ def reserve_seat(seat: str) -> tuple[str, dict[str, str]]:
         command = DataclassSeats.reserve.encode(seat, request.form["user"])
     else:
         command = json.dumps([seat, request.form["user"]]).encode()
-    try:
-        holder = cluster.apply(command, within=_TIMEOUT).result()
-    except NotLeaderError:
-        holder = cluster.call(command)
-    return holder, _PLAIN_TEXT
+    return cluster.apply(command, within=_TIMEOUT).result(), _PLAIN_TEXT
 
 
 @app.get("/seats/<seat>")

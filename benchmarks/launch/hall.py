@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 
 from flask import Flask
 
-from benchmarks.overload.machines import apply_or_call
 from raft import RaftClient
 from raft.contrib.flask import handle_errors
 from raft.shared import SharedMachine
@@ -44,7 +43,7 @@ def web() -> Flask:
 
     @app.post("/book/<int:visitor>")
     def book(visitor: int) -> str:
-        result = apply_or_call(cluster, Hall.book.encode(visitor), VIEW_TIMEOUT)
+        result = cluster.apply(Hall.book.encode(visitor), within=VIEW_TIMEOUT).result()
         return str(Hall.book.decode(result))
 
     return app

@@ -11,16 +11,14 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import raft
 import raftsqlite
 from benchmarks.harness.processes import BenchmarkError
 from raft import (
     FSM,
-    LeadershipTransferInProgressError,
     Log,
-    NotLeaderError,
     RaftClient,
     SnapshotReader,
 )
@@ -83,20 +81,13 @@ class Calculator(StateMachine):
         return tag
 
 
-def apply_or_call(client: RaftClient, data: bytes, timeout: float) -> Any:
-    """Send a command as the views of the manual do."""
-    try:
-        return client.apply(data, within=timeout).result()
-    except NotLeaderError, LeadershipTransferInProgressError:
-        return client.call(data, timeout)
-
-
 def _apply_sleeper(client: RaftClient, tag: str, amount: int, timeout: float) -> object:
-    return apply_or_call(client, f"{tag} {amount}".encode(), timeout)
+    return client.apply(f"{tag} {amount}".encode(), within=timeout).result()
 
 
 def _apply_calculator(client: RaftClient, tag: str, amount: int, timeout: float) -> object:
-    return Calculator.add.decode(apply_or_call(client, Calculator.add.encode(tag, amount), timeout))
+    future = client.apply(Calculator.add.encode(tag, amount), within=timeout)
+    return Calculator.add.decode(future.result())
 
 
 def _call_sleeper(client: RaftClient, tag: str, amount: int, timeout: float) -> object:
@@ -150,7 +141,7 @@ class Machine(NamedTuple):
         return max(1, round(_CALIBRATION_AMOUNT * seconds / min(durations)))
 
 
-# "applies" all go to the leader. "views" go to all hosts, so that `apply` competes with `call`.
+# "applies" all go to the leader. "views" are the same commands, sent to all hosts.
 KINDS = ("calls", "applies", "views", "queries")
 # Three nodes share a core for real work, so a command takes three times its cost.
 MACHINES = {

@@ -125,7 +125,7 @@ def test_each_block_compiles():
 def test_each_view_gives_its_apply_a_deadline():
     printed = [block for text in PAGES.values() for block in blocks(text)]
     examples = [path.read_text() for path in ROOT.glob("examples/*_app/*.py")]
-    views = [each for each in printed + examples if "except NotLeaderError, " in each]
+    views = [each for each in printed + examples if re.search(r"@app\.post|@require_POST", each)]
 
     calls = [call for view in views for call in re.findall(r"\.apply\(.*", view)]
 

@@ -144,4 +144,4 @@ def test_no_view_fails_while_the_leader_hands_over(framework: str, release: str)
         module = "tests.e2e.examples.views_in_transfers"
         statuses = json.loads(run("-m", module, framework, folder, release, folder=Path(folder)))
 
-    assert statuses.keys() == {"call 200", "apply 200"}, statuses
+    assert statuses.keys() == {"200"}, statuses

@@ -23,7 +23,6 @@ from raft.testing.cluster import wait_for
 ROOT = Path(__file__).parents[3]
 TIMEOUT = 30.0
 TRANSFERS = 6
-PATHS = {"call": "/sell", "apply": "/sell-with-apply"}
 REQUESTS_BETWEEN_TRANSFERS = 40
 
 
@@ -37,14 +36,14 @@ def load(page, path):
 
 
 def readme_site():
-    """Return the class of the state machine, and a function that posts to one of `PATHS`."""
+    """Return the class of the state machine, and a function that posts to the view."""
     counter, app = load("README.md", "counter.py"), load("README.md", "web.py").app
-    return counter.Counter, lambda _: app.test_client().post("/add").status_code
+    return counter.Counter, lambda: app.test_client().post("/add").status_code
 
 
 def flask_site():
     shop, app = load("docs/servers.md", "shop.py"), load("docs/servers.md", "web.py").app
-    return shop.Shop, lambda view: app.test_client().post(PATHS[view]).status_code
+    return shop.Shop, lambda: app.test_client().post("/sell").status_code
 
 
 def django_site():
@@ -58,8 +57,8 @@ def django_site():
     )
     django.setup()
     shop, views = load("docs/servers.md", "shop.py"), load("docs/servers.md", "sales/views.py")
-    views.urlpatterns = [path("call", views.sell), path("apply", views.sell_with_apply)]
-    return shop.Shop, lambda view: Client().post(f"/{view}").status_code
+    views.urlpatterns = [path("sell", views.sell)]
+    return shop.Shop, lambda: Client().post("/sell").status_code
 
 
 def main(framework, folder, release=""):
@@ -68,9 +67,9 @@ def main(framework, folder, release=""):
     members = {name: free_address() for name in ("n1", "n2", "n3")}
     statuses, is_over = [], threading.Event()
 
-    def keep_posting(view):
+    def keep_posting():
         while not is_over.is_set():
-            statuses.append(f"{view} {post(view)}")
+            statuses.append(post())
 
     def wait_for_requests():
         count = len(statuses) + REQUESTS_BETWEEN_TRANSFERS
@@ -87,8 +86,8 @@ def main(framework, folder, release=""):
         source = nodes["n1"].leader_with_id()[1]
         target = next(name for name in members if name != source)
         stack.enter_context(closing(Endpoint(nodes[source], socket)))
-        for view in "call", "apply", "apply", "apply":
-            thread = threading.Thread(target=keep_posting, args=(view,))
+        for _ in range(4):
+            thread = threading.Thread(target=keep_posting)
             thread.start()
             stack.callback(thread.join)
         stack.callback(is_over.set)

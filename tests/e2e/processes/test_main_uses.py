@@ -88,7 +88,7 @@ class FlaskProject(Project):
     serve, test = printed("raft serve"), printed("pytest")
     add_server = printed("flask --app commands add-server")
     repair = printed("flask --app commands repair")
-    sell = "-c", "from web import app; print(app.test_client().post('/sell-with-apply').text)"
+    sell = "-c", "from web import app; print(app.test_client().post('/sell').text)"
     success = "1 passed"
 
     def create(self):
@@ -101,7 +101,7 @@ class DjangoProject(Project):
     sell = (
         *("manage.py", "shell", "-c"),
         "from django.test import Client;"
-        " print(Client(SERVER_NAME='localhost').post('/sell-with-apply').content.decode())",
+        " print(Client(SERVER_NAME='localhost').post('/sell').content.decode())",
     )
     success = "Ran 1 test"
 
