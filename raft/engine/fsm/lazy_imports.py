@@ -8,7 +8,6 @@ The search begins at the machine's modules, and follows their imports and global
 project. Installed libraries are left alone, because they may import optional packages lazily.
 """
 
-import dis
 import inspect
 import sys
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from weakref import WeakSet
 
 from raft.errors import RaftError
 from raft.interfaces import FSM, fsm_layers
+from raft.util.bytecode import read_imports
 from raft.util.imports import OWN_PACKAGES, is_being_imported
 
 _LIBRARY_FOLDERS = ("site-packages", "dist-packages")
@@ -64,12 +64,8 @@ def _imported_modules(module: ModuleType) -> list[str]:
     name, package = (spec.name, spec.parent) if spec else (module.__name__, None)
     with suppress(AttributeError, ImportError, OSError, SyntaxError):
         code = vars(module)["__loader__"].get_code(name)
-        instructions = list(dis.get_instructions(code)) if code else []
-        instructions = [each for each in instructions if each.opname != "EXTENDED_ARG"]
-        # An import takes its level and its list of names from the two instructions before it.
-        for level, each in zip(instructions, instructions[2:], strict=False):
-            if each.opname == "IMPORT_NAME":
-                names.append(resolve_name("." * level.argval + each.argval, package))
+        for source, _ in read_imports(code) if code else ():
+            names.append(resolve_name(source, package))
     return names
 
 
