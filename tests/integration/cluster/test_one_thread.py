@@ -5,13 +5,16 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cached_property
+from functools import cached_property, partial
 
 import pytest
 
 from raft import Config, Configuration, ExactlyOnce, Raft, Server, VersionedFSM, recover_cluster
+from raft.engine.fsm.thread import FSMThread
+from raft.runtime import THREADS
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from raft.transport import InmemTransport
@@ -182,14 +185,29 @@ def test_a_stop_under_a_plain_lock_does_not_wait_for_a_snapshot(start, caplog):
 
 
 def test_a_long_wait_for_restore_logs_where_it_stands(start, caplog, monkeypatch):
+    place = "in restore\n    wait_for(lambda" if sys._is_gil_enabled() else "no stack"
+
     class Stuck(Witness):
         def restore(self, reader):
-            wait_for(lambda: "still waiting for the state machine" in caplog.text)
+            wait_for(lambda: place in caplog.text)
 
     monkeypatch.setattr("raft.engine.fsm.thread._FIRST_WARNING_DELAY", 0.01)
     with start(Stuck()):
-        has_gil = sys._is_gil_enabled()
-        assert ("in restore\n    wait_for(lambda" if has_gil else "no stack") in caplog.text
+        assert "still waiting for the state machine" in caplog.text
+        assert place in caplog.text
+
+
+def test_a_slow_start_outside_the_applications_code_logs_no_stack():
+    thread, may_go_on = FSMThread(THREADS, partial(THREADS.spawn, "fsm")), threading.Event()
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(thread.call, may_go_on.wait)
+        wait_for(lambda: may_go_on._cond._waiters)
+        stack = thread.format_application_stack()
+        may_go_on.set()
+        call.result()
+    thread.close(None, WAIT_TIMEOUT)
+
+    assert stack == "" or not sys._is_gil_enabled()
 
 
 def test_ctrl_c_in_a_recovery_script_is_never_the_result_of_a_command(start):
