@@ -67,7 +67,7 @@ VARIABLES = {
     "RAFT_TLS": "instead of a secret, a folder with `server.crt`, `server.key`, `authority.crt` and"
     " optionally `revoked.crl`",
     "RAFT_LISTEN": "the address to listen on, if it differs from that in `MEMBERS`",
-    "RAFT_RELEASE": "[the name of your code](releases.md), such as its commit; not with `--reload`",
+    "RAFT_RELEASE": "[your own name for the code](release-reference.md); not with `--reload`",
     "RAFT_CONFIG": "[fields of `Config`](#settings), separated by spaces",
     "RAFT_METRICS": "the address for [Prometheus](metrics.md#prometheus)",
     "RAFT_PRIORITY": f"from 0 (the default) to {_MAX_PRIORITY}. The healthy voter with the highest"

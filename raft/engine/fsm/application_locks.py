@@ -25,10 +25,10 @@ def holds_lock(machine: object, methods: Iterable[str]) -> bool:
     return any(lock._is_owned() for lock in locks if hasattr(lock, "_is_owned"))
 
 
-def is_locked(machine: object, methods: Iterable[str]) -> bool:
-    """Return True if another thread keeps a lock that these methods refer to."""
+def is_locked(machine: object, methods: Iterable[str], seconds: float = _BUSY_LOCK_TIMEOUT) -> bool:
+    """Return True if another thread keeps a lock of these methods for that many seconds."""
     for lock in _find_locks(machine, methods):
-        if not lock.acquire(timeout=_BUSY_LOCK_TIMEOUT):
+        if not lock.acquire(timeout=seconds):
             return True
         lock.release()
     return False

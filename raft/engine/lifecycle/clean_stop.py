@@ -3,10 +3,12 @@
 from contextlib import suppress
 
 from raft.engine.core import Core
+from raft.engine.fsm.application_locks import is_locked
 from raft.engine.fsm.releases import SEALED
 from raft.engine.inbox_messages import ReportChanged
 from raft.errors import RaftError
 from raft.futures import SnapshotFuture
+from raft.runtime import THREADS
 from raft.status.release_state import ReleaseState
 
 _POLL_INTERVAL = 0.02  # seconds
@@ -14,6 +16,7 @@ _LEADER_TIMEOUTS = 4  # election timeouts to wait for a leader
 # Multiplies `shutdown_timeout` while the next release may need this server's sealed state. Giving
 # up is no better than being killed then, because the old code must run again either way.
 _SEALED_FACTOR = 30
+_LOCK_SECONDS = 2.0  # longer than the handler of SIGTERM keeps the main thread
 
 
 class _Backlog:
@@ -30,6 +33,24 @@ class _Backlog:
         if applied > self._applied:
             self._applied, self._progress_at = applied, self._core.runtime.monotonic()
         return min(self._progress_at, self._latest)
+
+
+def is_stopping_under_lock(core: Core) -> bool:
+    """Return True if the application keeps a lock that `snapshot` needs.
+
+    It may be waiting for the stop under that lock, so the state cannot be saved.
+    """
+    core.snapshotter.takes_idle_snapshots = False
+    if core.runtime is not THREADS or core.fsm.activity()[0] or core.snapshotter.is_busy():
+        return False  # the state machine may hold its lock itself
+    if not is_locked(core.fsm_layers[-1], ["snapshot"], _LOCK_SECONDS) or core.fsm.activity()[0]:
+        return False
+    core.logger.warning(
+        "stopping without a snapshot, because the application holds a lock that snapshot() needs,"
+        " so this release may have to run once more release=%s",
+        core.features.release.own,
+    )
+    return True
 
 
 def ask_to_stop(core: Core, began: float) -> None:

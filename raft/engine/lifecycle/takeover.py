@@ -14,6 +14,7 @@ from raft.engine.core import Core
 from raft.engine.fsm.releases import OtherReleaseError, ReleaseTracker, parse_release_entry
 from raft.engine.fsm.thread import Caller
 from raft.engine.fsm.versions import is_application_command
+from raft.engine.state import mark_restore_started
 from raft.types import NO_INDEX, Log, SnapshotMeta
 
 _BATCH_ENTRIES, _BATCH_BYTES = 1024, 1 << 20
@@ -70,10 +71,18 @@ def take_over_as_leader(core: Core) -> None:
         return
     boundary = log.snapshot_boundary().index
     entries = _read_entries(core, max(standby.index, boundary + 1))
-    if find_stake(release, standby.label, entries, core.features.applied_on_disk()):
+    # The others restore the sealed state, and `restore` may convert it. So this machine must too.
+    must_restore = core.fsm.persistent is not None and core.features.sql is None
+    applied = NO_INDEX if must_restore else core.features.applied_on_disk()
+    if find_stake(release, standby.label, entries, applied):
         return
     has_state = not boundary or standby.index > boundary + 1  # it has stopped at an entry
     newest = next((each for each in core.snapshots.list() if each.index == boundary), None)
+    if must_restore:
+        if newest is None:
+            return
+        has_state, last = False, newest.last
+        core.write("restore begins", lambda: mark_restore_started(core.stable, last))
     if has_state or newest is not None:
         core.logger.info("taking over from a crashed release release=%s", standby.label)
         release.takes_over_upto = log.last_index() + 1

@@ -46,7 +46,8 @@ def test_an_edit_restarts_the_node_also_after_a_syntax_error(folder, supervisor)
         wait_for(lambda: "the node has stopped" in (folder / "log").read_text(), WAIT_TIMEOUT)
         (folder / "shop.py").write_text(SHOP.replace("+= int", "+= 10 * int"))
 
-        assert client.query(b"", WAIT_TIMEOUT) == 30
+        assert client.query(b"", WAIT_TIMEOUT) == 3
+        assert client.call(b"1", WAIT_TIMEOUT) == 13
 
 
 @pytest.mark.parametrize(("stop", "status"), [("terminate", 0), ("kill", -9)])

@@ -13,7 +13,9 @@ from raft import ExactlyOnce, InvalidConfigError, RaftError
 from raft.cli.main import main
 from raft.hosting.node_start import ReloadError, start_node
 from raft.shared import Shared
+from raft.testing.cluster import wait_for
 from raftsqlite import reading
+from tests.integration.cli.hosts import awaits_opening_snapshot
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
@@ -188,16 +190,31 @@ def test_reload_refuses_a_node_that_the_application_builds():
     assert not Path("own").exists()
 
 
-def test_reload_runs_a_sole_member_without_a_release_until_its_cluster_grows(monkeypatch):
+def test_reload_runs_a_sole_member_under_a_derived_name_until_its_cluster_grows(monkeypatch):
     variables = {"HOST": "n1", "MEMBERS": f"n1={free_address()}", "RAFT_RELEASE": "v1"}
     for name, value in (variables | {"FOLDER": str(Path("data/n1").absolute())}).items():
         monkeypatch.setenv(name, value)
     with start_node("shop:Shop", is_reloading=True) as node:
-        assert (node.call(b"3", WAIT_TIMEOUT), node._core.config.release) == (3, "")
+        assert node.call(b"3", WAIT_TIMEOUT) == 3
+        assert "+py" in node.stats()["release"]
         node.add_nonvoter("n2", free_address()).result(WAIT_TIMEOUT)
 
     with pytest.raises(ReloadError, match="has other servers"):
         start_node("shop:Shop", is_reloading=True)
+
+
+def test_reload_replays_the_commands_of_a_crashed_release_with_a_warning(monkeypatch, caplog):
+    monkeypatch.setenv("RAFT_RELEASE", "earlier")
+    with start_node("shop:Shop") as node:
+        node.wait_for_leader(WAIT_TIMEOUT)
+        wait_for(lambda: not awaits_opening_snapshot(node), WAIT_TIMEOUT)
+        node.call(b"3", WAIT_TIMEOUT)
+        node._lifecycle.begin_shutdown()
+
+    with start_node("shop:Shop", is_reloading=True) as node:
+        assert node.call(b"4", WAIT_TIMEOUT) == 7
+
+    assert "applies its last commands again" in caplog.text
 
 
 def test_reload_refuses_a_cluster(monkeypatch, capsys):

@@ -15,6 +15,7 @@ import pytest
 from raft import Config, Configuration, ExactlyOnce, Raft, Server, VersionedFSM, recover_cluster
 from raft.engine.fsm.thread import FSMThread
 from raft.runtime import THREADS
+from raft.service.dev_node import open_dev_node
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import wait_for
 from raft.transport import InmemTransport
@@ -182,6 +183,27 @@ def test_a_stop_under_a_plain_lock_does_not_wait_for_a_snapshot(start, caplog):
         node.shutdown().result(WAIT_TIMEOUT)
 
     assert "did not exit in time" not in caplog.text
+
+
+def test_a_stop_under_that_lock_does_not_wait_for_the_seal_of_a_release(
+    tmp_path, caplog, monkeypatch
+):
+    class Guarded(Witness):
+        lock = threading.Lock()
+
+        def snapshot(self):
+            with self.lock:
+                return b""
+
+    monkeypatch.setattr("raft.engine.lifecycle.clean_stop._LOCK_SECONDS", 0.01)
+    node = open_dev_node(tmp_path, fsm := Guarded(), Config(release="a"))
+    node.call(b"x", WAIT_TIMEOUT)
+    wait_for(lambda: node.stats()["last_snapshot_index"] != "0")
+    wait_for(lambda: not node._core.snapshotter.is_busy() and not node._core.fsm.activity()[0])
+    with fsm.lock:
+        node.shutdown().result(WAIT_TIMEOUT)
+
+    assert "holds a lock that snapshot() needs" in caplog.text
 
 
 def test_a_long_wait_for_restore_logs_where_it_stands(start, caplog, monkeypatch):

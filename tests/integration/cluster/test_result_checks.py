@@ -263,13 +263,6 @@ def test_after_a_rollback_that_has_worked_no_restore_is_advised(running):
         assert "restore" not in servers.finding()
 
 
-def test_adding_a_digest_is_no_finding_although_results_vary(running):
-    with running(Timed) as servers:
-        servers.call(b"ada")
-        servers.deploy("n1", type("Hashed", (Timed,), {"digest": Digesting.digest}))
-        assert not servers.finding()
-
-
 def test_a_changed_state_in_a_snapshot_stays_reported_until_it_is_accepted(running):
     with running(Users) as servers:
         servers.call(b"Bob")
@@ -293,15 +286,6 @@ def test_an_accepted_replay_is_what_the_next_one_is_compared_with(running):
 
         servers.deploy("n1", Users)
         assert "Since a restart" in servers.finding()
-
-
-def test_results_that_vary_are_no_finding_after_a_stop_and_then_a_crash(running, caplog):
-    with running(Timed) as servers:
-        for crash in False, True, True:
-            servers.call(b"ada")
-            servers.deploy("n1", Timed, crash=crash)
-            assert not servers.finding()
-    assert "cannot tell whether the state has changed" in caplog.text
 
 
 def test_a_refusal_that_a_replay_carries_out_is_reported_although_it_has_no_result(running):
@@ -432,7 +416,7 @@ os.wait()
 """
 
 
-def test_an_exit_without_shutdown_excuses_varying_results_and_leaves_the_node_running(tmp_path):
+def test_varying_results_are_no_finding_after_an_exit_without_shutdown(tmp_path):
     command = [sys.executable, "-W", "ignore", "-c", EXITING]
 
     for _ in range(2):

@@ -45,12 +45,11 @@ def test_a_lock_is_found_however_a_method_refers_to_it(method):
         assert application_locks.holds_lock(Guarded(), [method])
 
 
-def test_testing_a_lock_leaves_it_free(monkeypatch):
-    monkeypatch.setattr(application_locks, "_BUSY_LOCK_TIMEOUT", 0)
+def test_testing_a_lock_leaves_it_free():
     machine = Guarded(threading.Lock())
-    assert not application_locks.is_locked(machine, ["apply"])
+    assert not application_locks.is_locked(machine, ["apply"], 0)
     assert machine.lock.acquire(blocking=False)
-    assert application_locks.is_locked(machine, ["apply"])
+    assert application_locks.is_locked(machine, ["apply"], 0)
 
 
 @pytest.mark.parametrize("applies", [False, True])

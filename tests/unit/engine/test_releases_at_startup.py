@@ -122,11 +122,11 @@ def test_the_first_release_is_not_rehearsed():
     assert server.fsm.restores == 1
 
 
-def test_the_state_on_disk_of_a_sole_voter_reaches_other_code_without_a_restore():
+def test_sealed_state_on_disk_is_restored_once_and_not_rehearsed():
     server, disk = SoleServer(), OnDisk()
     server.run(b"a", fsm=disk, release="old")
     server.run(fsm=disk, release="new")
-    assert (disk.restores, disk.commands()) == (0, [b"a"])
+    assert (disk.restores, disk.commands()) == (1, [b"a"])
 
 
 def test_a_full_disk_prevents_only_the_first_start_with_a_release(server):
