@@ -235,6 +235,8 @@ def hosts(tmp_path_factory, monkeypatch, capsys):
         "engine.diagnostics.explain._MIN_PAUSE_SECONDS",
     ):
         monkeypatch.setattr(f"raft.{name}", math.inf)
+    # Whether a restart replays a command must not depend on how long the test was idle.
+    monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", 0)
     hosts = Hosts(root, monkeypatch, capsys)
     yield hosts
     hosts.stop(*hosts.nodes)

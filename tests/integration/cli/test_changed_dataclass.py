@@ -1,6 +1,7 @@
 """A dataclass's code changes under running nodes, under derived names and the user's own."""
 
 import json
+import math
 import re
 from dataclasses import replace
 
@@ -172,19 +173,11 @@ def test_the_development_node_migrates_its_state_after_an_edit(tmp_path):
         assert node.query(b"@prices {}", WAIT_TIMEOUT) == ["list", 700]
 
 
-def crash_after_a_write(hosts, monkeypatch):
-    """Run a sole voter that takes no snapshot while it is idle, and crash it."""
-    monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", 0)
+def test_a_sole_voter_names_the_edit_after_a_crash_and_the_way_out_takes_one_start(hosts):
     begin(hosts)
     wait_for(lambda: hosts.nodes["n1"].stats()["last_snapshot_index"] != "0", WAIT_TIMEOUT)
     buy(hosts)
     hosts.crash("n1")
-
-
-def test_a_sole_voter_names_the_edit_after_a_crash_and_the_way_out_takes_one_start(
-    hosts, monkeypatch
-):
-    crash_after_a_write(hosts, monkeypatch)
 
     with pytest.raises(raft.TooOldError, match=r"which differs in \S*shop.py") as refusal:
         deploy(hosts, DEARER)
@@ -197,10 +190,13 @@ def test_a_sole_voter_names_the_edit_after_a_crash_and_the_way_out_takes_one_sta
     assert (prices(hosts), expected[1:]) == (expected, [7, 7])
 
 
-def test_an_earlier_backup_reaches_back_to_the_switch_through_restarts_and_idle_snapshots(hosts):
+def test_an_earlier_backup_reaches_back_to_the_switch_through_restarts_and_idle_snapshots(
+    hosts, monkeypatch
+):
     def stat(name):
         return int(hosts.nodes["n1"].stats()[name])
 
+    monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", math.inf)
     hosts.config = replace(hosts.config, trailing_logs=0)
     begin(hosts)
     deploy(hosts, DEARER)

@@ -323,8 +323,10 @@ def test_a_folder_gives_its_committed_entries_and_stays_unchanged(hosts, node):
     assert restored(hosts) == hosts.acknowledged
 
 
-def test_the_folder_that_a_changed_replay_keeps_has_the_earlier_state(hosts, node):
-    hosts.stop("n1")
+def test_the_folder_that_a_changed_replay_keeps_has_the_earlier_state(hosts):
+    hosts.check_out("v1")  # the user's promise, which the edit breaks
+    hosts.form(1)
+    hosts.crash("n1")
     hosts.make_fsm = lambda: ExactlyOnce(Changed())
     hosts.start("n1")
     finding = hosts.read("n1", "--before")
@@ -359,7 +361,7 @@ def test_a_replay_needs_the_release_that_has_applied_the_commands(hosts, source)
     assert "(release v1 opens)" in run(hosts, "log --all")
 
     hosts.variables = {"RAFT_RELEASE": "v2"}
-    assert "with that code, and RAFT_RELEASE=v1" in run(hosts, command, 1)
+    assert "force the present code with RAFT_RELEASE=v1" in run(hosts, command, 1)
     hosts.variables = {"RAFT_RELEASE": "v1"}
     run(hosts, command)
 
@@ -376,7 +378,7 @@ def test_a_replay_needs_the_release_that_has_applied_the_commands(hosts, source)
     ],
 )
 def test_an_unsuitable_application_is_reported(hosts, node, name, status, words):
-    hosts.variables = {"RAFT_APP": f"{__name__}:{name}"}
+    hosts.variables = {"RAFT_APP": f"{__name__}:{name}", "RAFT_RELEASE": node.stats()["release"]}
 
     output = run(hosts, f"backup x.raft --json --before {write(hosts)}", status)
 
