@@ -105,7 +105,8 @@ class OtherRelease:
         own, theirs = operation.describe(), self._methods.get(operation.name)
         if theirs is None or theirs["role"] != own["role"]:
             raise GapError(f"the {operation.role} {operation.name}")
-        head, _, body = request.partition(b" ")
+        head, _, marked = request.partition(b" ")
+        body = marked.removeprefix(operation.mark)
         reader, writer = ResultReader(self.schema), _FittingWriter(self, may_shorten)
         try:
             arguments = {name: reader.value(tree) for name, tree in from_line(body).items()}
@@ -113,7 +114,7 @@ class OtherRelease:
         except (ValueError, *MALFORMED):
             return request  # this code has not encoded it, so the node must judge it
         trees = writer.fit(operation.name, arguments, own["shapes"], operation.defaults, theirs)
-        shortened = head + b" " + to_json(trees).encode("utf-8", KEEP_SURROGATES)
+        shortened = head + b" " + operation.mark + to_json(trees).encode("utf-8", KEEP_SURROGATES)
         return shortened if writer.has_omitted else request
 
     def declares_alike(self, surprise: Surprise) -> bool:

@@ -3,6 +3,7 @@
 A snapshot would find them too, but only long after the command that has put them there.
 """
 
+from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from dataclasses import is_dataclass
 from itertools import count, islice
@@ -10,11 +11,12 @@ from operator import itemgetter
 from typing import Any
 from uuid import UUID
 
-from raft.state.schema import RECORD, Schema, check_frozen_key
+from raft.state.schema import Schema, check_frozen_key
 from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
 
 _KEY_TYPES = frozenset({str, int, UUID})  # hashing and printing these runs no code of the user's
-_MAPPINGS = (dict, frozendict)
+_MAPPINGS = frozenset({dict, frozendict, Counter, OrderedDict})
+_VALUE_OF_PLACE = itemgetter(0)
 _OBJECTS_PER_ITEM = 200  # bounds a partial search
 _Place = tuple[Any, Any, Any]  # a value, its key in its parent, and the parent's place or None
 
@@ -38,29 +40,34 @@ def check_storable(
             if type(part) not in JSON_TYPES and id(part) not in seen:
                 seen.add(id(part))
                 places.append((part, key, place))
-    return map(itemgetter(0), places)
+    return map(_VALUE_OF_PLACE, places)
 
 
 def _parts(
     schema: Schema, value: Any, last: int | None, keys: Iterable[object]
 ) -> Iterable[tuple[Any, Any]]:
     """Check one value, and return the values in it that need a check, each after its key."""
-    tag = "dict" if type(value) is dict else schema.tag(value)
-    if tag is RECORD:
+    kind = type(value)
+    if kind in schema.fields:
         return schema.field_values(value).items()
-    if tag == "frozendict":
-        for key in islice(reversed(value), last):
-            check_frozen_key(key)
-    if isinstance(value, _MAPPINGS):
+    if kind in _MAPPINGS:
+        if not value:
+            return ()
+        if kind is frozendict:
+            for key in islice(reversed(value), last):
+                check_frozen_key(key)
         parts = [
             (key, item)
             for key in keys
             if type(key) in _KEY_TYPES and type(item := value.get(key)) not in JSON_TYPES
         ]
-        for key, item in islice(reversed(value.items()), last):
+        # A node runs this after each command, where `islice` would be slow.
+        items = reversed(value.items())
+        for key, item in (next(items),) if last == 1 else islice(items, last):
             if type(key) is not str or type(item) not in JSON_TYPES:
                 parts += (key, key), (key, item)
         return parts
+    tag = schema.tag(value)
     if tag in CONTAINERS or tag == "tuple":
         return zip(count(len(value) - 1, -1), islice(reversed(value), last))
     if tag in ("time", "datetime"):

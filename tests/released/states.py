@@ -19,6 +19,7 @@ from typing import Any
 
 import raft
 from raft.backup import restore_backup, save_backup
+from raft.encoding.undo_mark import without_undo_mark
 from raft.sessions import ExactlyOnce
 from raftsqlite import SQLiteStore
 from tests.released.children import call
@@ -72,7 +73,9 @@ def reopen(base: str) -> dict[str, Any]:
             "kept": [Path(i).name for i in node.stats().get("kept_states", "").splitlines()],
         }
 
-    found: dict[str, Any] = {"command": ascii(app.Inventory.add.encode(app.VALUES))}
+    # The recorded commands are from before that mark. Their arguments must be written as then.
+    command = without_undo_mark(app.Inventory.add.encode(app.VALUES))
+    found: dict[str, Any] = {"command": ascii(command)}
     for backup in sorted(Path(base).rglob("*.raft")):
         with _running(Path(base, "restored", backup.stem), machine := app.Inventory()) as node:
             restore_backup(leading([node]), backup, TIMEOUT)

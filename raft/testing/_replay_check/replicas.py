@@ -117,7 +117,7 @@ class _Replicas:
         if finish_snapshot is not None:
             yield from finish_snapshot()
         if self._is_dataclass:
-            yield from self._check_dataclass(request, plain, digest)
+            yield from self._check_dataclass(request, digest)
         if self._restarted is not None:
             random.setstate(seed)  # a query may return a random sample
             restarted = _answer(self._restarted, request)
@@ -187,9 +187,7 @@ class _Replicas:
         except TypeError as error:
             return error
 
-    def _check_dataclass(
-        self, request: Log | bytes, answer: _Answer, before: object
-    ) -> Iterator[_Finding]:
+    def _check_dataclass(self, request: Log | bytes, before: object) -> Iterator[_Finding]:
         after = self._dataclass_digest()
         if isinstance(after, TypeError):
             yield _Finding(f"the state cannot be saved: {after}")
@@ -197,13 +195,6 @@ class _Replicas:
             yield _Finding(
                 f"the query {short(request)} changes the state, but only on the server that answers"
                 " it. Make it a @command, or let it work on a copy"
-            )
-        elif after != before and isinstance(request, Log) and answer.error:
-            name = request.data.partition(b" ")[0].removeprefix(b"@").decode(errors="replace")
-            yield _Finding(
-                f"the command `{name}` raises {answer.error} after it has changed the state, and"
-                " that change stays. Unless this is intended, validate before changing anything",
-                is_warning=True,
             )
 
     def _restart(self, attributes_before: dict[str, int]) -> Iterator[_Finding]:

@@ -241,7 +241,7 @@ TOPICS = {
     "fixing a broken release": "[messages] ## Fixing a broken release\n",
     "getting forgotten data back": "[messages] ## Getting forgotten data back\n",
     "restoring a backup": "[backup] ## Restoring a backup\n",
-    "when a command raises": "[dataclass-reference] ## When a command raises\n",
+    "the cost of an undo": "[dataclass-reference] ## The cost of an undo\n",
     "undoing a recovery": "[backup] ### Undoing a recovery\n",
     "when a command crashes or hangs": "[messages] ## When a command crashes or hangs\n",
     "limits.md#sizing": "[limits] ## Sizing\n",

@@ -28,7 +28,7 @@ STORE, BUY, FLAGS = (
     re.search(rf"```python\n(# {name}\.py\n.*?)```", PAGE, re.DOTALL)[1]
     for name in ("store", "buy", "flags")
 )
-BANK, CONVERTED = ((ROOT / f"examples/{name}.py").read_text() for name in ("atomic", "converted"))
+CONVERTED = (ROOT / "examples/converted.py").read_text()
 
 
 @dataclass
@@ -179,14 +179,35 @@ def test_the_migration_of_the_guide_converts_the_earlier_code():
     assert flags["beta"].languages == ["de", "en"]
 
 
-@pytest.mark.parametrize(("decorator", "left", "warnings"), [("@atomic", 9, 0), ("", 5, 1)])
-def test_the_failed_transfer_of_the_guide(tmp_path, caplog, decorator, left, warnings):
-    bank = load(BANK.replace("@atomic", decorator)).Bank({"ada": 9})
+@dataclass
+class Bank(StateMachine):
+    balances: dict[str, int] = field(default_factory=lambda: {"ada": 9, "bob": 0})
 
-    with open_dev_node(tmp_path, bank) as node:
-        for sender in "nobody", "ada", "ada":
+    @command
+    def transfer(self, sender: str, receiver: str) -> int:
+        self.balances[sender] -= 2
+        self.balances[receiver] += 2
+        return self.balances[sender]
+
+
+def test_a_failed_transfer_is_undone_on_every_server_and_doctor_names_it(monkeypatch):
+    monkeypatch.setattr(machine_status, "_LARGE_STATE_VALUES", 0)
+    monkeypatch.setattr(machine_status, "_FREQUENT_REBUILDS", 2)
+    with Cluster(3, make_fsm=lambda: ExactlyOnce(Bank())) as cluster:
+        servers = cluster.running()
+        for server in servers:
+            Bank.connect(server.node).transfer("ada", "bob")
             with pytest.raises(KeyError):
-                bank.connect(node).transfer(sender, "bob", 2)
+                Bank.connect(server.node).transfer("ada", "nobody")
 
-    assert bank.balances == {"ada": left}
-    assert caplog.text.count("`transfer` raised after it had changed the state") == warnings
+        for server in servers:
+            server.node.read_barrier().result()
+            assert server.fsm.fsm.balances == {"ada": 3, "bob": 6}
+            assert "The command `transfer` often raises" in str(server.node.explain())
+
+
+def test_a_retry_gets_the_result_of_a_command_that_was_stored_without_the_undo_mark(tmp_path):
+    with open_dev_node(tmp_path, ExactlyOnce(Bank())) as node:
+        stored = node.call(b'@transfer {"sender":"ada","receiver":"bob"}', operation_id="first")
+
+        assert node.call(Bank.transfer.encode("ada", "bob"), operation_id="first") == stored == 7

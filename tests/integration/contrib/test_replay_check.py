@@ -282,14 +282,14 @@ def test_a_mistake_in_a_dataclass_fails_the_test(mistake, message):
 
 
 @pytest.mark.parametrize("amount", [0, -1])
-def test_a_command_that_raises_gets_a_warning_only_after_a_change(amount, recwarn):
+def test_a_dataclasses_command_that_raises_is_no_mistake(amount, recwarn):
     with checked(lambda _: Bank()) as node:
         Bank.connect(node).pay(1)
-        Bank.connect(node).smallest()
         with pytest.raises(ValueError, match=r"nothing|negative"):
             Bank.connect(node).pay(amount)
+        assert Bank.connect(node).smallest()[0] == 1
 
-    assert ["`pay` raises ValueError after" in str(i.message) for i in recwarn] == [True] * -amount
+    assert not recwarn
 
 
 def database(value):

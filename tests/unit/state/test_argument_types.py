@@ -64,11 +64,11 @@ def test_a_wrong_argument_is_refused_in_the_caller(annotation, right, wrong, mes
 def test_a_subclass_of_str_matches_a_literal():
     app = load(SHOP.format("Literal['red']"))
 
-    assert app.Shop.add.encode(app.Color.RED) == b'@add {"value":"red"}'
+    assert app.Shop.add.encode(app.Color.RED) == b'@add !{"value":"red"}'
 
 
 def test_an_alias_without_its_type_argument_accepts_anything():
-    assert load(SHOP.format("Maybe")).Shop.add.encode("3") == b'@add {"value":"3"}'
+    assert load(SHOP.format("Maybe")).Shop.add.encode("3") == b'@add !{"value":"3"}'
 
 
 @pytest.mark.parametrize("annotation", ["Context", "Hidden", "list[Hidden]"])

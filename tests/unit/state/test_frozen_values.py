@@ -60,7 +60,7 @@ def test_a_frozendict_keeps_its_type_and_order_in_a_call_and_a_snapshot(app):
 
 def test_the_format_is_fixed(app):
     assert app.Shop.add.encode(frozendict(b=app.KEEP, a=1)) == (
-        b'@add {"value":["frozendict","b",{":sentinel":"KEEP"},"a",1]}'
+        b'@add !{"value":["frozendict","b",{":sentinel":"KEEP"},"a",1]}'
     )
 
 

@@ -1,10 +1,10 @@
 """The habits of ordinary Python classes that a state machine must report early."""
 
 import decimal
-import re
 
 import pytest
 
+from tests.unit.state.graphs import entry
 from tests.unit.state.versions import load
 
 SHOP = """
@@ -14,7 +14,6 @@ import itertools, threading
 class Ticket:
     LIMIT = 5
     last = 0
-    numbers: ClassVar = itertools.count()
 
 @dataclass
 class Shop(StateMachine):
@@ -27,15 +26,30 @@ def with_command(body, decorators="@command"):
 
 
 @pytest.mark.parametrize(
-    ("body", "named"),
-    [("Ticket.last += 1", ["last"]), ("next(Ticket.numbers)", ["numbers"]), ("Ticket.LIMIT", [])],
+    ("last", "body"),
+    [
+        ("last = 0", "Ticket.last += 1; return Ticket.last"),
+        ("last = 0", "Ticket.last = Ticket.last + 1; return Ticket.last"),
+        ("last = 0", "return Ticket.issue()"),
+        ("last: ClassVar = itertools.count(1)", "return next(Ticket.last)"),
+    ],
 )
-def test_a_counter_on_a_class_is_named_once(body, named, caplog):
-    shop = with_command(body)
+def test_a_counter_on_a_class_is_refused_but_its_stored_commands_replay(last, body):
+    if "issue" in body:
+        last += "\n    @classmethod\n    def issue(cls): cls.last += 1; return cls.last"
+    shop = load(f"{SHOP.replace('last = 0', last)}    @command\n    def run(self): {body}").Shop()
 
-    shop.run(), shop.run()
+    with pytest.raises(TypeError, match=r"Ticket.last is a counter.* Count in a field of Shop"):
+        shop.run()
 
-    assert re.findall(r"Ticket\.(\w+)", caplog.text) == named
+    assert [shop.apply(entry(b"@run {}")) for _ in range(2)] == [1, 2]
+
+
+def test_a_number_on_a_class_may_be_read_and_configured():
+    setter = "last = 0\n    @classmethod\n    def configure(cls, limit): cls.LIMIT = limit"
+    command = "    @command\n    def run(self): return Ticket.LIMIT + 1"
+
+    assert load(SHOP.replace("last = 0", setter) + command).Shop().run() == 6
 
 
 @pytest.mark.parametrize(("annotation", "count"), [("Ticket", 1), ("'Ticket | Pass'", 0)])

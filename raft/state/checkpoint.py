@@ -1,0 +1,142 @@
+"""Records the content of each mutable object in a state, and puts it back into the same objects.
+
+Unlike a snapshot, this encodes nothing, and keeps the identity of objects and constants. Objects
+of one class are read together, by loops that run in C. So there is no copy for each of them.
+"""
+
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from functools import cache
+from itertools import batched, chain, compress, islice, repeat
+from operator import is_
+from types import MemberDescriptorType
+from typing import Any
+
+from raft.state.schema import Schema
+from raft.state.values import JSON_TYPES, SCALARS, built_in_tag
+
+_BATCH_OBJECTS = 4096  # a loop in C holds the GIL, so it must be short enough for heartbeats
+_SEQUENCES, _MAPPINGS = (list, deque), (dict, Counter, OrderedDict)
+_IMMUTABLE_CONTAINERS = tuple, frozendict
+_UNSET = sentinel("_UNSET")  # the value of an empty slot
+_flatten = chain.from_iterable
+
+
+class Checkpoint:
+    """The state at one moment, except for the content of values that cannot be stored."""
+
+    def __init__(self, schema: Schema, root: object) -> None:
+        self.size = 0  # the number of keys and values
+        self.is_complete = True  # False if a value was skipped
+        self._schema = schema
+        self._groups: list[_Group] = []
+        seen: set[int] = set()
+        pending = [[root]]
+        while pending:
+            for values in batched(pending.pop(), _BATCH_OBJECTS, strict=False):
+                for kind, objects in self._find_new_objects(values, seen):
+                    group = _Group(kind, objects)
+                    self._groups.append(group)
+                    self.size += sum(map(len, group.columns))
+                    has_names = kind in schema.fields and kind.__dictoffset__  # of its fields
+                    pending += group.columns[1:] if has_names else group.columns
+        # A key is hashed by its fields, so records are restored before dicts.
+        self._groups.sort(key=lambda group: group.kind in _MAPPINGS)
+
+    def _find_new_objects(
+        self, values: tuple[Any, ...], seen: set[int]
+    ) -> Iterator[tuple[type, list[Any]]]:
+        """Yield the values that have content, by their class, and add them to `seen`."""
+        kinds = set(map(type, values))
+        for kind in kinds - JSON_TYPES:
+            if (
+                kind in self._schema.fields
+                or kind in _SEQUENCES + _MAPPINGS + _IMMUTABLE_CONTAINERS
+            ):
+                objects = list(
+                    compress(values, map(is_, map(type, values), repeat(kind)))
+                    if len(kinds) > 1
+                    else values
+                )
+                ids = set(map(id, objects))
+                if len(ids) < len(objects) or not seen.isdisjoint(ids):
+                    by_id = dict(zip(map(id, objects), objects, strict=True))
+                    objects = list(map(by_id.__getitem__, ids - seen))
+                seen |= ids
+                if objects:
+                    yield kind, objects
+            elif not (built_in_tag(kind) in SCALARS or issubclass(kind, Enum | sentinel)):
+                self.is_complete = False
+
+    def restore(self) -> None:
+        """Give each object the content that it had. Unchanged objects are left alone."""
+        for group in self._groups:
+            if group.kind not in _IMMUTABLE_CONTAINERS:
+                group.restore()
+
+
+class _Group:
+    """Some objects of one class, and the content of all of them in a few flat lists."""
+
+    def __init__(self, kind: type, objects: list[Any]) -> None:
+        self.kind, self._objects = kind, objects
+        self._slots = _slots_of(kind)
+        self._sizes, self.columns = self._read()
+
+    def _containers(self) -> list[Any]:
+        if built_in_tag(self.kind):
+            return self._objects
+        return list(map(vars, self._objects)) if self.kind.__dictoffset__ else []
+
+    def _read(self) -> tuple[list[int], list[list[Any]]]:
+        containers = self._containers()
+        columns = [list(_flatten(containers))] if containers else []
+        if containers and isinstance(containers[0], dict | frozendict):
+            columns.append(list(_flatten(map(type(containers[0]).values, containers))))
+        columns += (
+            list(map(getattr, self._objects, repeat(name), repeat(_UNSET))) for name in self._slots
+        )
+        return list(map(len, containers)), columns
+
+    def restore(self) -> None:
+        if set(map(type, self._objects)) != {self.kind}:
+            for each in self._objects:
+                object.__setattr__(each, "__class__", self.kind)
+        sizes, columns = self._read()
+        if sizes == self._sizes and all(map(_is_same, columns, self.columns, strict=True)):
+            return
+        saved = list(map(iter, self.columns))
+        for container, size in zip(self._containers(), self._sizes, strict=True):
+            if isinstance(container, dict):
+                _refill_dict(container, list(islice(saved[0], size)), list(islice(saved[1], size)))
+            elif not _is_same(container, items := list(islice(saved[0], size))):
+                container.clear()
+                container.extend(items)
+        for name, values in zip(self._slots, saved[len(saved) - len(self._slots) :], strict=True):
+            for record, value in zip(self._objects, values, strict=True):
+                if value is not _UNSET:
+                    object.__setattr__(record, name, value)
+                elif hasattr(record, name):
+                    object.__delattr__(record, name)
+
+
+@cache
+def _slots_of(kind: type) -> list[str]:
+    members = _flatten(vars(base).items() for base in kind.__mro__)
+    slots = [name for name, each in members if type(each) is MemberDescriptorType]
+    return [] if built_in_tag(kind) else [i for i in slots if not i.startswith("_raft_")]
+
+
+def _is_same(items: Any, saved: list[Any]) -> bool:
+    """Compare by identity, because 1 equals True, and equal records may be different objects."""
+    return len(items) == len(saved) and all(map(is_, items, saved, strict=True))
+
+
+def _refill_dict(target: dict[Any, Any], keys: list[Any], values: list[Any]) -> None:
+    if not _is_same(target, keys):
+        target.clear()
+    elif _is_same(target.values(), values):
+        return
+    pairs: Iterable[tuple[Any, Any]] = zip(keys, values, strict=True)
+    (dict if type(target) is Counter else type(target)).update(target, pairs)

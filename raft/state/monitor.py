@@ -1,0 +1,185 @@
+"""Observes whether a thread runs an instruction that may change the state.
+
+`writes.py` chooses those instructions, and `sys.monitoring` reports them. Every other instruction
+switches its report off when it first runs. Only the events of single code objects are used, and no
+other tool's events are restarted, so debuggers and coverage work as usual.
+"""
+
+import sys
+import threading
+from collections import OrderedDict, deque
+from contextlib import suppress
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType
+from typing import Any
+
+# What an instruction means to the monitor. One instruction may have several of these bits.
+WRITE = 1  # it may write, or follows a write that has succeeded
+BEFORE_WRITE = 2  # it writes or raises, and other paths lead to the next instruction, too
+AFTER_WRITE = 4  # it is that next instruction
+CALL = 8  # it calls a function that may change its first argument
+IN_PLACE = 16  # as in `total += amount`, which writes only if the variable holds a container
+
+_UNRESERVED_TOOL_IDS = 4, 3
+_TOOL_IDS = *_UNRESERVED_TOOL_IDS, 5, 2, 1, 0
+_TOOL_NAME = "raft"
+_EVENTS = sys.monitoring.events.INSTRUCTION | sys.monitoring.events.CALL
+_DISABLE = sys.monitoring.DISABLE
+_MUTABLE = list, dict, deque, set, bytearray
+_MUTABLE_BASES = frozenset({*_MUTABLE, OrderedDict, object, type})
+# If one of these changes a container, it changes its length.
+_RESIZING = frozenset({"pop", "popitem", "popleft", "remove", "setdefault", "heappop"})
+
+
+class Observation:
+    """What one thread has done since `observe` returned this object."""
+
+    is_write_seen = False
+    is_write_begun = False
+    container: Any = ()  # of the latest call that may have resized one
+    size = 0  # of that container before the call
+
+    def has_written(self) -> bool:
+        """Return False if the thread has certainly run no write, and is still observed."""
+        if self.is_write_seen or len(self.container) != self.size or _thread.current is not self:
+            return True
+        # Python reports nothing at a debugger's prompt, or if another tool has taken the id.
+        probe = observe()
+        _probe()
+        _thread.current = self
+        return not probe.is_write_seen
+
+
+class _Thread(threading.local):
+    current = Observation()
+    current.is_write_seen = True  # so the callbacks return at once in other threads
+
+
+class Marks(dict[int, int]):
+    """The bits of a code object's instructions, by their offsets."""
+
+    def __init__(self, code: CodeType) -> None:
+        self.code = code  # keeps its id from being reused
+        self.variables: dict[int, str] = {}  # of the IN_PLACE instructions
+
+    def add(self, offset: int, bits: int) -> None:
+        """Add bits to an instruction."""
+        self[offset] = self.get(offset, 0) | bits
+
+
+_thread = _Thread()
+_marks: dict[int, Marks] = {}  # by the id of the code, because equal code objects may be distinct
+_tool: int | None = None
+
+
+def observe() -> Observation:
+    """Begin a new observation of this thread, which ends the previous one."""
+    _thread.current = observation = Observation()
+    return observation
+
+
+def switch_to(observation: Observation = _Thread.current) -> Observation:
+    """Pause this thread's observation, and return it. Continue another one, if it is given."""
+    paused, _thread.current = _thread.current, observation
+    return paused
+
+
+def watch(codes: list[Marks]) -> bool:
+    """Report these instructions from now on. Return False if no tool id is free for that.
+
+    The caller must hold a lock. While this runs, other threads may miss reports from that code.
+    """
+    global _tool
+    monitoring = sys.monitoring
+    if _tool is None:
+        if (_tool := _acquire_tool(_UNRESERVED_TOOL_IDS)) is None:
+            return False
+        monitoring.register_callback(_tool, monitoring.events.INSTRUCTION, _on_instruction)
+        monitoring.register_callback(_tool, monitoring.events.CALL, _on_call)
+    if monitoring.get_tool(_tool) != _TOOL_NAME or (spare := _acquire_tool(_TOOL_IDS)) is None:
+        return False
+    try:
+        probe = Marks(_probe.__code__)
+        probe.update(dict.fromkeys(range(0, len(probe.code.co_code), 2), WRITE))
+        for marks in probe, *codes:
+            known = _marks.setdefault(id(marks.code), Marks(marks.code))
+            if any(bits & ~known.get(offset, 0) for offset, bits in marks.items()):
+                known.variables |= marks.variables
+                for offset, bits in marks.items():
+                    known.add(offset, bits)
+                _instrument(marks.code, _tool, spare)
+    finally:
+        monitoring.free_tool_id(spare)
+    return True
+
+
+def _acquire_tool(ids: tuple[int, ...]) -> int | None:
+    for tool in ids:
+        with suppress(ValueError):  # it is in use
+            sys.monitoring.use_tool_id(tool, _TOOL_NAME)
+            return tool
+    return None
+
+
+def _instrument(code: CodeType, tool: int, spare: int) -> None:
+    """Switch on all reports of `code`, including those that have switched themselves off.
+
+    When two tools first share any event of a code object, CPython drops the INSTRUCTION events that
+    it has. A profiler could cause that at any time. So cause it now, and then set them all again.
+    """
+    monitoring = sys.monitoring
+    wanted = {each: monitoring.get_local_events(each, code) for each in _TOOL_IDS}
+    wanted |= {tool: _EVENTS, spare: 0}
+    monitoring.set_local_events(tool, code, _EVENTS)
+    monitoring.set_local_events(spare, code, _EVENTS)
+    for each, events in wanted.items():
+        is_affected = each == spare or events & monitoring.events.INSTRUCTION
+        if is_affected and monitoring.get_tool(each) is not None:
+            monitoring.set_local_events(each, code, 0)
+            monitoring.set_local_events(each, code, events)
+
+
+def _probe() -> None:
+    """Do nothing, but count as a write."""
+
+
+def _on_instruction(code: CodeType, offset: int) -> object:
+    bits = _marks[id(code)].get(offset, 0)
+    if bits == WRITE:
+        _thread.current.is_write_seen = True
+        return None
+    if bits in (0, CALL):
+        return _DISABLE
+    observation = _thread.current
+    if not observation.is_write_seen:
+        if bits & WRITE or (bits & AFTER_WRITE and observation.is_write_begun):
+            observation.is_write_seen = True
+        elif bits & IN_PLACE:
+            value = sys._getframe(1).f_locals.get(_marks[id(code)].variables[offset], [])
+            observation.is_write_seen = isinstance(value, _MUTABLE)
+        if bits & BEFORE_WRITE:
+            observation.is_write_begun = True
+    return None
+
+
+def _on_call(code: CodeType, offset: int, function: Any, first: Any) -> object:
+    if not _marks[id(code)].get(offset, 0) & CALL:
+        return _DISABLE
+    observation = _thread.current
+    if observation.is_write_seen:
+        return None
+    kind = type(function)
+    if kind is FunctionType and id(function.__code__) in _marks:
+        return None  # it reports its own writes
+    if kind is MethodDescriptorType and function.__objclass__ not in _MUTABLE_BASES:
+        return None  # such as `update` of a hash
+    if (
+        kind in (MethodDescriptorType, BuiltinFunctionType)
+        and function.__name__ in _RESIZING
+        and (kind is MethodDescriptorType or function.__module__ == "_heapq")
+        and isinstance(first, _MUTABLE)
+        and len(observation.container) == observation.size
+    ):
+        observation.container, observation.size = first, len(first)
+    else:
+        observation.is_write_seen = True
+    return None

@@ -1,0 +1,246 @@
+"""Runs random commands, and compares the state with that of a copy which skips the failed ones.
+
+Run `python -m tests.unit.state.random_commands CALLS` for a longer search.
+"""
+
+import random
+import sys
+from collections import Counter
+
+from tests.unit.state.graphs import entry
+from tests.unit.state.versions import load
+
+PRELUDE = """
+import bisect, contextlib, functools, heapq, json, operator
+from collections import OrderedDict
+from heapq import heappush as push
+from ipaddress import IPv4Network
+
+def add_to(items, n): items.append(n)
+def check(n):
+    if n % 3 == 0: raise ValueError(n)
+def add_by_default(items, n, add=list.append): add(items, n)
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs): return function(*args, **kwargs)
+    return wrapper
+@contextlib.contextmanager
+def counted(machine):
+    try: yield
+    finally: machine.total += 1
+TABLE = {"add": add_to, "push": push}
+APPEND = functools.partial(list.append)
+
+class Helper:
+    def __init__(self, items): self.items = items
+    def __getitem__(self, n): self.items.append(n)
+    def run(self, n): self.items.insert(0, n)
+
+class Refusal(Exception):
+    def __init__(self, items): items.append(0)
+
+@dataclass(frozen=True)
+class Key:
+    n: int
+
+@dataclass(slots=True)
+class Slim:
+    n: int = 0
+
+@dataclass
+class Row:
+    n: int = 0
+    tags: list[int] = field(default_factory=list)
+
+    def __post_init__(self):
+        self.n = abs(self.n)
+        check(self.n + 1)
+    def __neg__(self): self.n += 1
+    def update(self, n): self.n = n
+    @property
+    def touched(self): self.tags.append(1)
+
+@dataclass
+class Machine(StateMachine):
+    total: int = 0
+    at: datetime | None = None
+    items: list[int] = field(default_factory=lambda: [1, 2])
+    names: dict[int, int] = field(default_factory=lambda: {1: 1, 2: 2})
+    rows: dict[int, Row] = field(default_factory=dict)
+    first: Row = field(default_factory=Row)
+    slim: Slim = field(default_factory=Slim)
+    keyed: dict[Key, tuple] = field(default_factory=dict)
+    recent: deque = field(default_factory=lambda: deque(maxlen=3))
+    counts: Counter = field(default_factory=Counter)
+    ordered: OrderedDict = field(default_factory=OrderedDict)
+
+    def take(self, n):
+        check(n)
+        return self.items.pop()
+
+    @command
+    def inner(self, n: int): self.total = n
+"""
+SIMPLE = """
+pass
+check(n)
+check(n + 1)
+raise Refusal(self.items)
+raise ValueError(self.items)
+int("12x"[:n])
+IPv4Network("10.0.0.0/" + "8" * n)
+json.loads("[1]"[:n])
+Row(n)
+self.names[n]
+self.take(n)
+self.inner(n)
+self.total += n
+self.total = True if self.total == 1 else 1
+self.at = self.now
+self.items.append(n)
+self.items.append(1 // n if n % 2 else n)
+self.items.append(sum([i for i in self.items if i < n]) % 7)
+self.items.append(*[n])
+self.items.extend(1 // i for i in (1, n))
+self.items.remove(n)
+self.items.pop(n)
+self.items.sort(key=lambda i: 1 // (i - n))
+self.items.reverse()
+self.items += [n]
+self.items[n:] = [n]
+self.items = [n]
+del self.items[n]
+del self.items[:n]
+alias = self.items; alias += [n]
+alias = []; alias += [n]; alias.append(n)
+alias = [] if n % 2 else self.items; alias.append(n)
+alias, other = self.items, []; alias.append(n)
+other, alias = [], self.items; alias.append(n)
+alias = list(self.items); alias.pop(n)
+alias, other = [], {}; alias.append(n); other[n] = 1
+alias = other = self.items; alias.append(n)
+alias = [self.items]; alias[0].append(n)
+seen = {}; seen[n] = 1
+seen = self.names; seen[n] = 1
+seen = {0: self.names}; seen[0][n] = 1
+(seen := self.names)[n] = 2
+add = self.items.append; add(n)
+add = self.items.pop; add(n)
+list.append(self.items, n)
+list.pop(self.items, n)
+list(map(self.items.append, [n]))
+list(map(add_to, [self.items], [n]))
+list(map(push, [self.items], [n]))
+any(self.items.append(i) for i in [n])
+[self.items.append(i) for i in [n]]
+(lambda: self.items.append(n))()
+add_to(self.items, n)
+add_by_default(self.items, n)
+logged(add_to)(self.items, n)
+TABLE["add" if n % 2 else "push"](self.items, n)
+APPEND(self.items, n)
+Helper(self.items)[n]
+Helper(self.items).run(n)
+push(self.items, n)
+heapq.heappush(self.items, n)
+heapq.heappop(self.items)
+bisect.insort(self.items, n)
+random.Random(n).shuffle(self.items)
+operator.setitem(self.names, n, n)
+functools.reduce(operator.iadd, [[n]], self.items)
+import heapq as local; local.heappush(self.items, n)
+getattr(self.items, "append")(n)
+setattr(self.first, "n", n)
+vars(self.first)["n"] = n
+self.first.__dict__.update(n=n)
+self.first.__init__(n)
+self.names[n] = n
+self.names[n] += 1
+self.names[n] = self.names.pop(n)
+self.names.pop(n)
+self.names.pop(n, None)
+self.names.pop(n, None); self.names.setdefault(n, 0)
+self.names.setdefault(n, 0)
+self.names.popitem()
+self.names.update([(n, 0), (n,) * n])
+self.names |= {n: 0}
+self.names.__setitem__(n, 5)
+del self.names[n]
+self.rows[n] = Row(n)
+self.rows[n] = self.first
+self.rows[n] = replace(self.first, n=n)
+self.first = self.rows[n]
+self.first.tags = self.items
+self.rows[n].tags.append(n)
+self.first.update(n)
+self.first.touched
+-self.first
+self.slim.n = n
+self.keyed[Key(n)] = (self.items, [n])
+self.keyed[Key(n)][1].append(n)
+self.recent.append(n)
+self.recent.popleft()
+self.recent.rotate(n)
+self.counts[n] += 1
+self.counts.update([n])
+self.counts -= Counter([n])
+self.ordered[n] = n
+self.ordered.move_to_end(n)
+self.ordered.popitem(last=False)
+""".strip().splitlines()
+BLOCKS = (
+    "if n % 2:\n{}",
+    "if n > 2:\n{}\nelse:\n{}",
+    "for _ in range(n % 3):\n{}",
+    "try:\n{}\nexcept LookupError:\n{}",
+    "try:\n{}\nfinally:\n{}",
+    "with contextlib.suppress(ValueError):\n{}",
+    "with counted(self):\n{}",
+)
+COMMANDS, CALLS = 20, 250  # for each machine
+
+
+def random_block(rng, count, depth):
+    lines = []
+    for _ in range(count):
+        if depth and rng.random() < 0.3:
+            bodies = (indent(random_block(rng, rng.randint(1, 2), depth - 1)) for _ in range(2))
+            lines.append(rng.choice(BLOCKS).format(*bodies))
+        else:
+            lines.append(rng.choice(SIMPLE))
+    return "\n".join(lines)
+
+
+def indent(text):
+    return "\n".join(f"    {line}" for line in text.splitlines())
+
+
+def check_machine(seed, before_call=id):
+    """Raise `AssertionError` if a failed command leaves a change. Count the outcomes."""
+    rng, outcomes = random.Random(seed), Counter()
+    bodies = [
+        random_block(rng, rng.randint(1, 3), 2) + rng.choice(["", "\ncheck(n)", "\ncheck(n + 1)"])
+        for _ in range(COMMANDS)
+    ]
+    methods = (f"@command\ndef c{i}(self, n: int):\n{indent(b)}\n" for i, b in enumerate(bodies))
+    kind = load(PRELUDE + indent("\n".join(methods))).Machine
+    machine, model = kind(), kind()
+    for index in range(CALLS):
+        number, n = rng.randrange(COMMANDS), rng.randrange(6)
+        method = getattr(kind, f"c{number}")
+        request = entry(method.encode(n))._replace(appended_at=index * 1000)
+        before_call(method._function)
+        try:
+            machine.apply(request)
+        except Exception:  # noqa: BLE001 - a random command may raise anything
+            outcomes["raised"] += 1
+        else:
+            model.apply(request)
+            outcomes["returned"] += 1
+        assert machine.digest() == model.digest(), f"seed {seed}, n={n}:\n{bodies[number]}"
+    return outcomes
+
+
+if __name__ == "__main__":
+    seeds = range(int(sys.argv[1]) // CALLS)
+    print(dict(sum(map(check_machine, seeds), Counter())))
