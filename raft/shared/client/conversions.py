@@ -1,7 +1,7 @@
 """Finds the containers and names that silently read differently after they have been stored.
 
 The encoder reads the storage of a dict subclass, which for a web form holds lists. Programs may
-rely on those lists, and stored data contains them, so this module only warns.
+rely on those lists, and stored data contains them, so a container only gets a warning.
 """
 
 from collections import UserString
@@ -110,12 +110,13 @@ def string_value(name: str) -> str:
     return str.__str__(name)
 
 
-def warn_if_stored_by_name(name: object) -> None:
-    """Warn of a string whose `str()` differs from its value. Stored keys have that `str()`."""
+def check_unambiguous(name: object) -> None:
+    """Raise `ValueError` for an id or a name whose `str()` differs from its characters."""
     if type(name) is not str and isinstance(name, str) and str(name) != string_value(name):
-        warn_of_conversion(
-            f"{name!r} as an id or a name is stored as {str(name)!r}, and so differs from"
-            f" {string_value(name)!r}. Pass the same plain string everywhere"
+        raise ValueError(
+            f"{name!r} cannot be an id or a name, because it could mean {string_value(name)!r} or"
+            f" {str(name)!r}. Pass a plain string. Versions before 0.10.0 have stored its data"
+            f" under {str(name)!r}"
         )
 
 

@@ -15,9 +15,9 @@ from raft.encoding.values import dump_request, load_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.shared.client.conversions import (
+    check_unambiguous,
     find_conversion,
     find_custom_containers,
-    warn_if_stored_by_name,
     warn_of_conversion,
 )
 from raft.types import check_name, sanitize_for_log
@@ -48,7 +48,7 @@ def make_namespace(kind: str, name: str) -> str:
     Raise `ValueError` if the name is invalid.
     """
     check_name(f"the name of a {kind}", name, is_text=True)
-    warn_if_stored_by_name(name)
+    check_unambiguous(name)
     return f"{kind}/{name}"
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 from raft.encoding.values import digest_value
 from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError, OutcomeUnknownError
 from raft.sessions import _check_id
-from raft.shared.client.conversions import string_value, warn_if_stored_by_name
+from raft.shared.client.conversions import check_unambiguous, string_value
 from raft.shared.fsm.run_commands import MAX_STARTS
 
 _MAX_WRITE_BYTES = 512 << 10  # of the ids and arguments in one write
@@ -34,7 +34,7 @@ class Call(NamedTuple):
 def check_id(id: object) -> str:
     """Return the id of a run as text. Raise `ValueError` if it cannot be one."""
     text = _check_text("the id of a run", id)
-    warn_if_stored_by_name(text)
+    check_unambiguous(text)
     return str(text)
 
 

@@ -2,7 +2,7 @@
 
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserString, defaultdict, deque
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, StrEnum
 from types import MappingProxyType
 
 import pytest
@@ -135,10 +135,16 @@ def test_an_enum_member_as_a_key_or_the_name_of_a_message_stands_for_its_value()
     assert [run.look().state for run in runs] == ["ready", "waiting"]
 
 
-def test_an_enum_member_as_an_id_or_a_name_is_stored_as_in_0_1_0_with_a_warning(caplog):
-    driver = Driver()
-    assert driver.shared.durable(echo).using(id=Tenant.ACME).start(1).look().id == "Tenant.ACME"
-    conversions._log_once.cache_clear()
-    driver.shared.dict(Tenant.ACME).set("key", 1)
-    assert driver.shared.dict("Tenant.ACME").get("key") == 1
-    assert caplog.text.count("is stored as 'Tenant.ACME'") == 2
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda shared, name: shared.durable(echo).using(id=name),
+        lambda shared, name: shared.dict(name),
+        lambda shared, name: shared.rate_limit(name, 1, per=1),
+    ],
+)
+def test_an_enum_member_as_an_id_or_a_name_is_refused_with_its_stored_key(use):
+    with pytest.raises(ValueError, match=r"stored its data under 'Tenant\.ACME'"):
+        use(Driver().shared, Tenant.ACME)
+
+    use(Driver().shared, StrEnum("Tenant", "acme").acme)
