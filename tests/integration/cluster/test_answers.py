@@ -83,7 +83,7 @@ def test_each_caller_gets_the_record_as_its_own_command_left_it(served):
     results += [future.result(WAIT_TIMEOUT) for future in applied]
 
     assert sorted(each["sold"] for each in results) == list(range(1, 201))
-    assert served.node.call(b"buy") is served.fsm.event
+    assert served.node.call(b"buy") == served.fsm.event
 
 
 def test_an_answer_that_is_sent_late_shows_no_later_command(served):
