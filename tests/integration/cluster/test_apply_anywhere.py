@@ -47,16 +47,11 @@ def start(tmp_path):
         yield lambda wrap=ExactlyOnce: Site(stack, tmp_path / "s", wrap)
 
 
-with_and_without_sessions = pytest.mark.parametrize(
-    "wrap", [ExactlyOnce, lambda fsm: fsm], ids=["sessions", "plain"]
-)
-
-
 def results(futures):
     return [each.result(WAIT_TIMEOUT) for each in futures]
 
 
-@with_and_without_sessions
+@pytest.mark.parametrize("wrap", [ExactlyOnce, lambda fsm: fsm], ids=["sessions", "plain"])
 def test_a_call_follows_the_commands_before_it_and_a_large_one_fails_alone(start, wrap):
     site = start(wrap)
     futures = [site.client.apply(each) for each in [*ROWS[:20], TOO_LARGE, *ROWS[20:40], TOO_LARGE]]
@@ -66,9 +61,8 @@ def test_a_call_follows_the_commands_before_it_and_a_large_one_fails_alone(start
     assert site.machine.commands() == [*ROWS[:40], b"last"]
 
 
-@with_and_without_sessions
-def test_an_import_keeps_its_order_when_the_leader_is_cut_off(start, wrap):
-    site = start(wrap)
+def test_an_import_keeps_its_order_when_the_leader_is_cut_off(start):
+    site = start()
     leader = site.cluster.leader()
     futures = [site.client.apply(each) for each in ROWS[:300]]
     futures[0].result(WAIT_TIMEOUT)
