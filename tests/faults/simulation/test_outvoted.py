@@ -170,7 +170,7 @@ def test_an_outvoted_leader_does_not_send_its_snapshot_to_a_lagging_voter(seed, 
         n2.crash()
         n4.start()
         n5.start()
-        world.cluster.wait_for(lambda: n5.fsm.total, 60, "a snapshot")
+        world.cluster.wait_for(lambda: n5.fsm.total > 1, 60, "a snapshot")
         assert n5.fsm.total >= world.total - 1
 
     world.scheduler.run(run)

@@ -17,6 +17,7 @@ from tests.unit.engine.cores import explain, leader_with
 from tests.unit.fake_node import Fake
 
 STANDBY = {"fsm.restores.failure": OtherReleaseError("other code"), "standby_check.objection": ""}
+STANDBY["standby_check.is_current"] = True
 CARETAKER = replace(header("n2"), release=Report("new", "standby").encode())
 FULL_DISK = Fake(
     is_full=True, is_healthy=lambda: True, is_stalled=lambda: False, average_write_seconds=0
@@ -58,6 +59,7 @@ def follower(facts, *, has_applied=True):
         ({"epochs.is_rolled_back": True}, "older copy"),
         (STANDBY | {"standby_check.objection": "the switch waits"}, "Deploy to no other host"),
         (STANDBY | {"standby_check.objection": None}, "passes calls"),
+        (STANDBY | {"standby_check.is_current": False}, "passes calls"),
         (STANDBY | {"features.release.failure": "unreadable"}, "no commands: unreadable"),
         (STANDBY | {"leader_client.leader_header": CARETAKER}, "no commands: other code"),
         (STANDBY | {"leader_client.leader_header": header("n3")}, "no commands: other code"),

@@ -28,7 +28,7 @@ BUGS = (
     bug(
         "outvoted caretaker sends its snapshot",
         "a lagging voter got the state that a majority had contradicted",
-        "_open_newest_snapshot",
+        "send_snapshot._open_newest_snapshot",
         "meta.index <= context.outvoted_at()",
         "False",
         caught_by=f"{_OUTVOTED}test_an_outvoted_leader_does_not_send_its_snapshot_to_a_lagging_voter",
