@@ -62,6 +62,12 @@ def is_sealed(folder):
     ("lines", "status"),
     [
         pytest.param("start(); sys.exit(3)", 3, id="exit"),
+        pytest.param(
+            "import multiprocessing\n"
+            "multiprocessing.get_context('fork').Process(target=start).start()",
+            0,
+            id="child of multiprocessing",
+        ),
         pytest.param("threading.Thread(target=start).start()", 0, id="thread", marks=full),
         pytest.param(
             "node = start(); atexit.register(lambda: node.apply(b'').result(30))",
