@@ -67,7 +67,7 @@ def _is_refused(kind: str, folder: Path) -> bool:
 
 
 def _check_folder(kind: str, folder: Path, rows: list[str]) -> Iterator[str]:
-    if folder.name == "sealed" or kind in ledgers.WITHOUT_CODE:
+    if folder.name == "sealed" or kind != "own":  # a database has every command
         for release in ("c", ""):
             copy = shutil.copytree(folder, folder.with_name(f"{folder.name}-{release}"))
             yield from _continue(kind, copy, release, rows)

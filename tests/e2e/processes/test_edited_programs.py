@@ -195,7 +195,13 @@ def test_a_script_recovers_the_survivor(make_hosts, number, edit):
 
 
 def crash_and_edit(hosts):
-    started(hosts).wait_for_data()
+    hosts.start()
+    for name in hosts.names:  # the release's first snapshot must lack the writes
+        wait_for(
+            lambda name=name: hosts.get(name)["stats"]["last_snapshot_index"] != "0", "a snapshot"
+        )
+    hosts.put(3)
+    hosts.wait_for_data()
     hosts.stop(signal.SIGKILL)
     hosts.install(**APPLY)
     return hosts
