@@ -64,6 +64,7 @@ class NodeLink:
     skip_upto: int = NO_INDEX
     # Set when `position_after` is first called, or when its absence has been logged.
     is_position_checked: bool = False
+    on_effect: Callable[[int, bytes], None] = lambda _index, _effect: None
 
 
 class PersistentFSM(ABC):
@@ -104,6 +105,9 @@ class PersistentFSM(ABC):
 
     _node_link: NodeLink | None = None
     _sql_control: SQLControl | None = None  # only `SQLiteFSM` has one
+    # If set, the machine calls `_report_effect` for each command and migration, and its `restore`
+    # converts nothing. Only the effects of machines with equal values can be compared.
+    _effect_basis = ""
 
     @abstractmethod
     def load_position(self) -> str | None:
@@ -155,6 +159,11 @@ class PersistentFSM(ABC):
 
     def discard_results(self, index: int) -> None:  # noqa: B027 - subclasses may omit it
         """Delete the stored results of the commands up to `index`. Called before `snapshot`."""
+
+    def _report_effect(self, log: Log, effect: bytes) -> None:
+        """Pass the hash of an entry's effect to the node. If this raises, do not commit."""
+        if self._node_link is not None:
+            self._node_link.on_effect(log.index, effect)
 
     def _stored_result_bytes(self) -> int:
         """Return the size of the stored results, if the machine knows it. Called on any thread."""

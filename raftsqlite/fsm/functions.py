@@ -5,6 +5,7 @@ The replacements also apply in column defaults, triggers and views.
 
 import sqlite3
 from functools import partial
+from hashlib import blake2b
 from typing import Any
 
 from raftsqlite.fsm.connection import Connection
@@ -40,7 +41,10 @@ class EntryFunctions:
 
     def _random(self) -> int:
         # Like SQLite, omit the lowest integer, for which `abs()` fails.
-        return self._db.random.randrange(1 - 2**63, 2**63)
+        value = self._db.random.randrange(1 - 2**63, 2**63)
+        # The command's Python code draws from the same generator, so the statement is no proof.
+        self._connection.trace.effect.add("random", value)
+        return value
 
     def _random_blob(self, size: Any) -> bytes:
         if not isinstance(size, int):
@@ -49,7 +53,9 @@ class EntryFunctions:
             raise OverflowError  # which the statement reports as "string or blob too big"
         generate = self._db.random.randbytes
         remaining = range(max(size, 1), 0, -_RANDOM_CHUNK_BYTES)
-        return b"".join([generate(min(rest, _RANDOM_CHUNK_BYTES)) for rest in remaining])
+        value = b"".join([generate(min(rest, _RANDOM_CHUNK_BYTES)) for rest in remaining])
+        self._connection.trace.effect.add("random", blake2b(value).digest())
+        return value
 
     def _format_now(self, pattern: str) -> str:
         return self._db.now.strftime(pattern)

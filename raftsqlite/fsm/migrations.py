@@ -29,6 +29,7 @@ from raftsqlite.fsm import checks, schema
 from raftsqlite.fsm.checks import BrokenKeys, count_broken_keys, find_broken_foreign_key
 from raftsqlite.fsm.connection import Mode, change_foreign_keys
 from raftsqlite.fsm.database import Database
+from raftsqlite.fsm.effects import Effect
 from raftsqlite.fsm.scripts import COMMENTS, split_script
 from raftsqlite.fsm.writer import Writer, pragmas_of
 
@@ -91,13 +92,17 @@ def fingerprint(migration: Migration) -> str:
 
 
 def run_migrations(
-    writer: Writer, log: Log, migrations: Sequence[Migration], position: str | None
+    writer: Writer,
+    log: Log,
+    migrations: Sequence[Migration],
+    position: str | None,
+    report_effect: Callable[[bytes], None],
 ) -> None:
     """Run all of `migrations` and store `position`, or raise `MigrationError`.
 
     Without a position, this is a rehearsal, which is rolled back. Foreign keys are checked at the
     end, or under the rules of 0.2.0 after each migration. If they were enforced, rebuilding a table
-    would run ON DELETE actions.
+    would run ON DELETE actions. `report_effect` is called before the commit, and may prevent it.
     """
     with ExitStack() as stack:
         stack.callback(writer.reconnect)  # takes `writer.version` back after a rollback
@@ -107,12 +112,14 @@ def run_migrations(
             index, appended_at = map(int, rehearsal.split())
             log = Log(index, log.term, log.type, appended_at=appended_at)
         broken: BrokenKeys | None = None
+        effect = Effect()
         for number, migration in enumerate(migrations, 1):
             if schema.read_value(cursor, schema.FOREIGN_KEYS) == 0:
                 broken = None
             elif broken is None:
                 broken = count_broken_keys(cursor) if writer.rules else BrokenKeys()
             _run(writer, log, migration)
+            effect.add(fingerprint(migration), writer.connection.trace.effect.digest())
             writer.version += 1
             # One that asks for foreign keys may rely on a cascade, which a later one could hide.
             has_asked = "foreign_keys" in writer.connection.trace.pragmas
@@ -123,6 +130,7 @@ def run_migrations(
                 raise MigrationError(text + _NO_ACTIONS * ("missing" in text)) from error
             row = schema.FINGERPRINTS + writer.version
             schema.write_value(cursor, row, fingerprint(migration))
+        report_effect(effect.digest())
         schema.write_value(cursor, schema.MIGRATIONS, writer.version)
         schema.write_value(cursor, schema.POSITION, position or "")
         writer.warnings = [

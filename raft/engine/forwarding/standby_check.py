@@ -65,3 +65,12 @@ class StandbyCheck:
             self._goal = commit_index
             self._goal_due = now + MAX_STALL_TIMEOUTS * self._config.election_timeout
         self.is_current = is_reached or (self.is_current and now < self._goal_due)
+
+
+def may_get_effects(state: NodeState, leader: LeaderClient) -> bool:
+    """Return False if the leader cannot compute the effects that a guest waits for."""
+    if not state.leader()[1]:
+        return True  # the next one may, and until then any follower waits
+    applying = ReleaseState.ACTIVE, ReleaseState.SEALED, ReleaseState.PENDING
+    is_applying = Report.decode(leader.leader_header.release).state in applying
+    return is_applying and not leader.is_local_leader()

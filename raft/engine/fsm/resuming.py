@@ -74,9 +74,17 @@ class PersistentState:
             )
         self._at_start, self._link.skip_upto = stored, stored.index
 
+    def report_effects_to(self, record: Callable[[int, bytes], None]) -> None:
+        """Pass the index and the effect of each entry to `record`, before the machine commits."""
+        self._link.on_effect = record
+
     def covers(self, snapshot: EntryID) -> bool:
         """Return True if the state includes everything up to the last entry of a snapshot."""
         return EntryID(self._at_start.term, self._at_start.index) >= snapshot
+
+    def is_unchanged(self) -> bool:
+        """Return True if the machine still has the state that it had at the start, and has one."""
+        return NO_INDEX < self.skip_upto >= self._reached.index
 
     def check_log(self, log: RaftLog, former_end: EntryID) -> None:
         """Raise `StateMismatchError` unless the state was built from `log`.

@@ -119,7 +119,7 @@ def save_state(core: Core, future: SnapshotFuture, began: float) -> None:
     if not release.label or core.fsm.restores.failure is not None:
         return
     _wait_for_snapshots(core, began)
-    if release.label == SEALED:
+    if release.label == SEALED and not release.proves_effects:
         is_saved = core.state.published().last_snapshot.index >= release.since
     else:
         is_saved = core.fsm.persistent is not None

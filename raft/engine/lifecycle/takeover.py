@@ -8,9 +8,11 @@ the others get its state, because each server would begin at another snapshot.
 """
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 from raft.engine.core import Core
+from raft.engine.fsm.effects import covered_index
 from raft.engine.fsm.releases import OtherReleaseError, ReleaseTracker, parse_release_entry
 from raft.engine.fsm.thread import Caller
 from raft.engine.fsm.versions import is_application_command
@@ -49,8 +51,12 @@ def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) 
         return
     log, standby = core.raft_log, core.fsm.standby()
     label = release.label if standby is None else standby.label
-    entries = log.scan_store(log.snapshot_boundary().index + 1)
-    if stake := find_stake(release, label, entries, core.features.applied_on_disk()):
+    scan = partial(log.scan_store, log.snapshot_boundary().index + 1)
+    stake = find_stake(release, label, scan(), applied := core.features.applied_on_disk())
+    if stake and release.proves_effects:  # a proof that fails halts the node, with the same error
+        covered = max(filter(None, map(covered_index, scan())), default=NO_INDEX)
+        stake = find_stake(release, label, scan(), max(applied, covered))
+    if stake:
         raise stake.error
     release.takes_over_upto = log.last_index() + 1
     if standby is not None and newest is not None:
@@ -77,6 +83,7 @@ def take_over_as_leader(core: Core) -> None:
     if find_stake(release, standby.label, entries, applied):
         return
     has_state = not boundary or standby.index > boundary + 1  # it has stopped at an entry
+    has_state &= not standby.has_lost_state
     newest = next((each for each in core.snapshots.list() if each.index == boundary), None)
     if must_restore:
         if newest is None:

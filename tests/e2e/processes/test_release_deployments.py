@@ -247,7 +247,7 @@ def test_a_sqlite_machine_keeps_its_rows_and_migrates_after_the_switch(site):
     with RaftClient(n1.address) as client, pytest.raises(NotAppliedError, match="stands by"):
         client.read_barrier(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
     site.roll_out("b", n2)
-    site.await_states("active", "active", "standby")
+    site.await_states("active", "active", "guest")
     assert site.write(n3) == "b"
     site.roll_out("b", n3)
 

@@ -19,6 +19,7 @@ from raft.engine.roles.leadership.peers import Peers
 from raft.messages import RPCHeader
 from raft.runtime import Throttle
 from raft.status.findings import Finding, Kind
+from raft.status.release_state import ReleaseState
 from raft.types import NO_INDEX, Peer, ServerID
 
 _GRACE_TIMEOUTS = 5  # election timeouts for which a server that would count alike is awaited
@@ -79,10 +80,16 @@ class SQLAborts:
                 continue  # only this leader could have sent it the command
             if (header := headers.get(peer.id)) is None:
                 yield peer, Report()
-            elif releases.Report.decode(header.release).can_apply():
+            elif self._runs_new_commands(releases.Report.decode(header.release)):
                 report = Report.decode(header.sql)
                 if report.stuck != index and not report.needs and report.rules >= PAUSING_RULES:
                     yield peer, report
+
+    def _runs_new_commands(self, report: releases.Report) -> bool:
+        """Return False for a server that stands by, or that waits for this leader's effects."""
+        label = self._core.features.release.label
+        is_guest = report.state == ReleaseState.GUEST and label not in ("", report.name)
+        return report.can_apply() and not is_guest
 
     def _abort_if_safe(self, own: Report) -> None:
         index, now = own.stuck, self._core.runtime.monotonic()

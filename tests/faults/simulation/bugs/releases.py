@@ -7,8 +7,25 @@ _STALLS = "tests/faults/simulation/test_stalled_restores.py::"
 _SLOW = "tests/faults/simulation/test_slow_switch.py::"
 _OUTVOTED = "tests/faults/simulation/test_outvoted.py::"
 _FOLLOWING = "tests/faults/simulation/test_following.py::"
+_GUESTS = "tests/faults/simulation/test_guests.py::"
 
 BUGS = (
+    bug(
+        "guest commits without proof",
+        "a host with a new price stored it for an order that was acknowledged at the old one",
+        "Effects.record",
+        "effect != self._expected.get(index)",
+        "False",
+        caught_by=f"{_GUESTS}test_a_guest_stands_by_at_the_first_other_effect_and_keeps_the_rows_before_it",
+    ),
+    bug(
+        "abort waits for a guest",
+        "the leader waited for a guest to pause a command, whose effect the guest waited for",
+        "SQLAborts._runs_new_commands",
+        "report.can_apply() and not is_guest",
+        "report.can_apply()",
+        caught_by=f"{_GUESTS}test_a_command_beyond_its_budget_is_aborted_on_a_guest_too",
+    ),
     bug(
         "outvoted server goes on",
         "a deployment gave all servers the state that a majority had contradicted",
@@ -44,7 +61,7 @@ BUGS = (
     bug(
         "any release applies the log",
         "the last host of a rollout goes on applying commands with the old code",
-        "VersionTracker.next_batch",
+        "VersionTracker._split_batch",
         "self.release.check(labels[0], log.index)",
         "pass",
         caught_by=f"{_TESTS}test_the_cluster_switches_at_the_second_of_three_hosts",

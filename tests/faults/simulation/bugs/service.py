@@ -161,7 +161,7 @@ BUGS = (
     bug(
         "old program passes a raised version",
         "it applies what follows by its old rules",
-        "VersionTracker.next_batch",
+        "VersionTracker._split_batch",
         "if lacking := self._describe_lacking(needed):",
         "if lacking := False:",
         caught_by="tests/unit/engine/test_versions.py::test_a_program_applies_all_before_an_entry_that_needs_more",
