@@ -3,6 +3,9 @@
 They do only what the contract requires. Commands are not synced, a restore is not atomic, and a
 restore leaves the old position in place. They report every entry that is delivered twice. A skipped
 entry is found by the oracle, which compares the number of commands in the states at each index.
+
+With `prove_effects`, a machine reports its effects like a `SQLiteFSM`. They depend on its
+`Program.code`, so two releases with one code stand for a harmless edit.
 """
 
 from collections.abc import Sequence
@@ -49,6 +52,14 @@ class PersistentMarkedFSM(VersionedMarkedFSM, PersistentFSM):
         self._logs, self.mark = list(self._stored.logs), self._stored.mark
         self._is_state_current = False  # the first restore may move the state back
 
+    def prove_effects(self) -> None:
+        """Report the effect of each command and migration, which lets this machine be a guest."""
+        self._effect_basis = "simulation"
+
+    def _prove(self, log: Log) -> None:
+        if self._effect_basis:
+            self._report_effect(log, b"%d %d" % (self.code, self.count()))
+
     @property
     def _stored(self) -> StoredState:
         return self._file.history[-1]
@@ -85,6 +96,7 @@ class PersistentMarkedFSM(VersionedMarkedFSM, PersistentFSM):
         self._check_is_new(log)
         if self._stored.version not in (None, self.version_in_use):
             self._on_violation(f"missed the migration to version {self.version_in_use}")
+        self._prove(log)
         try:
             count = super().apply(log)
         except CommandRefusedError as error:
@@ -115,6 +127,7 @@ class PersistentMarkedFSM(VersionedMarkedFSM, PersistentFSM):
     def migrate(self, log: Log, version: int) -> None:
         """Store the new version."""
         self._check_is_new(log)
+        self._prove(log)
         self._commit(position=self.position_after(log), version=version)
 
     def restore(self, reader: SnapshotReader) -> None:

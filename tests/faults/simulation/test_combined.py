@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from raft.engine.fsm.effects import Effects
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.window import Window
 from raft.engine.roles.leadership.deployments import Deployments
@@ -19,10 +20,10 @@ from tests.faults.simulation.combined.scenario import (
 )
 
 
-def deploy_until_a_seed_fails(message=""):
+def deploy_until_a_seed_fails(message="", topics=("releases",)):
     for seed in range(20):
         try:
-            run_scenario(CombinedScenario(seed, ["releases"]), "")
+            run_scenario(CombinedScenario(seed, [*topics]), "")
         except SeedFailedError as error:
             if message in str(error):  # an injected bug may trip another checker first
                 raise
@@ -62,6 +63,14 @@ def test_a_detail_that_is_erased_without_a_rollback_fails_the_run(monkeypatch):
 
     with pytest.raises(SeedFailedError, match="has lost the detail"):
         deploy_until_a_seed_fails()
+
+
+@pytest.mark.full
+def test_a_guest_that_commits_without_proof_fails_the_run(monkeypatch):
+    monkeypatch.setattr(Effects, "_must_prove", lambda *_: False)
+
+    with pytest.raises(SeedFailedError, match=r"oracle: .* (of release|wrong code)"):
+        deploy_until_a_seed_fails("oracle: ", ["persistent", "releases"])
 
 
 def run_one_trial(monkeypatch, topic, name, seeds):

@@ -2,7 +2,8 @@
 
 Each release has its own *code*, a number that the state machine stores with every command and adds
 to every result. The oracle checks it in results, reads and snapshots. Releases are adopted and
-turned off with unchanged code, as the manual demands.
+turned off with unchanged code, as the manual demands. Their names have the form of derived ones. A
+harmless edit changes the name, but not the code, so that a machine on disk can be a guest.
 
 Service must resume by itself, unless a disk was lost or a host got other code without an
 undisturbed clean stop. Then it must resume once the release that a message names has run.
@@ -41,7 +42,7 @@ _MAX_FAULT_SECONDS = 1.5
 _MAX_FSM_DELAY = 0.1  # seconds per call of a slow state machine
 _LONG_LOG = 1000  # trailing entries, with which a new server replays all earlier releases
 _ADVICE_SECONDS = 1.0  # for which the advice must stand before the operator follows it
-_ADVICE = re.compile(r"Run r(\d+) once more")
+_ADVICE = re.compile(r"Run the code of (\S+) once more")
 
 
 class ReleaseTrials(FaultGroup):
@@ -53,24 +54,32 @@ class ReleaseTrials(FaultGroup):
         """`repair` is a callback that undoes all faults."""
         super().__init__(cluster)
         self._operations, self._repair, self._rng = operations, repair, cluster.scheduler.rng
-        self._newest_code = 1
-        self._target = self._previous = _program(1, has_name=self._scheduler.pick(4) > 0)
+        self._edits = 1
+        self._target = self._previous = (
+            release_of(1) if self._scheduler.pick(4) else Program(code=1)
+        )
         self._installed: dict[ServerID, Program] = {}
         self._stage = ""  # at which the next fault strikes
         self._may_need_advice = False
-        self._advice = "", 0.0  # the code that a message names, and since when
+        self._advice = "", 0.0  # the release that a message names, and since when
         self.write: Callable[[SimServer], bool] = bool  # returns True if it was acknowledged
-        self.counts = dict.fromkeys([*STAGES, "adoption", "turning_off", "rollback", "advice"], 0)
+        events = "adoption", "turning_off", "rollback", "advice", "harmless_edit", "guest"
+        self.counts = dict.fromkeys([*STAGES, *events], 0)
         self.weighted_faults = [
             (5, self.roll_out),
             (2, self.stop_all),
             (1, self.install_and_crash),
             (2, self.kill_in_switch),
         ]
-        cluster.has_persistent_fsms = self._scheduler.pick(4) == 0
+        self._choose_machines()
         self._has_long_logs = self._scheduler.pick(2) > 0
         cluster.choose_program = self._choose_program
         cluster.network.on_request, self._scheduler.on_step = self._on_request, self._on_step
+
+    def _choose_machines(self) -> None:
+        cluster = self._cluster
+        cluster.has_persistent_fsms = self._scheduler.pick(3) == 0
+        cluster.has_guests = cluster.has_persistent_fsms and self._scheduler.pick(4) > 0
 
     def _choose_program(self, server: SimServer) -> Program:
         if self._has_long_logs:
@@ -150,17 +159,23 @@ class ReleaseTrials(FaultGroup):
         self._expect(self._is_deployed, "the present release")
         old, kind = self._target, self._scheduler.pick(6)
         if not old.release or kind == 0:
-            self._target = _program(old.code, has_name=not old.release)
+            self._target = Program(code=old.code) if old.release else release_of(old.code)
             self.counts["turning_off" if old.release else "adoption"] += 1
-        elif kind < 3 and self._previous.code != old.code:
+        elif kind < 3 and self._previous.release not in ("", old.release):
             self._target = self._previous
             self.counts["rollback"] += 1
         else:
-            self._newest_code += 1
-            self._target = _program(self._newest_code)
+            self._target = self._edit(old)
         self._previous, self._may_need_advice = old, False
         self._stage = self._rng.choice(STAGES if len(self._voters()) > 1 else ("sealed", ""))
         return self._targets.random_servers(len(self._cluster.servers))
+
+    def _edit(self, old: Program) -> Program:
+        """Return a new release. Where guests are possible, it often acts like `old`."""
+        self._edits += 1
+        is_harmless = self._scheduler.pick(2 if self._cluster.has_guests else 8) == 0
+        self.counts["harmless_edit"] += is_harmless
+        return release_of(old.code, self._edits) if is_harmless else release_of(self._edits)
 
     def _stop(self, server: SimServer) -> None:
         self._scheduler.note(f"stop {server}")
@@ -230,22 +245,22 @@ class ReleaseTrials(FaultGroup):
         asked = self._cluster.leader() or voters[0]
         _, findings = asked.call(lambda node: node.explain(), _STOP_SECONDS)
         found = _ADVICE.search(f"{findings} {asked.refusal}")
-        is_missing = found and all(s.program.release != f"r{found[1]}" for s in voters)
-        code = found[1] if found and is_missing else ""
-        if code != self._advice[0]:
-            self._advice = code, now
-        elif code and now > self._advice[1] + _ADVICE_SECONDS:
+        is_missing = found and all(s.program.release != found[1] for s in voters)
+        name = found[1] if found and is_missing else ""
+        if name != self._advice[0]:
+            self._advice = name, now
+        elif name and now > self._advice[1] + _ADVICE_SECONDS:
             self.counts["advice"] += 1
             self._may_need_advice, self._advice = False, ("", now)
-            self._scheduler.note(f"advice of {asked}: run r{code}")
+            self._scheduler.note(f"advice of {asked}: run {name}")
             host = self._rng.choice(voters)
             former = self._installed[host.id]
-            self._install(host, _program(int(code)))
+            self._install(host, Program(code=code_of_release(name), release=name))
             if self._scheduler.pick(2):  # "it hands the state over when it is stopped"
                 self._scheduler.sleep(_ADVICE_SECONDS * self._rng.random())
                 self._stop(host)
                 self._install(host, former)
-        return bool(code)
+        return bool(name)
 
     # ---- faults ----
 
@@ -257,7 +272,9 @@ class ReleaseTrials(FaultGroup):
             found = core.fsm.checks.record.findings
             if found.changed or found.disputed or found.results_vary or core.result_finding:
                 self._cluster.invariants.fail(f"accusation: {server} reports other results")
-            if self._stage == "standby" and core.fsm.standby():
+            is_guest = core.features.release.is_guest()
+            self.counts["guest"] |= is_guest
+            if self._stage == "standby" and (is_guest or core.fsm.standby()):
                 self._reach("standby", server.id)
             elif core.features.release.label == SEALED:
                 self._reach("sealed", server.id)
@@ -319,5 +336,11 @@ def fewer_heartbeats() -> AbstractContextManager[object]:
     return patch.multiple(heartbeat, _HEARTBEATS_PER_TIMEOUT=4, _HEARTBEATS_PER_LEASE=3)
 
 
-def _program(code: int, *, has_name: bool = True) -> Program:
-    return Program(code=code, release=f"r{code}" if has_name else "")
+def release_of(code: int, edit: int = 0) -> Program:
+    """Return a program whose name looks derived. Programs with one `code` act alike."""
+    return Program(code=code, release=f"{code:06d}{edit:06d}+py3.15+sqlite3.54")
+
+
+def code_of_release(name: str) -> int:
+    """Return the `Program.code` of a name from `release_of`."""
+    return int(name[:6])

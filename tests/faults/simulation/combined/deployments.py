@@ -34,13 +34,16 @@ class Deployments(ReleaseTrials):
         repair: Callable[[], None],
         inject_fault: Callable[[], None],
     ) -> None:
-        self._choose_features, is_persistent = cluster.choose_program, cluster.has_persistent_fsms
+        self._choose_features = cluster.choose_program
         super().__init__(cluster, operations, repair)
-        cluster.has_persistent_fsms = is_persistent
         self._inject_fault = inject_fault
         if self._target.release:  # so that the first deployment can be a rollback
-            self._newest_code, self._target = 2, Program(code=2, release="r2")
+            self._target = self._edit(self._target)
         self.weighted_faults += [(8, self.roll_out_amid_faults), (8, self.restart_in_mixed_cluster)]
+
+    def _choose_machines(self) -> None:
+        """Keep the machines of the other topics. Most of those on disk prove their effects."""
+        self._cluster.has_guests = self._cluster.has_persistent_fsms and self._scheduler.pick(6) > 0
 
     def _choose_program(self, server: SimServer) -> Program:
         installed = super()._choose_program(server)
@@ -91,8 +94,7 @@ class Deployments(ReleaseTrials):
         for server in servers[: self._rng.randint(1, len(servers))]:
             self._restart(server, self._target)
         if self._target.release and self._previous.release and self._scheduler.pick(2):
-            code = self._newest_code = self._newest_code + 1
-            self._restart(self._rng.choice(servers), Program(code=code, release=f"r{code}"))
+            self._restart(self._rng.choice(servers), self._edit(self._previous))
         with self._random_faults():
             down = self._targets.random_servers(self._rng.randint(1, len(servers)))
             for server in down:

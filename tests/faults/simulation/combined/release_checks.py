@@ -2,7 +2,7 @@
 
 Releases differ in what their snapshots hold. Each stores a detail with its commands that earlier
 code does not know, so the `restore` of earlier code erases it. That is the price of a rollback that
-a majority has asked for. Any other erasure loses data.
+a majority has asked for. Any other erasure loses data. Guests erase nothing.
 
 The checks use the entries on the disks and the programs that really ran, not the servers' reports.
 """
@@ -15,6 +15,7 @@ from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import code_of
 from raft.testing.simulation.runtime import SimRuntime
 from raft.types import Configuration, Log, ServerID
+from tests.faults.simulation.campaign.releases import code_of_release
 
 _ERASED = b" erased"
 
@@ -44,7 +45,8 @@ class ReleaseChecks:
         self._uncommitted: list[Log] = []  # entries that open or seal a release
         self._committed: dict[int, Log] = {}  # the same, by index
         self._check_others, cluster.scheduler.on_step = cluster.scheduler.on_step, self._on_step
-        cluster.convert_state, cluster.on_apply = _erase_later_details, self._check_details
+        if not cluster.has_guests:
+            cluster.convert_state, cluster.on_apply = _erase_later_details, self._check_details
 
     def _on_step(self, process: SimRuntime) -> None:
         server, now = self._cluster.servers.get(process.name), self._cluster.scheduler.now
@@ -100,7 +102,7 @@ class ReleaseChecks:
         if server.fsm is None or not oracle.has_right_code(command):
             return  # a new server replays commands from before the first release, and discards them
         opened = [
-            (index, int(label[1:]) if label else oracle.leader_codes[log.term])
+            (index, code_of_release(label) if label else oracle.leader_codes[log.term])
             for index, log in self._committed.items()
             if index < command.index and (label := parse_release_entry(log)[0]) != SEALED
         ]

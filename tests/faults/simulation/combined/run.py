@@ -25,6 +25,7 @@ _VARIANTS = {
     "overload": "give every seed a burst of load",
     "fleet": "give every seed dozens of non-voters",
     "window": "give every seed a window of one command, so that commands wait in the line",
+    "guests": "give every seed deployments of machines on disk, which mostly prove their effects",
     "watches": "add watchers, and faults for them",
 }
 

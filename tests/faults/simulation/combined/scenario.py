@@ -80,6 +80,9 @@ def draw_topics(seed: int, forced: Collection[str] = ()) -> list[str]:
     rng, topics = random.Random(f"topics {seed}"), []
     while len(topics) < 2 or any(pair <= set(topics) for pair in _CONFLICTS):
         topics = [each for row in TOPICS if (each := rng.choices([*row], [*row.values()])[0])]
+    if "guests" in forced:
+        others = [each for each in topics if each in {*TOPICS[1], *TOPICS[2]} - {"losing"}]
+        topics = ["persistent", *others, "releases"]
     if rng.random() < _SLOW_PROBABILITY or "slow" in forced:
         topics.append("slow")
     # Only an application has slow commands, and the servers of "leaving" have none.
