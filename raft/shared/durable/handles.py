@@ -463,7 +463,11 @@ class Run[T]:
                 # The step key alone would be the same in a later run with this run's id.
                 return self._send(name, packed, key or f"{attempt.run.number} {step_key()}")
 
-            return lambda: bool(attempt.step(f"send {name}", send, (self.number, value, key)))
+            args, compared = (self.number, value, key), {"id": key, "value": None if key else value}
+            record = partial(
+                attempt.step, f"send {name}", send, args, compared=(None, (), compared)
+            )
+            return lambda: bool(record())
         return partial(self._send, name, packed, key)
 
     def _send(self, name: str, packed: bytes, id: str | int) -> bool:

@@ -27,6 +27,7 @@ from raft.shared.durable.handles import Run
 from raft.shared.durable.replay.execution import Attempt
 from raft.shared.durable.results import StepError
 from raft.shared.durable.task_starts import task_starts
+from raft.shared.durable.values.fingerprints import StepCall
 from raft.shared.fsm.commands import StartRun, StartRuns
 from raft.shared.fsm.run_commands import MAX_STARTS
 
@@ -39,6 +40,7 @@ _REPLACE_ADVICE = "replace=True needs a key, which says what to replace: write u
 class StartableFunction(Protocol):
     """The part of a durable function's interface that `Starter` uses."""
 
+    _function: Callable[..., Any]
     name: str
     _connection: SharedConnection
     _remember: float
@@ -87,7 +89,9 @@ class Starter[**P, T](ChainingAdvice):
             OperationIDError: the existing run has different arguments.
             InvalidConfigError: another function with the same name has replaced this one.
         """
-        return self._start_packed(self._pack_call(args, named))
+        return self._start_packed(
+            self._pack_call(args, named), (self._function._function, args, named)
+        )
 
     def _pack_call(self, args: Any, named: Any) -> Call:
         self._function._check_not_replaced()
@@ -96,9 +100,9 @@ class Starter[**P, T](ChainingAdvice):
             raise InvalidConfigError(_REPLACE_ADVICE)
         return Call(self._id, digest, data, self._key)
 
-    def _start_packed(self, call: Call) -> Run[T]:
+    def _start_packed(self, call: Call, compared: StepCall | None = None) -> Run[T]:
         if isinstance(context := current_context.get(), Attempt):
-            number = self._start_child(context, call)
+            number = self._start_child(context, call, compared)
             if number == context.run.number:
                 _log.warning(
                     "start() executes nothing, because the run has passed its own id. Give the next"
@@ -215,13 +219,15 @@ class Starter[**P, T](ChainingAdvice):
             self._warn_of_failed_run(calls[positions[0]].id, numbers[positions[0]])
         return numbers
 
-    def _start_child(self, attempt: Attempt, call: Call) -> int:
+    def _start_child(self, attempt: Attempt, call: Call, compared: StepCall | None = None) -> int:
         name, digest = f"start {self._function.name}", call.identity()
         send = partial(self._send, call, attempt.run.number)
         if (starts := task_starts.get()) is not None and starts.is_active:
             return starts.start(name, digest, call.id, send, may_replace=self._replaces)
         work = partial(send, call.id) if call.id else partial(_send_with_step_key, send)
-        return int(attempt.step(name, work, (digest, call.id)))
+        if call.id:  # it finds its run even if the arguments differ in a replay
+            compared = None, (), {"id": call.id}
+        return int(attempt.step(name, work, (digest, call.id), compared=compared))
 
     def _send(self, call: Call, parent: int, id: str) -> int:
         """Start one run. `id` is that of the call, or for a child one that the library has made."""

@@ -12,6 +12,11 @@ from raft.types import Log, LogType
 _WORKER = -1
 
 
+def record_no_fingerprints(monkeypatch):
+    """Let runs begin as under 0.9.0, so that other arguments cause only a warning."""
+    monkeypatch.setattr("raft.shared.durable.replay.history.has_fingerprints", lambda _: False)
+
+
 class Driver:
     """A state machine, a client and a worker for one run."""
 

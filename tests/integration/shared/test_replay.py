@@ -12,7 +12,7 @@ from raft.shared import RunFailedError, StepError, changed, receive, sleep, step
 from raft.shared.durable.replay.findings import failing_step
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from raft.testing import ReplayError, check_replay
-from tests.integration.shared.replay_driver import Driver
+from tests.integration.shared.replay_driver import Driver, record_no_fingerprints
 from tests.integration.shared.set_order import Name
 
 pytestmark = pytest.mark.slow
@@ -41,7 +41,10 @@ def without_source(text, **names):
 # ---- a record belongs to its call ----
 
 
-def test_a_changing_argument_borrows_its_record_with_a_warning(driver, act):
+def test_in_an_old_run_a_changing_argument_borrows_its_record_with_a_warning(
+    driver, act, monkeypatch
+):
+    record_no_fingerprints(monkeypatch)
     clock = count()
 
     def function():
@@ -55,7 +58,8 @@ def test_a_changing_argument_borrows_its_record_with_a_warning(driver, act):
     assert (finding.kind, finding.location) == ("arguments", f"{__file__}:{line}")
 
 
-def test_a_date_that_matches_a_later_record_does_not_swap_results(driver, act):
+def test_a_date_that_matches_a_later_record_does_not_swap_results(driver, act, monkeypatch):
+    record_no_fingerprints(monkeypatch)
     days = iter([1, 2, 2, 2])
 
     def function():
@@ -71,7 +75,7 @@ def test_an_inserted_call_of_the_same_step_makes_the_run_wait_for_other_code(dri
     driver.deploy(lambda: [step(act, "reserve"), step(act, "charge"), wait_for("go")])
     driver.run.answer("go")
 
-    assert "come in another order" in driver.finish().why
+    assert "'1 act' was recorded with another value" in driver.finish().why
     assert driver.acts == ["charge"]
 
 
@@ -94,7 +98,8 @@ def test_a_changed_constant_that_would_repeat_a_call_gets_advice_that_names_chan
     assert caplog.text.count("waiting for a worker with matching code") == 1
 
 
-def test_a_warning_is_logged_once_for_each_run_and_line(driver, act, caplog):
+def test_a_warning_is_logged_once_for_each_run_and_line(driver, act, caplog, monkeypatch):
+    record_no_fingerprints(monkeypatch)
     clock = count()
 
     def function():
@@ -258,6 +263,7 @@ def test_a_failed_try_does_not_pass_its_key_to_another_item_of_a_set(driver, fai
 
 
 def test_sorted_lists_and_sets_of_numbers_go_on_in_another_process(driver, act, monkeypatch):
+    record_no_fingerprints(monkeypatch)
     clock = count()
 
     def function():

@@ -15,7 +15,7 @@ from pydantic import HttpUrl, create_model
 
 from raft.shared import sleep, step
 from raft.testing import check_replay
-from tests.integration.shared.replay_driver import Driver
+from tests.integration.shared.replay_driver import Driver, record_no_fingerprints
 
 pytestmark = pytest.mark.slow
 
@@ -439,7 +439,8 @@ def loop_with(change, orders):
 @pytest.mark.parametrize(
     "change", [append_item, replace_list, add_decimal, fill_replaced_dict, add_then_discard]
 )
-def test_changes_that_build_on_each_other_wait_for_the_recorded_order(change):
+def test_changes_that_build_on_each_other_wait_for_the_recorded_order(change, monkeypatch):
+    record_no_fingerprints(monkeypatch)
     driver = Driver()
     function = loop_with(change, itertools.chain(["ab"], itertools.repeat("ba")))
 
@@ -450,7 +451,8 @@ def test_changes_that_build_on_each_other_wait_for_the_recorded_order(change):
 
 
 @pytest.mark.parametrize("change", [add_key, add_member])
-def test_new_keys_and_members_are_repeated_in_any_order(change):
+def test_new_keys_and_members_are_repeated_in_any_order(change, monkeypatch):
+    record_no_fingerprints(monkeypatch)
     function = loop_with(change, itertools.chain(["abc"], itertools.repeat("cab")))
 
     assert Driver().execute(function).result == state_after(change, "abc")

@@ -106,7 +106,7 @@ def test_a_replay_notices_that_a_query_has_returned_other_rows():
     driver = Driver()
     driver.execute(function)
 
-    assert "arguments" in driver.kinds()
+    assert (driver.kinds(), active) == (["mismatch"], [2])
 
 
 @pytest.mark.parametrize("failures", [0, 1])

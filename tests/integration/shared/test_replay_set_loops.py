@@ -95,7 +95,11 @@ def test_a_loop_stops_before_it_repeats_an_item(resume, call, recorded):
     assert mailed == NAMES[:recorded]
 
 
-@each_call
+def test_a_finished_loop_waits_if_its_arguments_show_that_results_would_be_swapped(resume):
+    assert "was recorded with another value" in resume(partial(collect, with_number)).why
+
+
+@pytest.mark.parametrize("call", [with_object, with_method, with_partial, with_closure])
 def test_a_finished_loop_that_only_gathers_its_results_ends_with_a_warning(resume, call, caplog):
     info = resume(lambda: sorted(collect(call).values()))
 

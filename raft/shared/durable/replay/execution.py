@@ -46,11 +46,13 @@ from raft.shared.durable.replay.history import (
     History,
     MismatchError,
     Record,
+    is_from_other_seed,
     mark_call,
     out_of_order,
 )
 from raft.shared.durable.replay.records import (
     DROPPED_MARK,
+    FINGERPRINT_MARK,
     LARGE_MARK,
     add_mark,
     began_without_marks,
@@ -63,6 +65,7 @@ from raft.shared.durable.replay.rewinds import earlier_calls
 from raft.shared.durable.results import StepError
 from raft.shared.durable.tracing import trace_context_of, tracers
 from raft.shared.durable.values.arguments import ChangeConflictError, StepArguments, plain_digest
+from raft.shared.durable.values.fingerprints import StepCall, find_differences, take_fingerprint
 from raft.shared.durable.values.models import MisfitError
 from raft.shared.durable.values.ownership import Ownership
 from raft.shared.durable.values.rebuilding import ClassSearch
@@ -134,6 +137,15 @@ def _class_advice(search: ClassSearch) -> str:
     return (
         f"several classes are called {search.recorded.name}, so a replay may enter another `except`"
         " block than the first execution. Catch that error inside the step, and return plain data"
+    )
+
+
+def _other_argument_advice(record: Record, name: str, parameter: str) -> str:
+    return (
+        f"step '{record.position + 1} {name}' was recorded with another value for `{parameter}`, so"
+        " its result does not belong to this call. Read the clock, the database and settings in a"
+        " step. Loop over sorted(...) instead of a set. Put a new step or a changed constant under"
+        ' `if changed("name")`'
     )
 
 
@@ -209,14 +221,14 @@ class Attempt(ExecutionContext):
         self._changes: dict[str, bool] = {}
         self._rewound_iterators: dict[int, object] = {}  # arguments of replayed steps, by id
         self._limit_error: StepError | None = None
-        self._ownership: Ownership | None = None  # set if there are changes to repeat
+        self._ownership: Ownership | None = None  # set once it is needed
         self._class_searches: list[ClassSearch] = []  # since the last step or wait
         self._failed_step: _FailedStep | None = None
         self._recorded_errors: list[tuple[BaseException, str]] = []  # each with its step
         self._verdict: StepError | None = None
         self._verdict_step = ""
         self._has_deferred_cleanup = self._has_borrowed = self._is_cancelled = False
-        self._has_ended = self._has_passed_last_wait = False
+        self._has_ended = self._has_passed_last_wait = self._has_lost_change = False
 
     @property
     def tries(self) -> int:
@@ -358,10 +370,12 @@ class Attempt(ExecutionContext):
         *,
         function: Callable[..., Any] | None = None,
         options: StepOptions | None = None,
+        compared: StepCall | None = None,
     ) -> Any:
         """Return a step's recorded result, or call `work` and record its result.
 
-        `function`, `args` and `named` describe the call, so that a replay can recognize it.
+        `function`, `args` and `named` describe the call, so that a replay can recognize it. The
+        library's own steps have no function, and pass what a replay must repeat as `compared`.
         """
         self._proceed()
         key = self.next_step_key(name)
@@ -377,9 +391,14 @@ class Attempt(ExecutionContext):
         ):
             return self.decode(plain)
         call = function, args, named
+        compared = call if function is not None else compared or (None, (), None)
         if (record := self._take_record(name, arguments.digest, call)) is not None:
+            if record.is_borrowed and (parameter := self._find_other_argument(record, compared)):
+                self._end_with_mismatch(_other_argument_advice(record, name, parameter))
             return self._replay(name, record, arguments, function)
         self._check_new_step(name, arguments, call)
+        if self._history.has_fingerprints:
+            arguments.fingerprint = take_fingerprint(compared)
         if options is not None and self._has_crashed_in_last_try(options):
             work = partial(_raise_crash, name)
         work, context = self._transactions.watch(name, work), self._begin_step(name, key, arguments)
@@ -449,9 +468,7 @@ class Attempt(ExecutionContext):
             return super()._rebuild_result(packed, function)
         except MisfitError as error:
             reason = f"a recorded result does not fit this code: {error}"
-        if self._plan_replay_by_digest():  # the result may belong to another call
-            self._end(None)
-        self.report_mismatch(reason)
+        self._end_with_mismatch(reason)
 
     def _note_class_search(self, search: ClassSearch) -> None:
         owner = search.recorded.qualname.rpartition(".<locals>.")[0]
@@ -485,9 +502,35 @@ class Attempt(ExecutionContext):
             return self._history.take(name, digest, call)
         except MismatchError as error:
             reason = str(error)
-        if self._plan_replay_by_digest():
+        self._end_with_mismatch(reason)
+
+    def _end_with_mismatch(self, reason: str) -> NoReturn:
+        if self._plan_replay_by_digest():  # the record may belong to another call
             self._end(None)
         self.report_mismatch(reason)
+
+    def _find_other_argument(self, record: Record, call: StepCall) -> str:
+        """Return a parameter whose value proves that a record belongs to another call, or "".
+
+        A difference proves nothing if the replay itself may have caused it.
+        """
+        if self._has_lost_change or self._history.is_borrowing_harmless():
+            return ""
+        fingerprint = record.mark.get(FINGERPRINT_MARK, b"")
+        for parameter, is_reordered, containers in find_differences(fingerprint, call):
+            if is_reordered and is_from_other_seed(record.mark):
+                continue
+            if not (self._has_long_lived(containers) or frames.may_read_try()):
+                return parameter
+        return ""
+
+    def _has_long_lived(self, objects: list[object]) -> bool:
+        """Return True if any of the objects, such as a global cache, outlives an execution."""
+        if not objects:
+            return False
+        self._ownership = self._ownership or Ownership(self._code)
+        is_older = any(map(self._ownership.is_older, objects))
+        return is_older or not self._ownership.find_shared().isdisjoint(map(id, objects))
 
     def _replay(
         self,
@@ -507,6 +550,7 @@ class Attempt(ExecutionContext):
             )
         self._history.compare_hidden_items(name, record, arguments)
         is_complete = not mark.get("changes") or self._repeat_changes(name, record, arguments)
+        self._has_lost_change |= DROPPED_MARK in mark or not is_complete
         if DROPPED_MARK in mark:
             self._warn("dropped", dropped_change_advice(label))
         elif not is_complete:
@@ -620,6 +664,8 @@ class Attempt(ExecutionContext):
 
     def _add_mark(self, packed: bytes, arguments: StepArguments) -> bytes:
         mark = mark_call(arguments.digest)
+        if arguments.fingerprint is not None:
+            mark = {FINGERPRINT_MARK: arguments.fingerprint} | mark
         if arguments.outline:
             mark["outline"] = arguments.outline
         if arguments.hidden:

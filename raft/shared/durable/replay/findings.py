@@ -31,7 +31,7 @@ class Finding(NamedTuple):
     With a `mismatch`, the run waits for other code, and with a `verdict` it fails. The other kinds
     are warnings:
 
-    - `arguments`: a replayed call has another function or other arguments than its record.
+    - `arguments`: a replayed call differs from its record, in a way that may be harmless.
     - `answer`: a loop reads the same answer again.
     - `record`: a step's change of an argument cannot be replayed.
     - `dropped`: such a change was too large to record.

@@ -111,6 +111,12 @@ def may_use_set() -> bool:
     return False
 
 
+def may_read_try() -> bool:
+    """Return True if the executing code may read the parts of `current_run` that vary."""
+    names = {name for frame in user_frames() for name in frame.f_code.co_names}
+    return "current_run" in names and not names.isdisjoint(("try_number", "is_replaying"))
+
+
 def _makes_set(code: CodeType) -> bool:
     is_named = not {"set", "frozenset"}.isdisjoint(code.co_names)
     return is_named or dis.opmap["BUILD_SET"] in code.co_code[::2]

@@ -1,22 +1,18 @@
 """Matches the calls of a replayed function to the records of its run.
 
 A call normally takes the next record, which must have its name. The record's mark holds a digest of
-the call's arguments. A call with another digest still *borrows* the record, because it may only
-have passed a timestamp. Misalignment is proven when one digest is both that of a lent record and
-that of a call without a record of its own. The function is then replayed a second time, and calls
-find their records by digest. That is a mismatch if it reorders changes to an argument that may
-build on each other.
+the call's arguments. A call with another digest still *borrows* the record, because its step may
+only have moved to another module. Misalignment is proven when the record's fingerprint contradicts
+the call, or when one digest is both that of a lent record and that of a call without a record of
+its own. The function is then replayed a second time, and calls find their records by digest. That
+is a mismatch if a call finds none, or if it reorders changes to an argument that may build on each
+other.
 
 In a loop over a set that had another order when it was recorded, a record is *unproven* unless its
 digest matches and covers the loop's item. The run then stops if the loop goes on or may have ended
 early. Results that differ get only a warning, because a function that adds them up is right.
 
-A step's record holds its name and a hash of its arguments. Of a long list or dict, the worker may
-compare only the length and the first and last items. Other arguments, or a step that has moved to
-another module, only cause a warning, because the difference may be a timestamp. But the run waits
-for other code if the new order of calls would make a step act twice. That can follow from changed
-arguments alone: if a weekly reminder counts down from 28 days, and new code counts from 35, the
-next call may equal a recorded one.
+Of a long list or dict, the worker may compare only the length and the first and last items.
 """
 
 from bisect import bisect
@@ -28,7 +24,12 @@ from raft.encoding.values import dump_value
 from raft.shared.durable.checks.hidden_items import HiddenItems
 from raft.shared.durable.checks.set_loops import SetLoop, find_set_loops
 from raft.shared.durable.replay import frames
-from raft.shared.durable.replay.records import is_marked_result, read_mark, without_mark
+from raft.shared.durable.replay.records import (
+    has_fingerprints,
+    is_marked_result,
+    read_mark,
+    without_mark,
+)
 from raft.shared.durable.results import unpack_result
 from raft.shared.durable.values.arguments import StepArguments, hides_item, is_plain_call
 from raft.shared.fsm.run_commands import CANCEL_STEP
@@ -60,14 +61,14 @@ def _bytes_around_digest(seed: int) -> list[bytes]:
     return dump_value(mark_call(bytes(8)) | {"seed": seed}).split(bytes(8))
 
 
-def _has_plain_mark(packed: bytes, digest: bytes) -> bool:
+def _has_plain_mark(packed: bytes, digest: bytes, *, has_fingerprint: bool) -> bool:
     """Return True for a result with just the mark that this process would give the call."""
-    return is_marked_result(packed) and packed.endswith(
-        digest.join(_bytes_around_digest(_HASH_SEED))
-    )
+    mark = digest.join(_bytes_around_digest(_HASH_SEED))
+    # A fingerprint is the only entry that comes between the map's header and the call's entries.
+    return is_marked_result(packed) and packed.endswith(mark[1:] if has_fingerprint else mark)
 
 
-def _is_from_other_seed(mark: Mapping[str, Any]) -> bool:
+def is_from_other_seed(mark: Mapping[str, Any]) -> bool:
     """Return True if the process that made a mark had another order for sets of strings."""
     return bool(mark.get("seed", _HASH_SEED) != _HASH_SEED)
 
@@ -92,6 +93,8 @@ class History:
         self.steps: list[tuple[str, int, bytes]] = []
         """All records, including those that this attempt has added."""
         self.by_digest = by_digest
+        self.has_fingerprints = has_fingerprints(steps)
+        """False if the run began without them. Other arguments then cause only a warning."""
         self.changes: set[str] = set()
         """The names for which `changed` has returned True in this run."""
         self._unused: list[int] = []  # positions in ascending order
@@ -172,7 +175,9 @@ class History:
         if not self._unused or self.by_digest or self._reordered_loops:
             return None
         recorded_name, _, packed = self.steps[self._unused[0]]
-        if recorded_name != name or (digest is not None and not _has_plain_mark(packed, digest)):
+        if recorded_name != name:
+            return None
+        if digest and not _has_plain_mark(packed, digest, has_fingerprint=self.has_fingerprints):
             return None
         self._latest = self._unused.pop(0)
         return packed
@@ -218,7 +223,7 @@ class History:
         self._unused.remove(position)
         self._latest = position
         record = Record(position, packed, mark, is_borrowed)
-        if digest is not None and _is_from_other_seed(mark):
+        if digest is not None and is_from_other_seed(mark):
             self._check_set_loops(name, record, call)
         return record
 
@@ -262,6 +267,13 @@ class History:
             elif outcome != outcomes.setdefault((name, frames.call_site()), outcome):
                 self.swapped_results_at = loop.location
 
+    def is_borrowing_harmless(self) -> bool:
+        """Return True in a reordered loop over a set, while all its records have had one outcome.
+
+        Such a loop stops by itself if it goes on, or may have ended early.
+        """
+        return bool(self._reordered_loops) and not self.swapped_results_at
+
     def note_error(self, error: BaseException) -> None:
         """Note an error that leaves the function, which the record of another item may cause."""
         for loop in self._reordered_loops:
@@ -283,10 +295,10 @@ class History:
         of the previous try at this position. After a crash, that try is unknown.
         """
         loops = list(self._reordered_loops)
-        if failed is not None and _is_from_other_seed(failed):
+        if failed is not None and is_from_other_seed(failed):
             loops += _unproven_loops(call, is_borrowed=failed["call"] != digest)
         if crashes and self.by_digest and self._latest >= 0:
-            loops += find_set_loops() if _is_from_other_seed(self._mark(self._latest)) else ()
+            loops += find_set_loops() if is_from_other_seed(self._mark(self._latest)) else ()
         if loops:
             self.wrong_items_at = loops[0].location
 

@@ -6,6 +6,7 @@ of an encoded error.
 A mark may hold:
 
 - digests of the call and of the process's hash seed, to find the call's own record (`history`);
+- a fingerprint of the arguments, unless the run began without one (`fingerprints`);
 - a digest of the strings in the call's other objects and its closure (`hidden_items`);
 - the step's changes to its arguments, and an outline of long ones (`arguments`);
 - the enums and time zones of an annotated result (`exact_results`);
@@ -40,6 +41,7 @@ _CANCEL_STEP = "cancel requested"  # the server appends this record, without a m
 
 # A step's changes to its arguments were large, and are recorded, or were too large for that.
 LARGE_MARK, DROPPED_MARK = "large change", "dropped change"
+FINGERPRINT_MARK = "args"
 
 _ERROR_ADVICE = (
     "It belongs to the error of a step. Catch that error inside the step, and return or raise what"
@@ -52,7 +54,7 @@ def add_mark(packed: bytes, mark: dict[str, Any]) -> bytes:
     if packed.startswith(_UNMARKED_RESULT):
         return _MARKED_RESULT + packed[1:] + dump_value(mark)
     *head, last = load_value(packed)
-    mark = read_mark(packed) | mark
+    mark = mark | read_mark(packed) | mark  # the new entries come first, for `History.take_plain`
     if packed.startswith(_MARKED_RESULT):
         return dump_value([*head, mark])
     return dump_value([*head, {**last, MARK_ATTRIBUTE: mark}])
@@ -89,8 +91,18 @@ def without_mark(packed: bytes) -> bytes:
 
 def began_without_marks(steps: Iterable[Sequence[Any]]) -> bool:
     """Return True if a worker of 0.1.0 recorded the first result in `RunRecord.steps`."""
-    first = next((packed for name, _, packed in steps if packed and name != _CANCEL_STEP), None)
+    first = _first_result(steps)
     return first is not None and not (is_marked_result(first) or read_mark(first))
+
+
+def has_fingerprints(steps: Iterable[Sequence[Any]]) -> bool:
+    """Return False if a worker up to 0.9.0 recorded the first result in `RunRecord.steps`."""
+    first = _first_result(steps)
+    return first is None or FINGERPRINT_MARK in read_mark(first)
+
+
+def _first_result(steps: Iterable[Sequence[Any]]) -> bytes | None:
+    return next((packed for name, _, packed in steps if packed and name != _CANCEL_STEP), None)
 
 
 def pack_step_error(error: BaseException) -> bytes:

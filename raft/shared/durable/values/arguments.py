@@ -129,7 +129,7 @@ def _read_table(rows: list[Any], path: tuple[Any, ...]) -> _Table | None:
     return _Table(path, rows, forms, keys, values) if is_table else None
 
 
-def _read_content(value: Any) -> Any:
+def read_content(value: Any) -> Any:
     """Return a shallow copy of a container or data class, or None for any other object."""
     cls = type(value)
     if cls in (dict, list, set):
@@ -143,7 +143,7 @@ def _read_content(value: Any) -> Any:
     return list(base.__iter__(value)) if base in (list, tuple, deque, bytearray) else None
 
 
-def _form_of_leaf(value: Any) -> Any:
+def form_of_leaf(value: Any) -> Any:
     """Return the data of an object without content. Clients and the like count as None."""
     cls = type(value)
     if issubclass(cls, Enum) and type(value.value) in SCALAR_TYPES:
@@ -163,9 +163,9 @@ def _held_objects(value: Any) -> list[Any]:
         return [value.func, *value.args, *value.keywords.values()]
     if cls is frozendict:  # it has no form, because that would change the digests of stored steps
         values = value.values()
-        return [i for i in values if type(i) is frozendict or _read_content(i) is not None]
+        return [i for i in values if type(i) is frozendict or read_content(i) is not None]
     if cls in _METHOD_TYPES:
-        return [] if _read_content(value.__self__) is None else [value.__self__]
+        return [] if read_content(value.__self__) is None else [value.__self__]
     if issubclass(cls, _DICT_VIEW_TYPES):
         # `value.mapping` is only a proxy, and `changes` must recognize a dict that is global.
         return gc.get_referents(value)[:1]
@@ -181,7 +181,7 @@ def _held_objects(value: Any) -> list[Any]:
         for each in held
         if _is_iterator(type(each))
         or type(each) in _CALLBACK_TYPES
-        or _read_content(each) is not None
+        or read_content(each) is not None
     ]
 
 
@@ -263,8 +263,8 @@ def hides_item(call: Sequence[Any], items: Sequence[Any]) -> bool:
     """
     values, has_hidden_data = list(call), False
     for value in islice(values, _MAX_OBJECTS):  # the list grows meanwhile
-        content = _read_content(value)
-        is_leaf_data = type(value) in SCALAR_TYPES or _form_of_leaf(value) is not None
+        content = read_content(value)
+        is_leaf_data = type(value) in SCALAR_TYPES or form_of_leaf(value) is not None
         if (is_leaf_data or content is not None) and any(value is item for item in items):
             return False
         if type(value) is partial:
@@ -292,6 +292,8 @@ class StepArguments:
     """Eight bytes that identify the function and its plain arguments, in every process."""
     hidden: bytes | None = None
     """A digest of the strings in the objects and the closure that `digest` omits, if any."""
+    fingerprint: bytes | None = None
+    """What a replay compares, if the run's records have that (`fingerprints.py`)."""
     is_shortened = False
     """True if items were skipped. `digest` is then only an outline, and changes are not tracked."""
     outline: bytes | None = None
@@ -370,13 +372,13 @@ class StepArguments:
             return known.form
         if len(self._snapshots) + len(self._row_ids) >= _MAX_OBJECTS or len(path) > _MAX_DEPTH:
             return None
-        content = _read_content(value)
+        content = read_content(value)
         if content is not None and _has_attributes_beside_items(value):
             self._others.append((value, path, _public_data(value)))
         if self._may_shorten and type(content) in (list, dict) and _is_long(content):
             self.is_shortened, content = True, _ends(content)
         if content is None:
-            if (form := _form_of_leaf(value)) is None:
+            if (form := form_of_leaf(value)) is None:
                 self._others.append((value, path, _public_data(value)))
                 for at, held in enumerate(_held_objects(value)):
                     self._examine(held, (*path, at))
@@ -448,7 +450,7 @@ class StepArguments:
             (before, after)
             for before in self._snapshots.values()
             if before.content is not None
-            and not _is_unchanged(before.content, after := _read_content(before.value))
+            and not _is_unchanged(before.content, after := read_content(before.value))
         ]
         # Repeating a change to another object could break it, as with a client that has connected.
         lost = [path for value, path, before in self._others if _was_assigned_to(value, before)]

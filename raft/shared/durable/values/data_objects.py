@@ -52,6 +52,11 @@ def field_names(cls: type) -> list[str]:
     return list(_declared_fields(cls)) if is_data_class(cls) else []
 
 
+def field_defaults(cls: type) -> dict[str, Any]:
+    """Return the default of each field of a data class, or its library's marker for none."""
+    return {name: field.default for name, field in _declared_fields(cls).items()}
+
+
 def hidden_fields(cls: type) -> set[str]:
     """Return the fields that a data class omits from its `repr`, as is usual for secrets."""
     return {name for name, field in _declared_fields(cls).items() if not field.repr}
