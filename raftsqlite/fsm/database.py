@@ -13,6 +13,7 @@ import sqlite_utils
 from raft.types import Log
 from raftsqlite.fsm.checks import SchemaFacts
 from raftsqlite.fsm.connection import Connection, Trace
+from raftsqlite.fsm.keyed_random import KeyedRandom
 from raftsqlite.fsm.schema import OWN_TABLES
 from raftsqlite.fsm.scripts import split_script
 from raftsqlite.fsm.tables import StateTable
@@ -70,6 +71,7 @@ class Database(StateDatabase):
     log: Log
     """The log entry that is being applied."""
     _facts: SchemaFacts  # as of the start of the command
+    _seed: str  # empty for the entries before the cluster had one
     _trace: Trace
 
     # sqlite-utils would find these out by writing to the database, or with refused SQL.
@@ -82,13 +84,14 @@ class Database(StateDatabase):
         self._initial = dict(vars(self))
 
     def _start_command(
-        self, connection: Connection, log: Log, version: int, facts: SchemaFacts
+        self, connection: Connection, log: Log, version: int, facts: SchemaFacts, seed: str
     ) -> None:
         self.__dict__ = {
             **self._initial,
             "_initial": self._initial,
             "_registered_functions": set(),
             "_facts": facts,
+            "_seed": seed,
             "_trace": connection.trace,
             "conn": connection,
             "log": log,
@@ -119,8 +122,9 @@ class Database(StateDatabase):
 
     @cached_property
     def random(self) -> Random:
-        """A generator seeded by the log entry. It is predictable, so do not use it for secrets."""
-        return Random(f"{self.log.index} {self.log.appended_at} {self.version}")
+        """A generator that only those who can read the cluster's files or backups can predict."""
+        entry = f"{self.log.index} {self.log.appended_at} {self.version}"
+        return KeyedRandom(f"{self._seed} {entry}") if self._seed else Random(entry)
 
     @property
     def sqlite_version(self) -> tuple[int, ...]:

@@ -25,6 +25,7 @@ APPLICATION_ID = 8  # that of an imported file, which an export gives back
 DECIDED, ABORTED = 9, 10
 FOREIGN_KEYS = 11  # on by default
 FOREIGN_KEYS_RULES = 2  # the first version of the rules that has that row
+SEED = 12  # the secret of random numbers. Missing under earlier rules
 OWN_TABLES = {
     "_raft_state": "CREATE TABLE _raft_state (id INTEGER PRIMARY KEY, value)",
     # One row for each transaction, under the index of its last stored result.

@@ -73,6 +73,7 @@ class Writer:
                 self.facts = checks.SchemaFacts.read(handle.cursor)
                 self.version: int = read(schema.MIGRATIONS) or 0
                 self.rules: int = read(schema.RULES) or 0
+                self.seed: str = read(schema.SEED) or ""
                 max_steps = read(schema.MAX_STEPS) or 0
         except BaseException:
             handle.close()
@@ -161,7 +162,7 @@ class Writer:
         cursor.execute(_RESET_COUNTERS)
         cursor.execute(_SAVEPOINT)
         trace = connection.start_command(log.index, mode)
-        self._db._start_command(connection, log, self.version, self.facts)
+        self._db._start_command(connection, log, self.version, self.facts, self.seed)
         result, error = None, None
         try:
             self.budget.begin(trace)

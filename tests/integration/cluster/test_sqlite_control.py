@@ -440,4 +440,16 @@ def test_an_import_keeps_the_rules_and_the_budget_while_a_voter_is_down(servers,
         node.restore(meta, reader, WAIT_TIMEOUT)
 
     node.call(b"select 1", WAIT_TIMEOUT)
-    assert (node.stats()["sqlite_rules"], node.stats()["sqlite_max_steps"]) == ("2", "100000")
+    assert (node.stats()["sqlite_rules"], node.stats()["sqlite_max_steps"]) == ("3", "100000")
+
+
+def test_each_cluster_logs_a_seed_of_its_own_which_all_its_servers_use(tmp_path):
+    seeds = []
+    for name, count in ("a", 3), ("b", 1):
+        with Servers(tmp_path / name, count) as servers:
+            servers.sql("insert into users values (hex(randomblob(16)))")
+            servers.assert_equal()
+            extensions = (log.extensions for log in servers.entries())
+            seeds.append(next(each for each in extensions if b" seed " in each))
+
+    assert seeds[0] != seeds[1]

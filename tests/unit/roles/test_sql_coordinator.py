@@ -164,12 +164,12 @@ def test_a_command_is_aborted_only_if_every_voter_is_stuck_in_it():
 
 
 def test_the_rules_stay_until_every_voter_has_newer_ones():
-    led = lead(upgraded("n2", rules=2), upgraded("n3"), rules=2)
+    led = lead(upgraded("n2", rules=3), upgraded("n3"), rules=3)
     assert appended(led) == [Versions(rules=1)]
 
-    led.restart(upgraded("n3", rules=2))
+    led.restart(upgraded("n3", rules=3))
     led.runtime.advance(0.3)
-    assert appended(led)[1:] == [Versions(rules=2)]
+    assert appended(led)[1:] == [Versions(rules=3)]
 
 
 @pytest.mark.parametrize(

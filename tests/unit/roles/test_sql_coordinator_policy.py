@@ -28,7 +28,7 @@ class Database(FakeCore):
 
     def __init__(self, version=1, *, is_new=False, budget=0):
         super().__init__()
-        self.features.supported, self.active = Versions(own=version), Versions(rules=2)
+        self.features.supported, self.active = Versions(own=version), Versions(rules=3)
         self.header = replace(self.header, incarnation="disk-n1", versions=(0, version))
         self.control = Fake(
             has_tables=not is_new,
@@ -58,7 +58,7 @@ class Database(FakeCore):
         return dict.fromkeys(ALL) | {"n1": self.header} | self.others.reachable_headers()
 
     def hear(self, *names, release=b"", **fields):
-        report = Report(rules=2, applied=99)._replace(**fields)
+        report = Report(rules=3, applied=99)._replace(**fields)
         if "n1" in names:
             self.sql = report
         for name in set(names) - {"n1"}:
@@ -223,7 +223,7 @@ def test_only_an_import_keeps_the_rules_and_the_budget_of_the_replaced_state(is_
     led.active, led.control.budget_in_use = Versions(), lambda: 0
     finish()
     assert (len(led.appended), led.policy.read_floor()) == (2 * is_import, math.inf)
-    assert led.tick() == [Versions(rules=2), (Action.BUDGET, 8)]
+    assert led.tick() == [Versions(rules=3), (Action.BUDGET, 8)]
 
 
 @pytest.mark.parametrize("is_import", [False, True])
@@ -241,3 +241,11 @@ def test_a_rehearsal_from_before_a_restore_does_not_count():
     _, finish = led.policy.plan_restore(is_import=False)
     finish()
     assert led.tick() == [REHEARSE]
+
+
+def test_an_upgraded_cluster_gets_its_seed_without_a_voter_that_is_down():
+    led = Database(0)
+    led.active = Versions(rules=2)
+    led.hear("n3", rules=0)
+
+    assert led.tick() == [Versions(rules=3)]

@@ -16,7 +16,14 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raft.encoding.sql_control import FAILED, RULES_VERSION, Action, Report, SQLControl
+from raft.encoding.sql_control import (
+    FAILED,
+    RULES_VERSION,
+    SEEDED_RULES,
+    Action,
+    Report,
+    SQLControl,
+)
 from raft.engine.core import Core
 from raft.engine.diagnostics.sql_checks import compare_sql_reports
 from raft.engine.fsm import releases
@@ -156,6 +163,9 @@ class SQLCoordinator:
                 return
             if self._is_empty():
                 reports = {i: each for i, each in reports.items() if _can_rehearse(headers[i])}
+        if self._active().rules == SEEDED_RULES - 1 and not self.is_holding():
+            # Every peer supports these, and tokens must not stay predictable while one is down.
+            self._activate(Versions(rules=SEEDED_RULES))
         rules = min([RULES_VERSION, *(each.rules for each in reports.values())])
         self._append_due_entries(rules, self._common_version(headers), reports)
         self._publish_findings()
