@@ -130,7 +130,7 @@ def test_an_unknown_session_is_refused(replica):
     """Nobody knows whether the command was applied before the session was forgotten."""
     replica.do(b"5", 1)
     other = replica.session
-    replica.wait(HOUR + SECOND)
+    replica.wait(24 * HOUR + SECOND)
     replica.open()
     replica.session = other
 
@@ -162,7 +162,7 @@ def test_a_clock_that_jumps_forgets_nothing(replica, jump):
     replica.now += jump
 
     assert replica.do(b"5", 1, 0, "order") == 5
-    replica.wait(HOUR + SECOND)
+    replica.wait(24 * HOUR + SECOND)
     replica.open()
     assert replica.do(b"5", 1, 0, "order") == 10
 
@@ -504,3 +504,50 @@ def test_the_cost_of_opening_and_expiring_a_session_does_not_depend_on_their_num
         return sum(each.callcount for each in profile.getstats()) / count
 
     assert calls_per_session(1000) < 1.1 * calls_per_session(50)
+
+
+def test_by_default_an_operation_id_lasts_for_a_day():
+    replica = Replica()
+    replica.open()
+    replica.do(b"1", 1, 0, "a")
+
+    replica.wait(24 * HOUR)
+    replica.open()
+    assert replica.do(b"1", 1, 0, "a") == 1
+
+    replica.wait(MINUTE)
+    assert replica.do(b"1", 2, 0, "a") == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "age", "kept"),
+    [({}, HOUR, "abcd"), ({}, 2 * HOUR, "cd"), ({"lifetime": 86400}, 2 * HOUR, "abcd")],
+)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_only_the_default_lifetime_forgets_old_ids_in_a_full_table(
+    monkeypatch, options, age, kept, restarts
+):
+    monkeypatch.setattr("raft.sessions._MAX_OPERATION_IDS", 2)
+    replica = Replica(**options)
+    replica.open()
+    for number, key in enumerate("abcd", 1):
+        replica.do(b"1", number, 0, key)
+    replica = replica.restarted() if restarts else replica
+
+    replica.wait(age)
+
+    assert "".join(replica.fsm._operation_ids) == kept
+
+
+def test_an_old_id_outlives_a_large_result_for_which_there_is_no_room(monkeypatch):
+    monkeypatch.setattr("raft.sessions._MAX_OLD_RESULT_BYTES", 1500)
+    replica = Replica()
+    monkeypatch.setattr(replica.machine, "apply", lambda log: log.data)
+    replica.open()
+    for number, key in enumerate("ab", 1):
+        replica.do(bytes(1000), number, 0, key)
+
+    replica.wait(2 * HOUR)
+
+    assert replica.do(bytes(1000), 3, 0, "a").is_applied
+    assert replica.do(bytes(1000), 4, 0, "b") == bytes(1000)
