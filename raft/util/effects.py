@@ -8,7 +8,7 @@ clients add their commands to it.
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from raft.errors import NotAppliedError
@@ -57,6 +57,23 @@ def note_command[F: Future[Any]](future: F) -> F:
     return future
 
 
+def send_conditional[T](send: Callable[[], T], has_effect: Callable[[T], object]) -> T:
+    """Call `send`, which waits for a command whose result tells whether it has changed anything."""
+    if CURRENT_REQUEST.get() is None:
+        return send()
+    outcome, is_refused = note_command(Future[None]()), False
+    try:
+        with CURRENT_REQUEST.set(None):
+            result = send()
+        is_refused = not has_effect(result)
+        return result
+    except NotAppliedError:
+        is_refused = True
+        raise
+    finally:
+        outcome.set_exception(NotAppliedError() if is_refused else None)
+
+
 def noted_as_command[**P, R](send: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that sends a command and waits for its result, like `note_command`."""
 
@@ -64,14 +81,6 @@ def noted_as_command[**P, R](send: Callable[P, R]) -> Callable[P, R]:
     def send_and_note(*args: P.args, **kwargs: P.kwargs) -> R:
         if CURRENT_REQUEST.get() is None:
             return send(*args, **kwargs)
-        outcome = note_command(Future[None]())
-        try:
-            return send(*args, **kwargs)
-        except NotAppliedError:
-            outcome.set_exception(NotAppliedError())
-            raise
-        finally:
-            if not outcome.done():
-                outcome.set_result(None)
+        return send_conditional(partial(send, *args, **kwargs), lambda _: True)
 
     return send_and_note

@@ -10,7 +10,7 @@ from flask import Flask
 
 from raft import errors
 from raft.contrib.flask import handle_errors
-from raft.contrib.http import answer_to
+from tests.support.requests import first_answer_to
 
 ROOT = Path(__file__).parents[2]
 
@@ -33,7 +33,7 @@ ROOT = Path(__file__).parents[2]
 def test_an_error_has_a_status_and_a_sentence_without_names(
     error: errors.RaftError, status: int, text: str
 ) -> None:
-    answer = answer_to(error)
+    answer = first_answer_to(error)
 
     assert answer.status == status
     assert text in answer.text
@@ -51,14 +51,14 @@ REFUSALS = [
 
 @pytest.mark.parametrize("kind", REFUSALS)
 def test_a_refusal_does_not_deny_an_earlier_attempt(kind: type[errors.RaftError]) -> None:
-    text = answer_to(kind("x")).text
+    text = first_answer_to(kind("x")).text
 
     assert "This attempt had no effect" in text
     assert "nothing" not in text.lower()
 
 
 def test_an_id_conflict_says_that_the_earlier_request_may_have_succeeded() -> None:
-    assert "may have succeeded" in answer_to(errors.OperationIDError("x")).text
+    assert "may have succeeded" in first_answer_to(errors.OperationIDError("x")).text
 
 
 def test_flask_answers_and_logs(caplog: pytest.LogCaptureFixture) -> None:
@@ -149,8 +149,8 @@ settings.configure(
 django.setup()
 from raft.contrib.django import client, errors
 
-middleware = errors(lambda request: None)
-answer = middleware.process_exception(HttpRequest(), EnqueueTimeoutError("x"))
+middleware = errors(lambda request: middleware.process_exception(request, EnqueueTimeoutError("x")))
+answer = middleware(HttpRequest())
 print(answer.status_code, answer["Retry-After"])
 print(middleware.process_exception(HttpRequest(), ValueError("x")), client() is client())
 
@@ -162,9 +162,11 @@ def fail(*_, **__):
     raise EnqueueTimeoutError("no node")
 
 RaftClient.call = fail
-with transaction.atomic():
-    call_on_commit(b"1")
-print("the view goes on")
+try:
+    with transaction.atomic():
+        call_on_commit(b"1")
+except Exception as error:
+    print(type(error).__name__)
 """
 
 
@@ -174,7 +176,7 @@ def test_django_answers_errors_of_this_library_alone() -> None:
         [sys.executable, "-c", _VIEW], cwd=ROOT, capture_output=True, text=True, timeout=9
     )
 
-    assert done.stdout.splitlines() == ["503 1", "None True", "the view goes on"]
+    assert done.stdout.splitlines() == ["503 1", "None True", "OutcomeUnknownError"]
 
 
 _OVERLOADED_SITE = """

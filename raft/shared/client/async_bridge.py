@@ -28,6 +28,7 @@ from typing import Any, NoReturn
 from raft.errors import EnqueueTimeoutError
 from raft.runtime import THREADS, start_thread
 from raft.shared.client import cancellation
+from raft.util.effects import CURRENT_REQUEST
 
 # Seconds that a cancelled task waits for its release. A healthy node answers sooner, so the code
 # that follows the cancellation finds the lock or item free.
@@ -89,6 +90,7 @@ class _Call[T]:
     def __init__(self, wakeup: asyncio.Future[None] | None = None) -> None:
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
+        self._request = CURRENT_REQUEST.get()
         # This future only wakes the task.
         self._ready = self._loop.create_future() if wakeup is None else wakeup
         self._task_resumed = THREADS.gate()
@@ -127,7 +129,8 @@ class _Call[T]:
     def post_outcome(self, work: Callable[[], T]) -> None:
         """Call `work`, and wake the task without waiting for it."""
         try:
-            self._values.append(self.cancellation.run(work))
+            with CURRENT_REQUEST.set(self._request):
+                self._values.append(self.cancellation.run(work))
         except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
             self._errors.append(error)
         with suppress(RuntimeError):  # the event loop is closed

@@ -54,9 +54,11 @@ from raft.shared.fsm.commands import (
     ReleaseLeases,
     RunCommand,
     SetKeys,
+    StartRun,
     encode,
 )
 from raft.shared.fsm.queries import KEY_QUERIES
+from raft.util.effects import send_conditional
 
 _log = get_logger(__name__)
 
@@ -277,8 +279,8 @@ class SharedConnection:
         """
         _check_keys(command)
         timeout = min(inf if self.timeout is None else self.timeout, max(0.0, within))
-        data = encode(command)
-        result: T = self.node.call(data, None if timeout == inf else timeout)
+        send = partial(self.node.call, encode(command), None if timeout == inf else timeout)
+        result: T = send_conditional(send, partial(_has_effect, command))
         return result
 
     def query(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
@@ -319,7 +321,8 @@ class SharedConnection:
         """
         timeout = self.timeout if within is None else None if within == inf else within
         self._check_open()
-        result: T = self.node.call(encode(command), timeout)
+        send = partial(self.node.call, encode(command), timeout)
+        result: T = send_conditional(send, partial(_has_effect, command))
         return result
 
     def query_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
@@ -499,6 +502,13 @@ class SharedConnection:
                 # If this thread was interrupted, make the other threads poll again.
                 own_future.respond(None)
         return call_cancellably(future.result)
+
+
+def _has_effect(command: object, result: Any) -> bool:
+    """Return False for the results that reach the caller as a `NotAppliedError`."""
+    if isinstance(command, AcquireLease | SetKeys):
+        return bool(result[0])
+    return bool(result) or not isinstance(command, StartRun)
 
 
 def _check_keys(command: object) -> None:

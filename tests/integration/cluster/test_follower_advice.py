@@ -8,10 +8,10 @@ from flask import Flask
 
 from raft import NotLeaderError, RaftClient, RaftError
 from raft.contrib.flask import handle_errors
-from raft.contrib.http import answer_to
 from raft.endpoint import Endpoint
 from raft.testing import Cluster
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
+from tests.support.requests import first_answer_to
 
 pytestmark = pytest.mark.real_time
 
@@ -80,4 +80,4 @@ def test_a_wait_for_a_leader_ends_with_a_timeout_that_is_a_raft_error():
                     each.wait_for_leader(timeout)
 
                 assert isinstance(raised.value, RaftError)
-                assert answer_to(raised.value).status == 503
+                assert first_answer_to(raised.value).status == 503

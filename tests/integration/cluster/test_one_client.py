@@ -27,7 +27,6 @@ from raft import (
     Server,
 )
 from raft.cli.main import main
-from raft.contrib.http import answer_to
 from raft.endpoint import _HANDLERS, Endpoint
 from raft.ipc.submissions import SUBMISSIONS
 from raft.service.dev_node import open_dev_node
@@ -38,6 +37,7 @@ from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
+from tests.support.requests import first_answer_to
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
 
@@ -206,7 +206,7 @@ def test_a_barrier_fails_if_the_node_stays_away(folder, hold_request):
 def status_of(action):
     with pytest.raises(RaftError) as caught:
         action()
-    return answer_to(caught.value).status
+    return first_answer_to(caught.value).status
 
 
 def test_a_read_that_times_out_is_a_503_and_a_write_is_a_504(
@@ -250,7 +250,7 @@ def test_a_result_that_cannot_be_sent_is_a_500_that_names_its_class(client, send
     with pytest.raises(AnswerLostError, match=": Receipt is not plain data") as caught:
         send(client, command)
 
-    answer = answer_to(caught.value)
+    answer = first_answer_to(caught.value)
     assert (answer.status, "Receipt" in answer.text) == (500, True)
 
 

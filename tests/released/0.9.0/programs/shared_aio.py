@@ -40,7 +40,7 @@ async def main():
     async with shared.lock("report") as lock:
         assert lock.token > 0
         error = await asyncio.create_task(try_lock())
-        assert isinstance(error, LockTakenError) and answer_to(error).status == 503
+        assert isinstance(error, LockTakenError) and answer_to(error).status == 504
     assert await try_lock() is None
 
     prices = shared.aio.dict("prices")
