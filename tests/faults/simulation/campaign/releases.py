@@ -42,7 +42,7 @@ _MAX_FAULT_SECONDS = 1.5
 _MAX_FSM_DELAY = 0.1  # seconds per call of a slow state machine
 _LONG_LOG = 1000  # trailing entries, with which a new server replays all earlier releases
 _ADVICE_SECONDS = 1.0  # for which the advice must stand before the operator follows it
-_ADVICE = re.compile(r"Run the code of (\S+) once more")
+_ADVICE = re.compile(r"Run (\S+) once more")
 
 
 class ReleaseTrials(FaultGroup):
