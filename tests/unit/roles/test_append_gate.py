@@ -128,6 +128,13 @@ def test_a_first_migration_and_a_switch_do_not_wait_for_each_other():
     assert not Obstructed("switch", "migration").gate.blocks_release_entries()
 
 
+@pytest.mark.parametrize(("label", "waits"), [("", True), ("a", False)])
+def test_only_the_first_release_waits_while_a_backup_is_copied(label, waits):
+    gate = Obstructed().gate
+    gate.restores.is_in_progress, gate.deployments._label = lambda: True, label
+    assert gate.blocks_release_entries() == waits
+
+
 def test_a_command_waits_through_the_transfer_of_a_switch():
     assert outcome(Obstructed("switch", "transfer").node.apply(b"x")) == "wait"
 

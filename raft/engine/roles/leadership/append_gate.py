@@ -103,7 +103,9 @@ class AppendGate:
         """Return True if no release may be sealed or opened now."""
         # The first migrations of a new cluster wait until a release is open.
         is_migrating = self.upgrades.is_holding() and not self.deployments.is_holding()
-        return self.rejection() is not None or is_migrating
+        # A backup that is being copied has no label yet, so the first release would invalidate it.
+        is_copying = self.restores.is_in_progress() and self.deployments.has_no_release()
+        return self.rejection() is not None or is_migrating or is_copying
 
     def blocks_version_entries(self) -> bool:
         """Return True if no version may be activated now, and no test's clock be recorded."""
