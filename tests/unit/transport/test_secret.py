@@ -127,6 +127,18 @@ def test_a_peer_that_knows_only_the_public_name_of_the_key_is_refused(make):
         context.wrap_socket(sock)
 
 
+def test_the_key_and_its_name_stay_the_same_between_versions(make):
+    """Both values were computed with `openssl dgst -sha256 -hmac`."""
+    key = bytes.fromhex("71491ea03cda318c63ae34599a3033c65a9eb1976f9b159b1d54cfaa53b6e2d0")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.set_psk_client_callback(lambda _: ("raft-secret-eb986260b1bb6605", key))
+
+    with context.wrap_socket(dial(make("b", TEXT + b"\n"))) as sock:
+        assert sock.version() == "TLSv1.3"
+        assert sock.group()  # a key exchange, so a leaked secret decrypts no recorded traffic
+
+
 def test_a_python_without_pre_shared_keys_says_so(monkeypatch):
     monkeypatch.setattr(ssl, "HAS_PSK_TLS13", False)
 
