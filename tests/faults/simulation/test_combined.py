@@ -73,7 +73,7 @@ def test_a_guest_that_commits_without_proof_fails_the_run(monkeypatch):
         deploy_until_a_seed_fails("oracle: ", ["persistent", "releases"])
 
 
-def run_one_trial(monkeypatch, topic, name, seeds):
+def run_one_trial(monkeypatch, topic, name, seeds, others=()):
     def inject(nemesis, _until):
         nemesis._cluster.wait_for(nemesis._cluster.leader, 10.0, "a leader")
         nemesis._inject(next(each for each in nemesis._decks[topic] if each.__name__ == name))
@@ -82,8 +82,17 @@ def run_one_trial(monkeypatch, topic, name, seeds):
     monkeypatch.setattr(CombinedNemesis, "run_required_trials", lambda _: None)
     monkeypatch.setattr(CombinedNemesis, "wipe_majority", lambda _: None)
     with fewer_heartbeats():
-        for seed in seeds:
-            run_scenario(CombinedScenario(seed, [topic]), "")
+        return [run_scenario(CombinedScenario(seed, [*others, topic]), "") for seed in seeds]
+
+
+@pytest.mark.full
+def test_a_host_is_outvoted_amid_deployments_and_must_then_stop(monkeypatch):
+    results = run_one_trial(monkeypatch, "outvoted", "outvote", [0, 2, 4], ["releases"])
+    assert any(each.strikes["outvote"] for each in results)
+    monkeypatch.setattr(FsmRunner, "_give_up_state", lambda *_: None)
+
+    with pytest.raises(SeedFailedError, match="goes on after the verdict"):
+        run_one_trial(monkeypatch, "outvoted", "outvote", [0, 2, 4], ["releases"])
 
 
 @pytest.mark.full

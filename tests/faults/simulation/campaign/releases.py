@@ -62,6 +62,7 @@ class ReleaseTrials(FaultGroup):
         self._stage = ""  # at which the next fault strikes
         self._may_need_advice = False
         self._advice = "", 0.0  # the release that a message names, and since when
+        self.expects_disputes = False  # set once a host has been made to go wrong
         self.write: Callable[[SimServer], bool] = bool  # returns True if it was acknowledged
         events = "adoption", "turning_off", "rollback", "advice", "harmless_edit", "guest"
         self.counts = dict.fromkeys([*STAGES, *events], 0)
@@ -223,8 +224,8 @@ class ReleaseTrials(FaultGroup):
         return self.write(server if server and server in voters else self._rng.choice(voters))
 
     def _is_deployed(self) -> bool:
-        state = "active" if self._target.release else ""
-        return all(s.node and s.node._core.release_report().state == state for s in self._voters())
+        states = "active" if self._target.release else "", "outvoted"
+        return all(s.node and s.node._core.release_report().state in states for s in self._voters())
 
     def _expect(self, predicate: Callable[[], bool], what: str) -> None:
         def is_met() -> bool:
@@ -270,7 +271,8 @@ class ReleaseTrials(FaultGroup):
         if server is not None and server.node is not None:
             core = server.node._core
             found = core.fsm.checks.record.findings
-            if found.changed or found.disputed or found.results_vary or core.result_finding:
+            is_disputed = found.disputed or found.results_vary or core.result_finding
+            if found.changed or (is_disputed and not self.expects_disputes):
                 self._cluster.invariants.fail(f"accusation: {server} reports other results")
             is_guest = core.features.release.is_guest()
             self.counts["guest"] |= is_guest

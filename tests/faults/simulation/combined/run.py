@@ -26,6 +26,7 @@ _VARIANTS = {
     "fleet": "give every seed dozens of non-voters",
     "window": "give every seed a window of one command, so that commands wait in the line",
     "guests": "give every seed deployments of machines on disk, which mostly prove their effects",
+    "outvoted": "let a majority outvote one host, in every seed that allows it",
     "watches": "add watchers, and faults for them",
 }
 

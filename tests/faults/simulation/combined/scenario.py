@@ -1,11 +1,12 @@
 """One run that combines several topics of the simulation, which the seed draws.
 
 A run is short: it has one trial or a few faults of each topic, in random order, with random faults
-in between. Besides the topics of `tests.faults.simulation.campaign`, there are seven more:
+in between. Besides the topics of `tests.faults.simulation.campaign`, there are eight more:
 
 - "fleet": dozens of non-voters join, serve callers, vanish and get promoted.
 - "leaving": servers without application code are upgraded, and leave releases.
 - "named": all servers have the same release, and nothing is deployed.
+- "outvoted": one host has another result and state, and a majority outvotes it.
 - "overload": commands and queries take time, and arrive in bursts of up to ten times the capacity.
 - "readmit": no operator rebuilds a wiped voter.
 - "slow": hosts start slowly, stall and have bottlenecks, and connections fail as those of TCP do.
@@ -42,6 +43,7 @@ from tests.faults.simulation.combined.first_elections import SlowFounding
 from tests.faults.simulation.combined.fleet import FleetTrial
 from tests.faults.simulation.combined.leaving import LeavingTrial
 from tests.faults.simulation.combined.narrow_window import LineFaults, Volleys, window_of_one
+from tests.faults.simulation.combined.outvoting import OutvotingTrial
 from tests.faults.simulation.combined.overload import OverloadTrials
 from tests.faults.simulation.combined.readmission import UnattendedDisks
 from tests.faults.simulation.combined.release_checks import ReleaseChecks
@@ -61,6 +63,7 @@ _SLOW_PROBABILITY = 1 / 3  # of the topic "slow", which goes with any others
 _OVERLOAD_PROBABILITY = 1 / 5  # likewise. A burst costs about as much as the rest of a run
 _FLEET_PROBABILITY = 1 / 6  # likewise. A fleet costs several times as much
 _WINDOW_PROBABILITY = 1 / 4  # likewise
+_OUTVOTED_PROBABILITY = 1 / 3  # of the runs whose servers all have one application
 _CONFLICTS = (
     {"losing", "persistent"},  # a state on disk that has the lost writes rightly halts its server
     # These topics need an application's state machine, or send commands for one.
@@ -92,6 +95,9 @@ def draw_topics(seed: int, forced: Collection[str] = ()) -> list[str]:
         topics.append("fleet")
     if rng.random() < _WINDOW_PROBABILITY or "window" in forced:
         topics.append("window")
+    is_uniform = not {"leaving", "activation", "service"} & set(topics)
+    if (rng.random() < _OUTVOTED_PROBABILITY or "outvoted" in forced) and is_uniform:
+        topics.append("outvoted")
     return topics
 
 
@@ -108,6 +114,7 @@ class CombinedNemesis(Nemesis):
         self.fleet: FleetTrial | None = None
         self.overload: OverloadTrials | None = None
         self.line_faults: LineFaults | None = None
+        self.outvoting: OutvotingTrial | None = None
         self.are_writers_paused = False
         super().__init__(cluster, is_forgetful=is_forgetful)
         self._plain_faults = _deck(i for i in self._groups if isinstance(i, _PLAIN_GROUPS))
@@ -139,6 +146,11 @@ class CombinedNemesis(Nemesis):
                 )
             elif topic == "named":
                 self._name_programs()
+            elif topic == "outvoted":
+                self.outvoting = OutvotingTrial(
+                    cluster, self.releases, self.end, self._inject_plain_fault
+                )
+                self._groups += (self.outvoting,)
             elif topic == "window":
                 self.line_faults = LineFaults(cluster, self.end)
                 self._groups += (self.line_faults,)
@@ -312,5 +324,7 @@ class CombinedScenario(Scenario):
             if "leaving" in self._topics and core.features.release.label:
                 raise WrongEndError(f"{server} has not left releases: {self.cluster.describe()}")
             found = core.fsm.checks.record.findings
-            if found.changed or found.disputed or core.result_finding:
+            # A server that was away can have missed the operator's acceptance.
+            has_odd_host = self._nemesis.outvoting is not None and self._nemesis.outvoting.odd
+            if found.changed or ((found.disputed or core.result_finding) and not has_odd_host):
                 raise WrongEndError(f"{server} reports different results: {found}")
