@@ -71,11 +71,14 @@ class OutvotingTrial(FaultGroup):
         return bool(self.verdict)
 
     def repair(self) -> None:
-        """Restart the odd host, as an operator would, if no other voter applies commands."""
-        odd, others = self.odd, self._cluster.live_servers()
+        """Restart the odd host, as its finding says, if a deployment cannot do without it.
+
+        That is so if no other voter applies commands, or if the others are no majority.
+        """
+        odd = self.odd
         if odd is not None and self._is_outvoted(odd) and self.deployments is not None:
-            voters = [each for each in others if each in self._targets.voters(odd)]
-            if all(each.node._core.fsm.standby() for each in voters):
+            voters = self._targets.voters(odd)
+            if len(voters) < 3 or all(i.node._core.fsm.standby() for i in voters if i.is_up()):
                 odd.crash()
                 odd.start()
 
