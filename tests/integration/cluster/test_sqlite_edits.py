@@ -65,6 +65,7 @@ def test_a_lost_database_is_rebuilt_across_a_harmless_edit(tmp_path):
 
 
 def test_a_lost_database_is_not_rebuilt_with_another_price(tmp_path):
+    order(tmp_path, "a", 5)  # the snapshot with which the first release begins may include this
     order(tmp_path, "a", 5)
     shutil.rmtree(tmp_path / "state")
 
@@ -73,4 +74,4 @@ def test_a_lost_database_is_not_rebuilt_with_another_price(tmp_path):
     order(tmp_path, "a", 5)
 
     assert "belongs to release a" in str(refusal.value)
-    assert prices(tmp_path) == [5, 5]
+    assert prices(tmp_path) == [5, 5, 5]
