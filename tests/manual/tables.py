@@ -95,6 +95,7 @@ INTERNAL_VARIABLES = {"RAFT_RELOAD_PARENT", "RAFT_TEST_GUARDED_SOCKET"}
 # Other programs define these.
 FOREIGN_VARIABLES = re.compile(
     r"(PYTHON|PYTEST_)\w+|(WERKZEUG_)?RUN_MAIN|TERM|NO_COLOR|NOTIFY_SOCKET|MALLOC_ARENA_MAX"
+    r"|DJANGO_SETTINGS_MODULE"
 )
 # Strings that are no variables: placeholders in `--help`, HTTP methods and the like.
 NOT_VARIABLES = re.compile(
@@ -104,7 +105,7 @@ NOT_VARIABLES = re.compile(
 # Strings that are no metrics: files, loggers, Django's checks, and spans with their attributes.
 NOT_METRICS = re.compile(
     r"raft\.(db|committed|results|app|applying|starts|serve|work|files|dead_servers|serving\..+|[EW]\d+"
-    r"|send_hook|code|call|step|function|index|try|run\..+)"
+    r"|send_hook|request|code|call|step|function|index|try|run\..+)"
 )
 
 

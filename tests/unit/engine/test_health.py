@@ -66,7 +66,7 @@ def test_a_forecast_names_operation_ids_if_there_are_many():
 
 def test_a_stall_is_blamed_only_on_a_method_that_ran_for_most_of_it():
     timings, now = Timings(), 0.0
-    timings._now = lambda: now
+    timings.now = lambda: now
     with timings.timing("digest"):
         now = 2.0
     with timings.timing("snapshot"):

@@ -66,6 +66,7 @@ class ReplicatorHarness:
             lease_check_overdue=float,
             metrics=Metrics(self, core.runtime),
             backed_up_at=int,
+            outvoted_at=int,
             merge_backup_time=lambda _: None,
             snapshot_slots=SnapshotSlots(core.runtime),
             silences=core.silences,

@@ -16,7 +16,6 @@ class Frozen(FakeCore):
         super().__init__()
         self.fsm_layers, self.frozen, self.objection = (), None, ""
         self.features.shared_fsm = Fake(
-            is_used=lambda: True,
             advance_clock=lambda elapsed, _: b"%d" % (elapsed // SECOND) if elapsed else b"",
         )
         monkeypatch.setattr(frozen_clock, "ThreadRuntime", ManualRuntime)
@@ -24,7 +23,10 @@ class Frozen(FakeCore):
             frozen_clock, "frozen_time_ns", lambda: self.frozen and self.frozen * SECOND
         )
         self.timers = LeaderTimers(self, 1, self.dispatch)
-        upgrades = Fake(admit_command=lambda *_: self.objection)
+        self.is_used = True
+        upgrades = Fake(
+            admit_command=lambda *_: self.objection, uses_shared_parts=lambda: self.is_used
+        )
         self.clock = frozen_clock.FrozenClock(self, self.timers, upgrades, self.dispatch)
 
     def visit(self, *moments, is_write=False):
@@ -64,7 +66,7 @@ def test_no_entry_is_appended_that_a_voter_could_not_apply(node):
 
 
 def test_a_freeze_does_not_activate_the_shared_parts(node):
-    node.features.shared_fsm.is_used = lambda: False
+    node.is_used = False
     assert node.visit(100, 160) == []
 
 
