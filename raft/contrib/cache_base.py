@@ -207,7 +207,7 @@ class Cache:
         self._delete_if_hidden(name)
         return self._apply_with_eviction(
             _KEY_OVERHEAD_BYTES,
-            Increment(self._namespace, name, amount, _clamp_ttl(ttl), must_exist, is_exact=True),
+            Increment(self._namespace, name, amount, _clamp_ttl(ttl), must_exist, "exact"),
         )
 
     def increment(self, name: str, amount: int) -> int | None:

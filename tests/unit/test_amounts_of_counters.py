@@ -46,9 +46,9 @@ def increment(value, *fields):
 
 @pytest.mark.parametrize("value", [9.99, Decimal("9.99")])
 def test_a_value_with_a_fraction_stays_unless_a_stored_command_rounds_it(value):
-    assert (increment(value, False, True), increment(value)) == (value, 10)
+    assert (increment(value, False, "exact"), increment(value)) == (value, 10)
 
 
 @pytest.mark.parametrize("value", [9.0, 1e20, Decimal("9.00"), Decimal("1e30")])
 def test_a_whole_value_is_counted_exactly(value):
-    assert increment(value, False, True) == int(value) + 1
+    assert increment(value, False, "exact") == int(value) + 1
