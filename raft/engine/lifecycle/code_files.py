@@ -31,8 +31,8 @@ _COMMENT_OR_STRING = re.compile(
 )
 # An assignment to an attribute, a call of `setattr` or `register`, or an import under another name.
 _WRITE = re.compile(
-    r"\b(?:\w++(?:\.\w++)++ *+(?:[-+*/|&]?=(?!=)|,[\w., ]++=(?!=))"
-    r"|setattr\(\s*+[\w.]++|[\w.]++(?<=\.register)|\w++ ++as\b)"
+    r"\b\w++(?:(?:\.\w++)++(?: *+(?:[-+*/|&%^]*+|<<|>>|,[\w., ]++)=(?!=)|(?<=\.register))"
+    r"|(?<=setattr)\(\s*+[\w.]++| ++as\b)"
 )
 _IMPORT = re.compile(r"(?:from\b *([.\w]+) +import|import)\b *(\([^)]*\)|[^;\n]*)")
 
@@ -154,7 +154,7 @@ class Project:
                 self._own_distributions.update(owners)
             elif owners and self._own_distributions.isdisjoint(owners):
                 return Module(name, is_library=True, distributions=tuple(i.stem for i in owners))
-        module = Module(name, spec.parent, file, folders, spec.loader)
+        module = Module(name, spec.parent or "", file, folders, spec.loader)
         return self._by_file.setdefault(path, module) if path else module
 
 

@@ -18,6 +18,7 @@ import pytest
 
 import raft
 import raftsqlite
+from raft.engine.diagnostics.explain import find_problems
 from raft.engine.lifecycle import loaded_code
 from raft.engine.lifecycle.code_name import is_derived_name, name_code
 from raft.shared import SharedMachine
@@ -286,6 +287,26 @@ def test_a_file_that_does_not_parse_is_unseen(tmp_path):
     files = {"kv.py": "def f():\n import rules\n rules.A" + machine("f()"), "rules.py": "A = ("}
 
     assert name_of(tmp_path, files).unseen == ("the module rules, whose source cannot be read",)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "unseen", "advice"),
+    [
+        (machine("__import__(log)"), "what kv.py imports with __import__", "RAFT_RELEASE"),
+        (machine() + "    def snapshot(self): pass", "because Store.snapshot is a stub", "Write"),
+    ],
+    ids=["computed import", "stub"],
+)
+def test_doctor_reports_unseen_code_without_calling_it_a_fault(tmp_path, source, unseen, advice):
+    with (
+        project(tmp_path, {"kv.py": source}) as kv,
+        raft.open_node(tmp_path / "data", kv.Store(), "n1", {"n1": "127.0.0.1:0"}) as node,
+    ):
+        (finding,) = [each for each in find_problems(node._core) if each.cause == "unseen code"]
+
+    assert (unseen in finding.summary, advice in finding.steps[0]) == (True, True)
+    assert not finding.is_fault
 
 
 # ---- edits that come too early or too late ----
