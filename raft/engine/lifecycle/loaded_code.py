@@ -9,7 +9,6 @@ import builtins
 import dis
 import gc
 import inspect
-import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -84,7 +83,7 @@ def _may_hold_state(value: object, owner: type) -> bool:
         return not is_library_code(value.__name__)
     if inspect.isfunction(value) or inspect.isbuiltin(value):
         return not is_library_code(value.__module__ or "builtins")
-    return not isinstance(value, logging.Logger)
+    return type(value).__module__ != "logging"
 
 
 # ---- imports that would run later ----

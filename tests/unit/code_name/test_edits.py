@@ -218,6 +218,10 @@ EFFECTIVE = {
         "kv.py": "from util import fill\nT = {}\ndef main(): fill(T)" + machine("T"),
         "util.py": "def fill(table): table['a'] = <1|2>",
     },
+    "a table that is passed to a function from a list": {
+        "kv.py": "from util import fill\nT = {}\nfor step in [fill]: step(T)" + machine("T"),
+        "util.py": "def fill(table): table['a'] = <1|2>",
+    },
     "an argument of the constructor": {"kv.py": STORE + "A = <1|2>\ndef main(): return Store(A)"},
     "an argument of a class method": {
         "kv.py": STORE + "    @classmethod\n    def of(cls, a): return cls(a)\nStore.of(<1|2>)"
