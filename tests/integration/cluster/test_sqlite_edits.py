@@ -35,7 +35,10 @@ def order(folder, release, price):
         if not raft.has_existing_state(*parts):
             raft.bootstrap_cluster(config, *parts, MEMBERS)
         with raft.Raft(config, machine(folder, price), *parts, InmemTransport("n1")) as node:
-            node.call(b"", TIMEOUT)
+            try:
+                node.call(b"", TIMEOUT)
+            except raft.RaftError as error:
+                raise node.failure or error from None
 
 
 def prices(folder):
