@@ -6,12 +6,30 @@ clients add their commands to it.
 """
 
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any
+from typing import Protocol
 
 from raft.errors import NotAppliedError
+
+
+class _Outcome(Protocol):
+    """The part of a command's future that tells whether the command has had an effect."""
+
+    def done(self) -> bool: ...
+    def exception(self, timeout: float, /) -> BaseException | None: ...
+
+
+class _BlockingCall:
+    """The outcome of a command whose sender has no future."""
+
+    is_done = is_refused = False
+
+    def done(self) -> bool:
+        return self.is_done
+
+    def exception(self, _: float, /) -> BaseException | None:
+        return NotAppliedError() if self.is_refused else None
 
 
 class RequestEffects:
@@ -19,14 +37,14 @@ class RequestEffects:
 
     def __init__(self) -> None:
         self._has_effect = False
-        self._undecided: set[Future[Any]] = set()
+        self._undecided: set[_Outcome] = set()
         self._prune_at = 1
 
     def add_effect(self) -> None:
         """Record a change that is certain."""
         self._has_effect = True
 
-    def add_command(self, future: Future[Any]) -> None:
+    def add_command(self, future: _Outcome) -> None:
         """Record a command, which counts as an effect unless it fails with `NotAppliedError`."""
         if not self._has_effect:
             self._undecided.add(future)
@@ -50,7 +68,7 @@ class RequestEffects:
 CURRENT_REQUEST: ContextVar[RequestEffects | None] = ContextVar("raft.request", default=None)
 
 
-def note_command[F: Future[Any]](future: F) -> F:
+def note_command[F: _Outcome](future: F) -> F:
     """Add a command to the current request, if there is one. Call it on the sender's thread."""
     if (effects := CURRENT_REQUEST.get()) is not None:
         effects.add_command(future)
@@ -61,17 +79,17 @@ def send_conditional[T](send: Callable[[], T], has_effect: Callable[[T], object]
     """Call `send`, which waits for a command whose result tells whether it has changed anything."""
     if CURRENT_REQUEST.get() is None:
         return send()
-    outcome, is_refused = note_command(Future[None]()), False
+    outcome = note_command(_BlockingCall())
     try:
         with CURRENT_REQUEST.set(None):
             result = send()
-        is_refused = not has_effect(result)
+        outcome.is_refused = not has_effect(result)
         return result
     except NotAppliedError:
-        is_refused = True
+        outcome.is_refused = True
         raise
     finally:
-        outcome.set_exception(NotAppliedError() if is_refused else None)
+        outcome.is_done = True
 
 
 def noted_as_command[**P, R](send: Callable[P, R]) -> Callable[P, R]:
