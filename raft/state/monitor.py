@@ -22,6 +22,7 @@ IN_PLACE = 16  # as in `total += amount`, which writes only if the variable hold
 _UNRESERVED_TOOL_IDS = 4, 3
 _TOOL_IDS = *_UNRESERVED_TOOL_IDS, 5, 2, 1, 0
 _TOOL_NAME = "raft"
+_MAX_REPEATED_REPORTS = 200  # these take longer than muting a loop, and switching it on again
 _EVENTS = sys.monitoring.events.INSTRUCTION | sys.monitoring.events.CALL
 _DISABLE = sys.monitoring.DISABLE
 _MUTABLE = list, dict, deque, set, bytearray
@@ -37,10 +38,14 @@ class Observation:
     is_write_begun = False
     container: Any = ()  # of the latest call that may have resized one
     size = 0  # of that container before the call
+    reports_left = -1  # after the first write, until code is muted. Negative if it never is
+    muted: tuple[CodeType, ...] = ()
 
     def has_written(self) -> bool:
         """Return False if the thread has certainly run no write, and is still observed."""
         if self.is_write_seen or len(self.container) != self.size or _thread.current is not self:
+            return True
+        if _muters:  # code is muted for all threads
             return True
         # Python reports nothing at a debugger's prompt, or if another tool has taken the id.
         probe = observe()
@@ -68,6 +73,7 @@ class Marks(dict[int, int]):
 
 _thread = _Thread()
 _marks: dict[int, Marks] = {}  # by the id of the code, because equal code objects may be distinct
+_muters: set[Observation] = set()
 _tool: int | None = None
 
 
@@ -75,6 +81,22 @@ def observe() -> Observation:
     """Begin a new observation of this thread, which ends the previous one."""
     _thread.current = observation = Observation()
     return observation
+
+
+def observe_command() -> Observation:
+    """Like `observe`, but mute a long loop that writes. The caller must pass it to `unmute`."""
+    _thread.current = observation = Observation()
+    observation.reports_left = _MAX_REPEATED_REPORTS
+    return observation
+
+
+def unmute(observation: Observation) -> None:
+    """Switch the reports that an observation has muted on again. The caller must hold a lock."""
+    if _tool is not None and sys.monitoring.get_tool(_tool) == _TOOL_NAME:
+        for code in observation.muted:
+            sys.monitoring.set_local_events(_tool, code, 0)
+            sys.monitoring.set_local_events(_tool, code, _EVENTS)
+    _muters.discard(observation)
 
 
 def switch_to(observation: Observation = _Thread.current) -> Observation:
@@ -144,20 +166,29 @@ def _probe() -> None:
 
 def _on_instruction(code: CodeType, offset: int) -> object:
     bits = _marks[id(code)].get(offset, 0)
-    if bits == WRITE:
-        _thread.current.is_write_seen = True
-        return None
     if bits in (0, CALL):
         return _DISABLE
     observation = _thread.current
-    if not observation.is_write_seen:
-        if bits & WRITE or (bits & AFTER_WRITE and observation.is_write_begun):
-            observation.is_write_seen = True
-        elif bits & IN_PLACE:
-            value = sys._getframe(1).f_locals.get(_marks[id(code)].variables[offset], [])
-            observation.is_write_seen = isinstance(value, _MUTABLE)
-        if bits & BEFORE_WRITE:
-            observation.is_write_begun = True
+    if observation.is_write_seen:
+        return _on_repeated_report(observation, code)
+    if bits & WRITE or (bits & AFTER_WRITE and observation.is_write_begun):
+        observation.is_write_seen = True
+        return None
+    if bits & IN_PLACE:
+        value = sys._getframe(1).f_locals.get(_marks[id(code)].variables[offset], [])
+        observation.is_write_seen = isinstance(value, _MUTABLE)
+    if bits & BEFORE_WRITE:
+        observation.is_write_begun = True
+    return None
+
+
+def _on_repeated_report(observation: Observation, code: CodeType) -> object:
+    if observation.reports_left == 0:
+        _muters.add(observation)
+        observation.muted += (code,)
+        return _DISABLE
+    if observation.reports_left > 0:
+        observation.reports_left -= 1
     return None
 
 
@@ -166,7 +197,7 @@ def _on_call(code: CodeType, offset: int, function: Any, first: Any) -> object:
         return _DISABLE
     observation = _thread.current
     if observation.is_write_seen:
-        return None
+        return _on_repeated_report(observation, code)
     kind = type(function)
     if kind is FunctionType and id(function.__code__) in _marks:
         return None  # it reports its own writes

@@ -7,12 +7,13 @@ import pickle
 import random
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
 from raft import FSMHaltError
-from raft.state import checkpoint, undo
+from raft.state import checkpoint, monitor, undo
 from tests.amounts import amount
 from tests.unit.state.graphs import entry
 from tests.unit.state.random_commands import check_machine
@@ -148,7 +149,9 @@ def work(monkeypatch):
 
 
 @pytest.mark.slow
-def test_random_commands_leave_no_change_after_an_exception(work):
+@pytest.mark.parametrize("reports", [0, 200], ids=["muted at once", "usual"])
+def test_random_commands_leave_no_change_after_an_exception(reports, work, monkeypatch):
+    monkeypatch.setattr(monitor, "_MAX_REPEATED_REPORTS", reports)
     raised = sum(check_machine(seed)["raised"] for seed in range(amount(8, full=200)))
 
     assert 0.1 < work.count("restore") / raised < 0.9  # the others were proved to need no undo
@@ -163,6 +166,38 @@ def test_an_ordinary_refusal_does_not_visit_the_state(body, work):
     fail(bank, "run"), fail(bank, "run")
 
     assert work == []
+
+
+def test_a_long_loop_is_muted_only_until_its_command_ends(work, monkeypatch):
+    reports, report = [], monitor._on_repeated_report
+    monkeypatch.setattr(monitor, "_on_repeated_report", lambda *i: reports.append(i) or report(*i))
+    bank = define("for i in range(1 if self.notes else 5000): self.notes.append(i)\n1 / i").Bank()
+
+    apply(bank, "run")
+    fail(bank, "transfer", "nobody", "ada")
+    assert len(reports) < 300
+    assert "restore" not in work
+
+    fail(bank, "run")
+    assert len(bank.notes) == 5000
+
+
+def test_a_loop_that_another_node_has_muted_hides_no_write():
+    app = define("for i in range(len(self.free)): self.notes.append(i)\ncheck(self.free)")
+    importing, failing = app.Bank(free=["x"] * 1000), app.Bank(free=["x"])
+    request, errors = entry(app.Bank.run.encode()), []
+
+    def check(free):
+        if len(free) == 1:
+            raise KeyError
+        with ThreadPoolExecutor(1) as pool:
+            errors.append(pool.submit(failing.apply, request).exception())
+
+    app.check = check
+
+    importing.apply(request)
+
+    assert (list(map(type, errors)), failing.notes) == ([KeyError], [])
 
 
 def test_an_undo_keeps_the_objects_that_the_program_holds():
