@@ -127,6 +127,11 @@ HARMLESS = {
     "a view that changes a copy": {
         "kv.py": SHARING + "def view():\n    rows = dict(TABLE)\n    rows['b'] = <1|2>"
     },
+    "a namesake of a comprehension's variable": {
+        "kv.py": SHARING
+        + "def view(): return [each for each in TABLE.values()]\n"
+        + "def page(rows): return [each.append(<1|2>) for each in rows]"
+    },
     "a view that counts on": {"kv.py": SHARING + "def view():\n    n = LIMIT\n    n += <1|2>"},
     "logging": {"kv.py": SHARING + "log.info('<a|b>')\nlog.setLevel(<0|'NOTSET'>)"},
     "a namesake in a view": {"kv.py": SHARING + "def view(TABLE): TABLE['a'] = <1|2>"},
