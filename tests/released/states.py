@@ -83,9 +83,8 @@ def reopen(base: str) -> dict[str, Any]:
     for name, release in ("log", ""), ("switched", "c"):
         with _running(Path(base, name), machine := app.Inventory(), release) as node:
             found[name] = describe(node, machine)
-    # With another record for the same file, an upgrade would report edited code.
     with SQLiteStore(Path(base, "switched", "raft.db")) as store:
-        found["record of the release"] = store.get(b"HadRelease").decode()
+        found["record of the release"] = store.get(b"HadRelease").decode().split()[0]
     return found
 
 
@@ -93,6 +92,8 @@ def check_states(state: Path, promised: dict[str, Any]) -> Iterator[str]:
     # The sets up to 0.8.0 were recorded on Python 3.11, which prints this value in another way.
     old, new = "OrderedDict([('b', 1), ('a', 2)])", "OrderedDict({'b': 1, 'a': 2})"
     promised = json.loads(json.dumps(promised).replace(old, new))
+    # After the name, the record had a checksum of the code, which nothing reads.
+    promised["record of the release"] = promised["record of the release"].split()[0]
     with tempfile.TemporaryDirectory() as temp:
         stored = unpack(state / "states.tar.xz", Path(temp))
         yield from differences(promised, call(reopen, str(stored)))
