@@ -123,9 +123,9 @@ class UserRestores:
         return self._current is not None or self.awaits_commit()
 
     def _own_stall(self) -> float:
-        """Return the seconds of this process's latest stall during the current load, or 0.0."""
-        pause = self._core.last_pause
-        if not self.is_loading() or pause is None or pause.ended_at < self._stored_at:
+        """Return the seconds of this process's latest stall during the current restore, or 0.0."""
+        pause, is_restoring = self._core.last_pause, self.is_loading() or self.awaits_commit()
+        if not is_restoring or pause is None or pause.ended_at < self._stored_at:
             return 0.0
         return pause.seconds
 
