@@ -259,6 +259,8 @@ class ReleaseTrials(FaultGroup):
             self._install(host, Program(code=code_of_release(name), release=name))
             if self._scheduler.pick(2):  # "it hands the state over when it is stopped"
                 self._scheduler.sleep(_ADVICE_SECONDS * self._rng.random())
+                # A sole voter that has not been elected yet can hand nothing over, and warns.
+                self._may_need_advice = host.is_only_voter() and not host.is_leader()
                 self._stop(host)
                 self._install(host, former)
         return bool(name)
