@@ -9,13 +9,15 @@ the others get its state, because each server would begin at another snapshot.
 
 from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 from raft.engine.core import Core
 from raft.engine.fsm.effects import covered_index
-from raft.engine.fsm.releases import OtherReleaseError, ReleaseTracker, parse_release_entry
+from raft.engine.fsm.releases import SEALED, OtherReleaseError, ReleaseTracker, parse_release_entry
 from raft.engine.fsm.thread import Caller
 from raft.engine.fsm.versions import is_application_command
+from raft.engine.log.corruption import read_former_log_end
 from raft.engine.state import mark_restore_started
 from raft.types import NO_INDEX, Log, SnapshotMeta
 
@@ -44,6 +46,17 @@ def find_stake(
     return None
 
 
+def must_restore(core: Core) -> bool:
+    """Return True if a state on disk reaches other code only through `restore`.
+
+    That may convert the state, and the other members get it that way. Only a cluster of one
+    under derived names keeps its files, so that its stops copy nothing.
+    """
+    is_only_member = all(each.id == core.local_id for each in core.membership.latest.servers)
+    keeps_files = core.features.sql is not None or (core.code is not None and is_only_member)
+    return core.fsm.persistent is not None and not keeps_files
+
+
 def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) -> None:
     """Let a sole voter pass other releases. Raise `OtherReleaseError` if a command is at stake."""
     release = core.features.release
@@ -52,19 +65,37 @@ def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) 
     log, standby = core.raft_log, core.fsm.standby()
     label = release.label if standby is None else standby.label
     scan = partial(log.scan_store, log.snapshot_boundary().index + 1)
-    stake = find_stake(release, label, scan(), applied := core.features.applied_on_disk())
+    applied = core.features.applied_on_disk()
+    may_convert = applied and must_restore(core) and not release.proves_effects
+    is_replaced = may_convert and newest and _is_from_other_release(release, label, scan(), applied)
+    stake = find_stake(release, label, scan(), NO_INDEX if is_replaced else applied)
     if stake and release.proves_effects:  # a proof that fails halts the node, with the same error
         covered = max(filter(None, map(covered_index, scan())), default=NO_INDEX)
         stake = find_stake(release, label, scan(), max(applied, covered))
     if stake:
         raise stake.error
     release.takes_over_upto = log.last_index() + 1
-    if standby is not None and newest is not None:
-        core.fsm.restores.failure = None
-        is_current = core.features.applied_on_disk() or core.config.no_snapshot_restore_on_start
-        call(lambda: core.fsm.start_from(newest, read=not is_current))
-        if not is_current and standby.label:
-            core.snapshotter.kept_states.keep_crashed(newest, standby.label)
+    if newest is None or not (standby or is_replaced):
+        return
+    if is_replaced and (persistent := core.fsm.persistent):
+        # A state that fails this check may be the only copy of its data.
+        persistent.check_log(log, read_former_log_end(core.stable))
+        mark_restore_started(core.stable, newest.last)
+    core.fsm.restores.failure = None
+    is_current = not is_replaced and (applied or core.config.no_snapshot_restore_on_start)
+    call(lambda: core.fsm.start_from(newest, read=not is_current))
+    if not is_current and standby is not None and standby.label:
+        core.snapshotter.kept_states.keep_crashed(newest, standby.label)
+
+
+def _is_from_other_release(
+    release: ReleaseTracker, label: str, logs: Iterable[Log], applied: int
+) -> bool:
+    """Return True if another release is the last that was open at or before entry `applied`."""
+    for log in takewhile(lambda each: each.index <= applied, logs):
+        if (labels := parse_release_entry(log)) and labels[0] != SEALED:
+            label = labels[0]
+    return release.is_other(label)
 
 
 def take_over_as_leader(core: Core) -> None:
@@ -77,15 +108,14 @@ def take_over_as_leader(core: Core) -> None:
         return
     boundary = log.snapshot_boundary().index
     entries = _read_entries(core, max(standby.index, boundary + 1))
-    # The others restore the sealed state, and `restore` may convert it. So this machine must too.
-    must_restore = core.fsm.persistent is not None and core.features.sql is None
-    applied = NO_INDEX if must_restore else core.features.applied_on_disk()
+    is_replaced = must_restore(core)
+    applied = NO_INDEX if is_replaced else core.features.applied_on_disk()
     if find_stake(release, standby.label, entries, applied):
         return
     has_state = not boundary or standby.index > boundary + 1  # it has stopped at an entry
     has_state &= not standby.has_lost_state
     newest = next((each for each in core.snapshots.list() if each.index == boundary), None)
-    if must_restore:
+    if is_replaced:
         if newest is None:
             return
         has_state, last = False, newest.last

@@ -1,0 +1,233 @@
+"""Test that all servers have one state after other code has taken a crashed release over."""
+
+import json
+from functools import partial
+from itertools import count
+
+import pytest
+
+from raft.engine.roles import follower
+from raft.errors import NothingNewToSnapshotError
+from raft.persistent import PersistentFSM
+from raft.testing.simulation.cluster import SimCluster
+from raft.testing.simulation.machine import Program
+from raft.testing.simulation.runtime import Scheduler
+
+PATIENCE = 60.0  # virtual seconds
+PRICES = {"old": 1, "new": 10}
+
+
+class Till:
+    """The new code has another price, and its `restore` drops the points that the old one gives."""
+
+    def __init__(self, release, data):
+        self.release, self.data = release, data
+
+    def apply(self, log):
+        self.data["total"] += PRICES[self.release]
+        self.data["points"] += self.release == "old"
+
+    def query(self, question):
+        return self.data["total"], self.data["points"]
+
+    def snapshot(self):
+        return json.dumps(self.query(b"")).encode()
+
+    def restore(self, reader):
+        total, points = json.load(reader)
+        self.data.update(total=total, points=points if self.release == "old" else 0)
+
+
+class TillOnDisk(Till, PersistentFSM):
+    def apply(self, log):
+        super().apply(log)
+        self.store_position(self.position_after(log))
+
+    def load_position(self):
+        return self.data.get("position")
+
+    def store_position(self, position):
+        self.data["position"] = position
+
+
+class Tills:
+    """A cluster that begins with the old code. Only the chosen hosts campaign."""
+
+    def __init__(self, monkeypatch, machine, voters):
+        self.scheduler = Scheduler(1)
+        self.cluster = SimCluster(self.scheduler, lambda _: None)
+        self.cluster.choose_program = lambda host: Program(release=self._releases[host])
+        self._machine, self._releases, self._data, self._numbers = machine, {}, {}, count()
+        self.hosts = [self.add() for _ in range(voters)]
+        self.cluster.bootstrap(self.hosts)
+        self.candidate = self.hosts[0]
+        usual = follower.reason_not_to_campaign
+        monkeypatch.setattr(
+            follower,
+            "reason_not_to_campaign",
+            lambda core: usual(core) if core.local_id == self.candidate.id else "not its turn",
+        )
+
+    def add(self):
+        host = self.cluster.add()
+        host.disk.on_store = lambda *_: None  # the oracle cannot read these snapshots
+        host._make_machine, self._releases[host] = partial(self._make_machine, host), "old"
+        return host
+
+    def add_nonvoter(self):
+        self.hosts.append(host := self.add())
+        host.start()
+        self.candidate.call(
+            lambda node: node.add_nonvoter(host.id, host.address).result(), PATIENCE
+        )
+        self.await_active(host)
+
+    def _make_machine(self, host):
+        if self._machine is Till or host not in self._data:
+            self._data[host] = {"total": 0, "points": 0}
+        return self._machine(self._releases[host], self._data[host])
+
+    def run(self, story):
+        def begin():
+            self.cluster.revive()
+            self.await_active(*self.hosts)
+            self.sell(3)
+            self.snapshot(*self.hosts)
+            story()
+
+        self.scheduler.run(begin)
+
+    def wait_for(self, predicate, what):
+        self.cluster.wait_for(predicate, PATIENCE, what)
+
+    def await_active(self, *hosts):
+        def is_active(host):
+            release = host.node._core.features.release
+            return release.label == release.own and not host.node._core.fsm.standby()
+
+        self.wait_for(lambda: all(map(is_active, hosts)), "an open release")
+
+    def sell(self, times=1):
+        for _ in range(times):
+            command = b"%d" % next(self._numbers)
+            call = partial(lambda command, node: node.call(command, PATIENCE), command)
+            assert self.candidate.call(call, PATIENCE) == (True, None)
+        self.scheduler.sleep(2.0)
+
+    def snapshot(self, *hosts):
+        return [i.call(lambda node: node.snapshot().exception(), PATIENCE)[1] for i in hosts]
+
+    def install(self, release, *hosts, replayed=""):
+        for host in hosts:
+            host.crash()
+        for host in hosts:
+            self._releases[host] = release
+            host.start()
+            if replayed:
+                host.node._core.features.release.replayed = replayed
+
+    def isolate_after_takeover(self):
+        """Cut the first host off once it has the crashed release's state, and before it seals."""
+        core = self.hosts[0].node._core
+        check = self.scheduler.on_step
+
+        def on_step(process):
+            if core.features.release.takes_over_upto:
+                self.scheduler.on_step = check
+                self.cluster.cut_off(self.hosts[:1])
+            check(process)
+
+        self.scheduler.on_step = on_step
+        self.wait_for(lambda: not core.fsm.standby(), "a takeover")
+        self.scheduler.sleep(2.0)
+        self.candidate = self.hosts[1]
+
+    def states(self):
+        return {(each["total"], each["points"]) for each in self._data.values()}
+
+
+@pytest.mark.parametrize("machine", [Till, TillOnDisk])
+@pytest.mark.parametrize(("voters", "has_nonvoter"), [(3, False), (1, False), (1, True)])
+def test_every_state_passes_through_the_new_restore(monkeypatch, machine, voters, has_nonvoter):
+    world = Tills(monkeypatch, machine, voters)
+
+    def story():
+        if has_nonvoter:
+            world.add_nonvoter()
+
+        world.install("new", *world.hosts)
+
+        world.await_active(*world.hosts)
+        world.sell()
+        assert world.states() == {(13, 0)}
+
+    world.run(story)
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+def test_a_state_on_disk_is_valid_again_once_the_new_release_is_open(monkeypatch, voters):
+    world = Tills(monkeypatch, TillOnDisk, voters)
+
+    def story():
+        world.install("new", *world.hosts)
+        world.await_active(*world.hosts)
+        world.sell()
+        monkeypatch.setattr(Till, "restore", lambda *_: pytest.fail("a needless restore"))
+
+        world.install("new", *world.hosts)
+
+        world.sell()
+        assert world.states() == {(23, 0)}
+
+    world.run(story)
+
+
+@pytest.mark.parametrize("machine", [Till, TillOnDisk])
+def test_a_rollback_after_an_unfinished_takeover_has_the_old_state(monkeypatch, machine):
+    world = Tills(monkeypatch, machine, 3)
+
+    def story():
+        world.install("new", *world.hosts)
+        world.isolate_after_takeover()
+        (error,) = world.snapshot(world.hosts[0])
+
+        world.install("old", *world.hosts)
+        world.cluster.network.heal()
+
+        world.sell()
+        assert world.states() == {(4, 4)}
+        assert isinstance(error, NothingNewToSnapshotError)
+
+    world.run(story)
+
+
+@pytest.mark.parametrize(
+    ("machine", "sealer", "total"), [(Till, "old", 15), (TillOnDisk, "old", 15), (Till, "new", 33)]
+)
+def test_a_server_gives_up_its_replay_if_another_seals_the_release(
+    monkeypatch, machine, sealer, total
+):
+    world = Tills(monkeypatch, machine, 3)
+    _, *others = world.hosts
+
+    def story():
+        world.sell(2)
+        if sealer == "new":
+            world.snapshot(world.hosts[0])  # so only the others apply these commands again
+        world.install("new", *world.hosts, replayed="old")
+        world.isolate_after_takeover()
+
+        if sealer == "old":
+            world.install("old", *others)
+            world.await_active(*others)
+            for host in reversed(others):
+                host.call(lambda node: node.shutdown().result(), PATIENCE)
+            world.install("new", *others)
+        world.await_active(*others)
+        world.cluster.network.heal()
+
+        world.await_active(*world.hosts)
+        world.sell()
+        assert world.states() == {(total, 0)}
+
+    world.run(story)
