@@ -248,9 +248,10 @@ def test_files():
     assert raft.RaftClient().call(b"1") == 1
     assert open("missing").read() == "x"
 
-def test_log(caplog):
+def test_log(caplog, request):
     caplog.set_level(logging.INFO)
-    raft.RaftClient().query(b"")
+    raft.RaftClient().call(b"1")
+    request.getfixturevalue("raft_node").snapshot().result()
     logging.info("sold")
     raft.logs.flush(10)
     assert caplog.messages == ["sold"]
