@@ -322,13 +322,18 @@ def test_a_machine_that_skips_replayed_commands_by_itself_is_not_reported(runnin
 
     class Skipping(Users):
         def apply(self, log):
-            return None if log.index in on_disk else on_disk.setdefault(log.index, log.data)
+            if log.index in on_disk:
+                return None
+            on_disk[log.index] = log.data
+            return int(log.data)
 
         def snapshot(self):
             return repr(on_disk).encode()
 
     with running(Skipping) as servers:
-        servers.call(b"ada")
+        servers.call(b"1")
+        with pytest.raises(ValueError, match="invalid literal"):
+            servers.call(b"ada")
         servers.deploy("n1", Skipping, crash=crash)
 
         assert not servers.finding()
