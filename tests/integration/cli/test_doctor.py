@@ -185,6 +185,10 @@ class Newer(RecordingFSM, VersionedFSM):
         self.in_use = version
 
 
+class Older(Newer):
+    version = 0
+
+
 def go_back_to_an_old_program(hosts: Hosts) -> str:
     machines = {name: Newer() for name in hosts.members}
     for name, fsm in machines.items():
@@ -192,7 +196,7 @@ def go_back_to_an_old_program(hosts: Hosts) -> str:
         hosts.start(name, fsm=fsm)
     wait_for(lambda: all(fsm.in_use for fsm in machines.values()), WAIT_TIMEOUT)
     hosts.stop("n3")
-    hosts.start("n3")
+    hosts.start("n3", fsm=Older())
     return "too old"
 
 

@@ -217,7 +217,7 @@ def topics_in(source):
 def test_help_topics_named_in_messages_exist():
     named = set().union(*map(topics_in, sources()))
 
-    assert {"backup", "security", "sqlite-reference", "change the secret"} <= named
+    assert {"backup", "security", "sqlite-reference", "rebuilding a server"} <= named
     for topic in named - find_pages().keys():
         assert show(topic.split(), {}).startswith(TOPICS[topic]), topic
 
@@ -234,8 +234,6 @@ TOPICS = {
     "damaged files": "[messages] ## Damaged files\n",
     "embedded": "# An embedded node inside the web server",
     "containers": "# Containers and Kubernetes\n",
-    "change the secret": "[security] ### Change the secret\n",
-    "change": "[security] ### Change the secret\n",
     "recovering across a deployment": "[backup] ### Recovering across a deployment\n",
     "recovering in containers": "[containers] ## Recovering in containers\n",
     "fixing a broken release": "[messages] ## Fixing a broken release\n",
@@ -248,6 +246,7 @@ TOPICS = {
     "reverting a mistake": "[messages] ## Reverting a mistake\n",
     "undoing": "[backup] ### Undoing a recovery\n",
     "references": "# References\n",
+    "variables": "[commands] # Commands and variables\n\n[commands] ## Variables\n",
 }
 
 

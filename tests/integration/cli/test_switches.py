@@ -245,6 +245,8 @@ def test_a_recovery_warns_of_a_changed_result(hosts, caplog):
     hosts.form(1)
     hosts.crash("n1")
     hosts.variables["RAFT_APP"] = f"{__name__}:Counting"
+    refusal = hosts.read("n1", "belongs to release", "raft recover --yes")
+    hosts.release = re.search(r"again with RAFT_RELEASE=(\S+),", refusal)[1]
 
     output = hosts.succeed("n1", "raft recover --yes")
 

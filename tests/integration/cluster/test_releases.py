@@ -169,10 +169,27 @@ def test_without_a_majority_commands_wait_for_one_or_for_the_sealed_release(way_
         assert site.write() == way_out
 
 
-def test_a_queued_demotion_does_not_take_the_last_vote_of_the_open_release():
+def test_a_queued_demotion_of_the_last_host_of_the_open_release_passes_its_state_on():
     with running(1) as site:
         node, n2 = site.cluster["n1"].node, site.cluster.add()
         site.deploy(n2, "b")
+        node.add_nonvoter(n2.id, n2.address).result(WAIT_TIMEOUT)
+        node.add_voter(n2.id, n2.address)
+
+        node.demote_voter("n1").result(WAIT_TIMEOUT)
+
+        site.await_states("standby", "active")
+        assert site.write(n2) == "b"
+
+
+def test_a_queued_demotion_does_not_take_the_last_vote_of_the_open_release():
+    class Unreadable(Journal):
+        def restore(self, reader):
+            raise ValueError("unknown format")
+
+    with running(1) as site:
+        node, n2 = site.cluster["n1"].node, site.cluster.add()
+        site.deploy(n2, "b", Unreadable)
         node.add_nonvoter(n2.id, n2.address).result(WAIT_TIMEOUT)
         node.add_voter(n2.id, n2.address)
 
@@ -183,6 +200,7 @@ def test_a_queued_demotion_does_not_take_the_last_vote_of_the_open_release():
             return "only voter that has the current state" in str(refusal.value)
 
         wait_for(is_refused_for_the_state)
+        assert site.write() == "a"
 
 
 def test_a_host_that_was_down_and_a_new_one_get_a_snapshot():
@@ -227,7 +245,7 @@ def test_a_server_that_never_had_a_name_stands_by_until_releases_are_turned_off(
 
 @pytest.mark.parametrize("name", ["auto", "two words", "-", "ü", "x" * 129, 7])
 def test_a_bad_name_is_refused(name):
-    with pytest.raises(InvalidConfigError, match=r"git rev-parse|must be a string"):
+    with pytest.raises(InvalidConfigError, match=r"Leave it empty|must be a string"):
         validate_config(Config("n1", release=name))
 
 
@@ -339,10 +357,11 @@ def test_the_only_host_refuses_new_code_after_a_crash_and_names_the_way_out():
     with running(1) as site:
         (member,) = site
         member.node.snapshot().result(WAIT_TIMEOUT)
+        site.write()
         site.crash(member)
-        with pytest.raises(TooOldError, match="present code with RAFT_RELEASE=a"):
+        with pytest.raises(TooOldError, match="present code once with RAFT_RELEASE=a"):
             site.deploy(member, "b")
-        site.roll_out("a", code="b")
+        site.roll_out("a")
         site.roll_out("b")
 
 
