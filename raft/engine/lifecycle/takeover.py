@@ -72,6 +72,12 @@ def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) 
     if stake and release.proves_effects:  # a proof that fails halts the node, with the same error
         covered = max(filter(None, map(covered_index, scan())), default=NO_INDEX)
         stake = find_stake(release, label, scan(), max(applied, covered))
+        missed = range(applied + 1, stake.opened_at if stake else NO_INDEX)
+        if stake and any(each.index in missed and is_application_command(each) for each in scan()):
+            # The database has lost commands from before that release, whose switch took no
+            # snapshot. Only this code may be able to apply them, so it halts after that.
+            release.disproven = stake.error.label
+            return
     if stake:
         raise stake.error
     release.takes_over_upto = log.last_index() + 1

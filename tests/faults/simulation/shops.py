@@ -118,6 +118,10 @@ class Shop:
         self._codes[host] = code
         host.start()
 
+    def lose_database(self, host: SimServer) -> None:
+        host.crash()
+        del self._machines[host]
+
     def deploy(self, host: SimServer, code: Code) -> None:
         self.stop(host)
         self.install(host, code)

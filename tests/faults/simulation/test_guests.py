@@ -210,6 +210,32 @@ def test_guests_take_over_after_a_crash_if_they_have_every_command(simulate):
     simulate(story)
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_databases_lost_after_a_switch_come_back_with_the_code_that_is_asked_for(simulate, count):
+    def story(shop):
+        first = shop.hosts[0]
+        assert shop.buy(first, "cake") == 5
+        roll_out(shop, DEARER)
+        assert shop.buy(first, "cake") == 7
+        for host in shop.hosts:
+            shop.lose_database(host)
+        shop.cluster.revive()
+
+        def is_asked_for():
+            _, findings = first.call(lambda node: node.explain(), PATIENCE)
+            return f"Run {OLD.name} once more" in f"{findings} {first.refusal}"
+
+        shop.wait_for(is_asked_for, "the advice")
+        shop.install(first, OLD)
+        shop.wait_for(lambda: shop.rows(first), "the replay")
+        shop.scheduler.sleep(20 * TIMEOUT)
+        shop.install(first, DEARER)
+
+        assert shop.buy(first, "cake") == 7
+
+    simulate(story, count=count)
+
+
 def test_a_guest_outwaits_a_slow_command_and_a_partition(simulate):
     def story(shop):
         leader, guest = shop.hosts[0], with_guest(shop)
