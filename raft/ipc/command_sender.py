@@ -17,8 +17,7 @@ from itertools import count
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from raft._deadlines import NO_ANSWER, DeadlineTimer, ExpiringFuture, reply_margin
-from raft.engine.forwarding.chain import STALL_TIMEOUT
+from raft._deadlines import NO_ANSWER, STALL_TIMEOUT, DeadlineTimer, ExpiringFuture, reply_margin
 from raft.errors import (
     EnqueueTimeoutError,
     NotAppliedError,

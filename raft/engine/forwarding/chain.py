@@ -13,11 +13,9 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from raft._deadlines import STALL_TIMEOUT
 from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.runtime import Runtime
-
-STALL_TIMEOUT = 30.0
-"""Seconds for which a command without a deadline waits for a leader that accepts it."""
 
 
 class Chain:

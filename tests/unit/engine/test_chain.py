@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.forwarding.chain import STALL_TIMEOUT
+from raft._deadlines import STALL_TIMEOUT
 from raft.errors import EnqueueTimeoutError, ResultTimeoutError
 from raft.futures import ApplyFuture
 from raft.messages import ForwardResponse
