@@ -246,7 +246,8 @@ class MutualTLS:
         own = self._chain[:1]
         with suppress(InvalidConfigError):  # the contexts may be custom ones, or have been changed
             own = list(parse_certificates([self._connect_to_self().getpeercert(True) or b""]))
-        return [*map(self._chain_expiry, own), *_crl_expiry(self.revoked_until)]
+        chain = [self._chain_expiry(each) for each in own]
+        return [*chain, *_crl_expiry(self.revoked_until, chain)]
 
     def _peer_expiries(self, der: bytes) -> tuple[list[Expiry], list[Expiry]]:
         """Return the ends of a peer's chain, and of this side's CRL for it.
@@ -254,7 +255,8 @@ class MutualTLS:
         The intermediate certificates that the peer has sent are unknown.
         """
         for peer in parse_certificates([der]):
-            return [self._chain_expiry(peer)], _crl_expiry(self._crl_ends.get(peer.issuer))
+            chain = [self._chain_expiry(peer)]
+            return chain, _crl_expiry(self._crl_ends.get(peer.issuer), chain)
         return [], []
 
     def _chain_expiry(self, certificate: Certificate) -> Expiry:
@@ -303,8 +305,11 @@ class MutualTLS:
             ) from exc
 
 
-def _crl_expiry(end: float | None) -> list[Expiry]:
-    return [] if end is None else [Expiry(end, Part.REVOCATIONS)]
+def _crl_expiry(end: float | None, chain: list[Expiry]) -> list[Expiry]:
+    """Return the end of a CRL, unless it lasts as long as the CA, so that renewing cannot help."""
+    if end is None or any(each.part is Part.AUTHORITY and each.at <= end for each in chain):
+        return []
+    return [Expiry(end, Part.REVOCATIONS)]
 
 
 def _explain_key_pair_error(

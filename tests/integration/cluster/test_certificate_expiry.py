@@ -96,6 +96,20 @@ def test_an_old_authority_counts_only_while_a_chain_needs_it(stack, tmp_path, ke
     assert announced(of_new) == ([], 60)
 
 
+def test_a_revocation_list_that_ends_with_its_authority_is_not_named(stack, tmp_path):
+    authority = Authority(tmp_path, days=5)
+    revoked = authority.revoke(authority.issue("x")[0], days=6)
+    own = MutualTLS.from_files(*authority.issue("n1"), authority.file, revoked=revoked)
+    node = start(stack, own)
+
+    connect(stack, node, own, authority.contexts("web")).stats()
+
+    owners = "this server", "the TCP client web"
+    assert announced(node)[0] == [
+        f"The certificate authority of {each} expires in 5 days" for each in owners
+    ]
+
+
 def test_an_old_revocation_list_counts_only_while_a_client_needs_it(stack, tmp_path):
     old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
     both = concatenate(tmp_path / "both.crt", old.file, new.file)
