@@ -280,7 +280,7 @@ def test_both_ways_out_restore_service_after_all_hosts_are_killed(site):
     # The other way replays the log with the present code, so it is for harmless edits.
     (site.folder / "b/rules.py").write_text("RULE = 'B'.lower()")
     crash_after_installing("c")
-    site.restart(n3, "b", release=printed(n2, r"code with RAFT_RELEASE=(\S+)", "doctor")[1])
+    site.restart(n3, "b", release=printed(n2, r"once with RAFT_RELEASE=(\w+)", "doctor")[1])
     site.await_states("active", "active", "standby")
     site.write(n3)
     site.assert_unchanged()
@@ -295,7 +295,8 @@ def test_a_recovery_refuses_another_release_and_names_the_right_one(site):
 
     n1.environment |= site.install("n1", "b")
     refusal = n1.command("recover", "--yes")
-    assert "belongs to release a. Recover with that code and RAFT_RELEASE=a" in refusal
+    assert "belongs to release a, and this is release b. Recover with that code" in refusal
+    assert "RAFT_RELEASE=a" in refusal
     n1.environment |= site.install("n1", "a")
     assert "n1 is a cluster of its own" in n1.command("recover", "--yes")
 
@@ -308,20 +309,21 @@ def test_the_name_auto_is_refused_with_advice(site):
     (host,) = site.begin(1, release="auto")
 
     assert host.wait() == 1
-    assert re.search("RAFT_RELEASE: .*'auto'.*git rev-parse", host.output())
+    assert re.search("RAFT_RELEASE: .*'auto'.*Leave it empty", host.output())
 
 
-def test_a_running_cluster_adopts_releases_and_restores_its_earlier_backup(site, tmp_path):
+def test_a_running_cluster_adopts_an_own_name_and_restores_its_earlier_backup(site, tmp_path):
     n1, n2, n3 = site.begin(release="")
+    site.await_states("active", "active", "active")
     site.write(n1)
-    n1.until(lambda client: client.save_backup(tmp_path / "unnamed.raft"), "a backup")
+    n1.until(lambda client: client.save_backup(tmp_path / "derived.raft"), "a backup")
 
     site.roll_out("a", n1, n2)
-    site.await_states("pending", "pending", None)
+    site.await_states("active", "active", "standby")
     site.write(n3)
     site.roll_out("a", n3)
     site.await_states("active", "active", "active")
     site.assert_unchanged()
 
-    n1.until(lambda client: client.restore_backup(tmp_path / "unnamed.raft"), "the restore")
+    n1.until(lambda client: client.restore_backup(tmp_path / "derived.raft"), "the restore")
     assert n2.until(lambda client: client.query(b""), "a query") == site.results[:1]
