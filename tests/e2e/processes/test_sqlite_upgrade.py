@@ -65,9 +65,10 @@ def replace(host, options="{}"):
 
 
 def rebuild(host):
-    """Restart a server without its database."""
+    """Restart a server without its database and snapshots, so that it replays the whole log."""
     host.kill()
-    shutil.rmtree(host.folder / host.name / "state")
+    for name in "state", "snapshots":
+        shutil.rmtree(host.folder / host.name / name)
     replace(host)
 
 
@@ -123,7 +124,7 @@ def test_old_entries_keep_their_outcomes_beside_new_ones_under_newer_rules():
             assert [row[1:] for row in read_rows(host)] == accepted
             rebuild(host)
 
-        assert not list((host.folder / "n1/snapshots").iterdir())  # so it replayed the whole log
+        assert "snapshot restore" not in host.log.read_text()
         assert not re.search("another (outcome|result)", host.log.read_text())
 
 

@@ -104,9 +104,30 @@ def test_an_operators_request_waits_for_each_running_server_that_has_the_command
     assert led.decide() == [PAUSE] + [ABORT] * aborts
 
 
-@pytest.mark.parametrize(("rules", "is_down"), [(0, False), (1, True)])
-def test_older_rules_abort_nothing_without_the_support_of_all_voters(rules, is_down):
-    assert Paused(PAUSED, is_down=is_down).decide(rules=rules) == []
+@pytest.mark.parametrize("rules", [0, 1])
+class TestOlderRules:
+    @pytest.mark.parametrize(("third", "is_down"), [(Report(), False), (PAUSED, True)])
+    def test_nothing_pauses_or_fails_without_all_voters(self, rules, third, is_down):
+        led = Paused(third, is_down=is_down)
+        led.control.abort_request = led.control.forced_abort = COMMAND
+        assert led.decide(rules=rules) == []
+
+    def test_a_command_is_aborted_once_all_voters_are_stuck(self, rules):
+        led = Paused(RUNNING)
+        assert led.decide(rules=rules) == []
+        led.others.say("n3", sql=PAUSED.encode())
+        assert led.decide(rules=rules) == [ABORT]
+
+    @pytest.mark.parametrize(
+        ("third", "decision"),
+        [(PAUSED, ABORT), (RUNNING._replace(applied=COMMAND), (Action.RESUME, COMMAND))],
+    )
+    def test_an_operators_request_pauses_the_command_until_a_decision(self, rules, third, decision):
+        led = Paused(RUNNING)
+        led.control.abort_request = COMMAND
+        assert led.decide(rules=rules) == [PAUSE]
+        led.others.say("n3", sql=third.encode())
+        assert led.decide(rules=rules) == [PAUSE, decision]
 
 
 @pytest.mark.parametrize(("needs", "count"), [(0, 0), (COMMAND, 1), (COMMAND + 1, 0)])

@@ -45,15 +45,13 @@ class SQLAborts:
         reports = {p.id: Report.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
         reports[core.local_id], self.finding = own, None
         # A stored log may end in a stuck command under earlier rules, which keeps a leader with a
-        # release from raising them. No server waits under those rules, so all voters must be stuck.
-        if rules < PAUSING_RULES:
-            voters = set(intended_voters(core.membership.latest))
-            stuck = {i for i, each in reports.items() if each.stuck == own.stuck > self._decided}
-            if rules and voters <= stuck & self._peers.counting_servers():
-                self._decide(Action.ABORT, own.stuck)
-            return
+        # release from raising them. Those rules detect no missed abort, so all voters take part.
+        is_legacy = rules < PAUSING_RULES
+        voters = self._able_voters(reports) if is_legacy else []
+        may_pause = not is_legacy or bool(voters)
         self._send_snapshots(reports)
-        if self._requested != (requested := self._control.abort_request) > own.applied:
+        requested = self._control.abort_request
+        if may_pause and self._requested != requested > own.applied:
             self._requested = requested
             self._append(Action.PAUSE, requested)
         completed = max(max(each.applied, each.stuck - 1) for each in reports.values())
@@ -62,7 +60,17 @@ class SQLAborts:
         if any(self._decided < each <= completed for each in paused):
             self._decide(Action.RESUME, completed)
         if own.stuck > self._decided:
-            self._abort_if_safe(own)
+            if not is_legacy:
+                self._abort_if_safe(own)
+            elif {each.stuck for each in voters} == {own.stuck}:
+                self._decide(Action.ABORT, own.stuck)
+
+    def _able_voters(self, reports: dict[ServerID, Report]) -> list[Report]:
+        """Return the reports of all voters, or none unless each responds and can pause."""
+        able = {i for i, each in reports.items() if each.rules >= PAUSING_RULES}
+        voters = set(intended_voters(self._core.membership.latest))
+        are_all_able = voters <= able & self._peers.counting_servers()
+        return [reports[i] for i in voters] if are_all_able else []
 
     def _headers(self) -> dict[ServerID, RPCHeader]:
         core = self._core
