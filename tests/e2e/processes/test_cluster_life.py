@@ -24,8 +24,31 @@ from tests.amounts import amount
 from tests.e2e.processes.manual_hosts import ENVIRONMENT, ManualHost, Section
 from tests.released.ledgers import KINDS, WITH_CODE, Ledger
 
-SHOP = """
+# A release's name covers a constructor's arguments only in the machine's own file, so each kind
+# with code defines its machine here.
+SHOPS = {
+    "own": """
 import os
+from tests.released.ledgers import Rows
+
+class Shop(Rows):
+    def __init__(self):
+        super().__init__({rule})
+""",
+    "sqlite-with-apply": """
+import os
+from raftsqlite import SQLiteFSM
+
+def insert(db, command):
+    row = command.decode() + " by " + ({rule})
+    db.execute("insert into ledger values (?)", [row])
+    return row
+
+def Shop(folder):
+    return SQLiteFSM(folder, insert, migrations=["create table ledger (row)"])
+""",
+}
+SHOP_WITHOUT_CODE = """
 from tests.released.ledgers import make_machine
 
 def Shop(folder):
@@ -108,7 +131,8 @@ class Site:
 
     def push(self, rule, expression=None):
         """Commit code that marks its rows with `rule`, or with the value of `expression`."""
-        code = SHOP.format(kind=self.kind, rule=expression or repr(rule))
+        template = SHOPS.get(self.kind, SHOP_WITHOUT_CODE)
+        code = template.format(kind=self.kind, rule=expression or repr(rule))
         if self.is_dataclass and rule != "a":
             code = dataclass_code(rule, expression or repr(rule))
         (self.origin / "shop.py").write_text(code)
