@@ -2,12 +2,23 @@
 
 import dis
 import inspect
-from collections import deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from raft.state.monitor import AFTER_WRITE, BEFORE_WRITE, CALL, IN_PLACE, WRITE, Marks
+from raft.state.monitor import (
+    AFTER_WRITE,
+    BEFORE_WRITE,
+    CALL,
+    GETTER,
+    IN_PLACE,
+    TARGET,
+    WRITE,
+    Marks,
+)
+from raft.state.targets import Key, Target
 
 UNKNOWN = sentinel("UNKNOWN")
 _CONSTRUCTORS = "__init__", "__post_init__"
@@ -25,7 +36,8 @@ _CONTAINER_OPERATORS = "+=", "-=", "*=", "|=", "&=", "^="
 _CONSTANTS = "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"
 _LITERALS = (*_CONSTANTS, "BUILD_LIST", "BUILD_MAP", "BUILD_SET", "LIST_EXTEND")
 _JUMPS = "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"
-_NEW_CONTAINERS = list, dict, set, deque, sorted
+_NEW_CONTAINERS = list, dict, set, deque, sorted, Counter, OrderedDict, defaultdict
+_VARIABLES = "LOAD_FAST", "LOAD_DEREF"
 
 
 class Step(NamedTuple):
@@ -69,11 +81,13 @@ class Finder:
         look_up: Callable[[Step, ModuleType | None], object],
         is_unsafe: Callable[[object], bool],
         unsafe_names: set[str],
+        machine: str,
     ) -> None:
         """`look_up` returns the value of a name, or of a module's attribute, or `UNKNOWN`.
 
         `is_unsafe` returns True for a value whose use may write without a report. `unsafe_names`
-        are the attributes that may have such a value.
+        are the attributes that may have such a value. `machine` is the variable that holds the
+        state, if that is known.
         """
         self._code, self._look_up, self._is_unsafe = code, look_up, is_unsafe
         self._unsafe_names = unsafe_names
@@ -82,12 +96,19 @@ class Finder:
         self._marks = Marks(code)
         self._values = dict(self._named_values())
         self._own = self._own_variables()
+        self._machine = machine
+        self._checked: set[int] = set()  # the writes whose target is checked when it is loaded
 
     def find(self) -> Marks:
         """Return the marks."""
         for index, step in enumerate(self._steps):
+            if step.name in _VARIABLES and step.value != self._machine:
+                self._mark_target(index)
             if index in self._values:
-                if self._is_unsafe(value := self._values[index]):
+                value = self._values[index]
+                if value is attrgetter and self._has_harmless_names(index):
+                    self._mark_function(index, GETTER)
+                elif self._is_unsafe(value):
                     self._mark_function(index, WRITE if type(value) is FunctionType else CALL)
             elif step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR"):
                 self._mark_attribute(index)
@@ -198,11 +219,53 @@ class Finder:
     def _mark_attribute(self, index: int) -> None:
         step = self._steps[index]
         name = step.value
-        is_dunder = name.startswith("__") and name.endswith("__") and name not in _READING_DUNDERS
-        if (is_dunder and not self._initializes_self(index)) or name in self._unsafe_names:
+        if (
+            _is_writing_dunder(name) and not self._initializes_self(index)
+        ) or name in self._unsafe_names:
             self._marks.add(step.offset, WRITE)
         elif name in WRITING_ATTRIBUTES and self._variable_before(index) not in self._own:
             self._mark_function(index, CALL)
+
+    def _has_harmless_names(self, index: int) -> bool:
+        """Return True for a call such as `attrgetter("price", "owner.name")`."""
+        calls = self._calls_of(index)
+        if len(calls) != 1:
+            return False
+        steps = [each for each in self._steps[index + 1 : calls[0]] if each.name != "PUSH_NULL"]
+        if not all(each.name == "LOAD_CONST" and type(each.value) is str for each in steps):
+            return False
+        names = {name for each in steps for name in each.value.split(".")}
+        is_unsafe = names & (WRITING_ATTRIBUTES | self._unsafe_names)
+        return not is_unsafe and not any(map(_is_writing_dunder, names))
+
+    def _mark_target(self, index: int) -> None:
+        """If a step loads the variable of a write's target, have the monitor check that target."""
+        step, previous = self._steps[index], self._steps[index - 1]
+        target, writes = _TargetParser(self._steps, index).parse()
+        if target is None:
+            return
+        keys = [each for each in (*target.path, target.operand) if isinstance(each, Key)]
+        variables = {step.value, *(each.names[0] for each in keys if each.names)}
+        # A comprehension can give a variable of an enclosing function a second meaning.
+        is_ambiguous = variables & set(self._code.co_freevars) & set(self._code.co_varnames)
+        if is_ambiguous or (writes and self._steps[writes[-1]].value in self._unsafe_names):
+            return
+        is_own = step.value in self._own
+        is_deletion = bool(writes) and self._steps[writes[0]].name.startswith("DELETE")
+        is_direct = not target.path and target.operand is None and not is_deletion
+        if is_direct and (is_own or self._is_new_object(step.value)):
+            return  # the usual writes to these need no report at all
+        offset, copies = step.offset, 0
+        if (previous.offset, previous.name) == (
+            offset,
+            "STORE_FAST",
+        ) and previous.value in variables:
+            # The same instruction first assigns that variable, so its report would come too early.
+            offset, copies = self._steps[index + 1].offset, int(previous.value == step.value)
+        if offset not in self._marks.targets:
+            self._marks.add(offset, TARGET)
+            self._marks.targets[offset] = target._replace(is_own=is_own, copies=copies)
+            self._checked.update(writes)
 
     def _is_new_object(self, variable: str) -> bool:
         """Return True for the `self` of a constructor."""
@@ -223,9 +286,13 @@ class Finder:
             return
         if step.name == "STORE_SUBSCR" and self._container_of_item(index) in self._own:
             return
-        if following.is_jump_target:
+        if index in self._checked:
+            self._marks.add(following.offset, AFTER_WRITE)
+        elif following.is_jump_target:
             self._marks.add(step.offset, BEFORE_WRITE)
-        self._marks.add(following.offset, AFTER_WRITE if following.is_jump_target else WRITE)
+            self._marks.add(following.offset, AFTER_WRITE)
+        else:
+            self._marks.add(following.offset, WRITE)
 
     def _container_of_item(self, index: int) -> str:
         """Return the variable of a store as simple as `seen[row.id] = row`, or else ""."""
@@ -240,7 +307,83 @@ class Finder:
     def _mark_operator(self, index: int) -> None:
         step, following = self._steps[index : index + 2]
         if following.name not in ("STORE_FAST", "STORE_DEREF"):
-            self._marks.add(step.offset, WRITE)
+            self._marks.add(step.offset, AFTER_WRITE if index in self._checked else WRITE)
         elif following.value not in self._own:
             self._marks.add(step.offset, IN_PLACE)
             self._marks.variables[step.offset] = following.value
+
+
+def _is_writing_dunder(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__") and name not in _READING_DUNDERS
+
+
+class _TargetParser:
+    """Reads a write such as `order.lines[0].count += 1`, from the load of its variable on."""
+
+    def __init__(self, steps: list[Step], index: int) -> None:
+        self._steps, self._index, self._variable = steps, index + 1, steps[index].value
+
+    def parse(self) -> tuple[Target | None, list[int]]:
+        """Return the target, if it is one, and the steps of the operator and the store."""
+        path: list[str | Key] = []
+        while True:
+            target = Target(self._variable, tuple(path), None, is_store=True)
+            if step := self._take("LOAD_ATTR"):
+                if step.value in WRITING_ATTRIBUTES:
+                    return target._replace(is_store=False), []
+                if step.effect:  # another method
+                    return None, []
+                path.append(step.value)
+            elif self._take("STORE_ATTR", "DELETE_ATTR"):
+                return target, [self._index - 1]
+            elif self._take("COPY", value=1):
+                step = self._take("LOAD_ATTR")
+                return self._parse_update(target, step.value) if step else (None, [])
+            elif (key := self._parse_key()) is None:
+                return None, []
+            elif self._take("BINARY_OP", value="[]"):
+                path.append(key)
+            elif self._take("STORE_SUBSCR", "DELETE_SUBSCR"):
+                return target, [self._index - 1]
+            else:
+                expected = ("COPY", 2), ("COPY", 2), ("BINARY_OP", "[]")
+                is_update = all(self._take(name, value=value) for name, value in expected)
+                return self._parse_update(target, key) if is_update else (None, [])
+
+    def _take(self, *names: str, value: object = None) -> Step | None:
+        """Consume the next step if it is one of these, and no other path leads to it."""
+        step = self._steps[self._index]
+        if step.name not in names or step.is_jump_target or value not in (None, step.value):
+            return None
+        self._index += 1
+        return step
+
+    def _parse_key(self) -> Key | None:
+        if step := self._take("LOAD_CONST", "LOAD_SMALL_INT"):
+            return Key((), step.value)
+        names = []
+        step = self._take(*_VARIABLES)
+        while step:
+            names.append(step.value)
+            step = self._take("LOAD_ATTR")
+        return Key(tuple(names)) if names else None
+
+    def _parse_update(self, target: Target, operand: str | Key) -> tuple[Target | None, list[int]]:
+        """Skip the right side of an operator such as `+=`, which must have no branches."""
+        depth = 0
+        while True:
+            step = self._steps[self._index]
+            if step.is_jump_target or step.instruction.opcode in dis.hasjump:
+                return None, []
+            if step.name in ("YIELD_VALUE", "RETURN_VALUE", "RAISE_VARARGS", "RERAISE"):
+                return None, []
+            depth += step.effect
+            if depth <= 0:
+                break
+            self._index += 1
+        operator = self._index
+        is_update = self._take("BINARY_OP") and self._take("SWAP")
+        self._take("SWAP")
+        if not (is_update and self._take("STORE_ATTR", "STORE_SUBSCR")):
+            return None, []
+        return target._replace(operand=operand), [operator, self._index - 1]

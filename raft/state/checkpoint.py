@@ -75,19 +75,29 @@ class Checkpoint:
             if group.kind not in _IMMUTABLE_CONTAINERS:
                 group.restore()
 
+    def changed_objects(self) -> Iterator[object]:
+        """Yield the objects whose content has changed. Every server finds the same ones."""
+        for group in self._groups:
+            if group.kind not in _IMMUTABLE_CONTAINERS:
+                yield from group.changed_objects(self._schema)
+
+    def object_ids(self) -> set[int]:
+        """Return the ids of the records and containers."""
+        return {id(each) for group in self._groups for each in group.objects}
+
 
 class _Group:
     """Some objects of one class, and the content of all of them in a few flat lists."""
 
     def __init__(self, kind: type, objects: list[Any]) -> None:
-        self.kind, self._objects = kind, objects
+        self.kind, self.objects = kind, objects
         self._slots = _slots_of(kind)
         self._sizes, self.columns = self._read()
 
     def _containers(self) -> list[Any]:
         if built_in_tag(self.kind):
-            return self._objects
-        return list(map(vars, self._objects)) if self.kind.__dictoffset__ else []
+            return self.objects
+        return list(map(vars, self.objects)) if self.kind.__dictoffset__ else []
 
     def _read(self) -> tuple[list[int], list[list[Any]]]:
         containers = self._containers()
@@ -95,13 +105,40 @@ class _Group:
         if containers and isinstance(containers[0], dict | frozendict):
             columns.append(list(_flatten(map(type(containers[0]).values, containers))))
         columns += (
-            list(map(getattr, self._objects, repeat(name), repeat(_UNSET))) for name in self._slots
+            list(map(getattr, self.objects, repeat(name), repeat(_UNSET))) for name in self._slots
         )
         return list(map(len, containers)), columns
 
+    def changed_objects(self, schema: Schema) -> Iterator[object]:
+        if set(map(type, self.objects)) != {self.kind}:
+            yield from (each for each in self.objects if type(each) is not self.kind)
+            return
+        sizes, columns = self._read()
+        if sizes == self._sizes and all(map(_is_same, columns, self.columns, strict=True)):
+            return
+        before, after = self._split(self._sizes, self.columns), self._split(sizes, columns)
+        for each, old, new in zip(self.objects, before, after, strict=True):
+            if self.kind in schema.fields:
+                old, new = self._fields(old, schema), self._fields(new, schema)
+            if not _is_equal(old, new, schema):
+                yield each
+
+    def _split(self, sizes: list[int], columns: list[list[Any]]) -> Iterator[tuple[Any, ...]]:
+        """Yield each object's share of each column."""
+        readers, shared = list(map(iter, columns)), len(columns) - len(self._slots)
+        for size in sizes or repeat(0, len(self.objects)):
+            yield tuple(tuple(islice(i, size if n < shared else 1)) for n, i in enumerate(readers))
+
+    def _fields(self, content: tuple[Any, ...], schema: Schema) -> tuple[Any, ...]:
+        """Ignore the order of a record's attributes, and whether a default is on its class."""
+        if not self.kind.__dictoffset__:
+            return content
+        own, fields = dict(zip(*content[:2], strict=True)), schema.fields[self.kind]
+        return *(own.get(name, field.default) for name, field in fields.items()), *content[2:]
+
     def restore(self) -> None:
-        if set(map(type, self._objects)) != {self.kind}:
-            for each in self._objects:
+        if set(map(type, self.objects)) != {self.kind}:
+            for each in self.objects:
                 object.__setattr__(each, "__class__", self.kind)
         sizes, columns = self._read()
         if sizes == self._sizes and all(map(_is_same, columns, self.columns, strict=True)):
@@ -114,7 +151,7 @@ class _Group:
                 container.clear()
                 container.extend(items)
         for name, values in zip(self._slots, saved[len(saved) - len(self._slots) :], strict=True):
-            for record, value in zip(self._objects, values, strict=True):
+            for record, value in zip(self.objects, values, strict=True):
                 if value is not _UNSET:
                     object.__setattr__(record, name, value)
                 elif hasattr(record, name):
@@ -131,6 +168,41 @@ def _slots_of(kind: type) -> list[str]:
 def _is_same(items: Any, saved: list[Any]) -> bool:
     """Compare by identity, because 1 equals True, and equal records may be different objects."""
     return len(items) == len(saved) and all(map(is_, items, saved, strict=True))
+
+
+def _is_equal(old: Any, new: Any, schema: Schema) -> bool:
+    """Compare immutable values by content, because a snapshot does not keep their identity."""
+    pairs, seen = [(old, new)], set()
+    for one, other in pairs:  # grows during the loop
+        kind = type(one)
+        if one is other or (id(one), id(other)) in seen:
+            continue
+        seen.add((id(one), id(other)))
+        tag = built_in_tag(kind)
+        if kind is not type(other) and (tag is None or tag != built_in_tag(type(other))):
+            return False
+        if kind in _IMMUTABLE_CONTAINERS:
+            if len(one) != len(other):
+                return False
+            pairs += zip(one, other, strict=True)
+            if kind is frozendict:
+                pairs += zip(one.values(), other.values(), strict=True)
+        elif kind in schema.fields and kind.__dataclass_params__.frozen:
+            names = schema.fields[kind]
+            pairs += ((getattr(one, i, _UNSET), getattr(other, i, _UNSET)) for i in names)
+        elif kind is str:
+            if one != other:
+                return False
+        elif tag not in SCALARS or _stored_form(tag, one) != _stored_form(tag, other):
+            return False
+    return True
+
+
+def _stored_form(tag: str, value: object) -> object:
+    try:
+        return SCALARS[tag].dump(value)
+    except TypeError:  # a time zone that cannot be stored
+        return value
 
 
 def _refill_dict(target: dict[Any, Any], keys: list[Any], values: list[Any]) -> None:

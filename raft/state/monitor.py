@@ -7,26 +7,33 @@ other tool's events are restarted, so debuggers and coverage work as usual.
 
 import sys
 import threading
-from collections import OrderedDict, deque
+from collections import OrderedDict
+from collections.abc import Mapping
 from contextlib import suppress
+from operator import attrgetter
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType
 from typing import Any
+
+from raft.state.targets import MUTABLE, Target, is_private
 
 # What an instruction means to the monitor. One instruction may have several of these bits.
 WRITE = 1  # it may write, or follows a write that has succeeded
 BEFORE_WRITE = 2  # it writes or raises, and other paths lead to the next instruction, too
-AFTER_WRITE = 4  # it is that next instruction
+AFTER_WRITE = 4  # it is that next instruction, or it writes unless its TARGET was private
 CALL = 8  # it calls a function that may change its first argument
 IN_PLACE = 16  # as in `total += amount`, which writes only if the variable holds a container
+TARGET = 32  # it begins to evaluate the target of a write, which may be private (`targets.py`)
+GETTER = 64  # it calls a function with only the names of harmless attributes
+_CALLS = CALL | GETTER
 
 _UNRESERVED_TOOL_IDS = 4, 3
 _TOOL_IDS = *_UNRESERVED_TOOL_IDS, 5, 2, 1, 0
 _TOOL_NAME = "raft"
 _MAX_REPEATED_REPORTS = 200  # these take longer than muting a loop, and switching it on again
+_MAX_TARGET_CHECKS = 200  # in one command. Later writes count, so that a long loop is muted
 _EVENTS = sys.monitoring.events.INSTRUCTION | sys.monitoring.events.CALL
 _DISABLE = sys.monitoring.DISABLE
-_MUTABLE = list, dict, deque, set, bytearray
-_MUTABLE_BASES = frozenset({*_MUTABLE, OrderedDict, object, type})
+_MUTABLE_BASES = frozenset({*MUTABLE, OrderedDict, object, type})
 # If one of these changes a container, it changes its length.
 _RESIZING = frozenset({"pop", "popitem", "popleft", "remove", "setdefault", "heappop"})
 
@@ -40,6 +47,9 @@ class Observation:
     size = 0  # of that container before the call
     reports_left = -1  # after the first write, until code is muted. Negative if it never is
     muted: tuple[CodeType, ...] = ()
+    arguments: Mapping[str, Any] = frozendict()  # of the command, unless it shares them
+    private: dict[int, Any] | None = None  # objects outside the state, by their ids
+    target_checks = 0
 
     def has_written(self) -> bool:
         """Return False if the thread has certainly run no write, and is still observed."""
@@ -65,6 +75,7 @@ class Marks(dict[int, int]):
     def __init__(self, code: CodeType) -> None:
         self.code = code  # keeps its id from being reused
         self.variables: dict[int, str] = {}  # of the IN_PLACE instructions
+        self.targets: dict[int, Target] = {}  # of the TARGET instructions
 
     def add(self, offset: int, bits: int) -> None:
         """Add bits to an instruction."""
@@ -83,10 +94,10 @@ def observe() -> Observation:
     return observation
 
 
-def observe_command() -> Observation:
+def observe_command(arguments: Mapping[str, Any]) -> Observation:
     """Like `observe`, but mute a long loop that writes. The caller must pass it to `unmute`."""
     _thread.current = observation = Observation()
-    observation.reports_left = _MAX_REPEATED_REPORTS
+    observation.reports_left, observation.arguments = _MAX_REPEATED_REPORTS, arguments
     return observation
 
 
@@ -96,6 +107,7 @@ def unmute(observation: Observation) -> None:
         for code in observation.muted:
             sys.monitoring.set_local_events(_tool, code, 0)
             sys.monitoring.set_local_events(_tool, code, _EVENTS)
+    observation.muted = ()
     _muters.discard(observation)
 
 
@@ -103,6 +115,13 @@ def switch_to(observation: Observation = _Thread.current) -> Observation:
     """Pause this thread's observation, and return it. Continue another one, if it is given."""
     paused, _thread.current = _thread.current, observation
     return paused
+
+
+def return_to(outer: Observation, inner: Observation) -> None:
+    """End the observation of an inner command, whose writes are also those of the outer one."""
+    if inner.is_write_seen or len(inner.container) != inner.size or _thread.current is not inner:
+        outer.is_write_seen = True
+    _thread.current = outer
 
 
 def watch(codes: list[Marks]) -> bool:
@@ -124,6 +143,9 @@ def watch(codes: list[Marks]) -> bool:
         probe.update(dict.fromkeys(range(0, len(probe.code.co_code), 2), WRITE))
         for marks in probe, *codes:
             known = _marks.setdefault(id(marks.code), Marks(marks.code))
+            for offset, target in marks.targets.items():
+                if known.targets.setdefault(offset, target) != target:  # a name has another value
+                    known.targets[offset] = target._replace(is_own=False)
             if any(bits & ~known.get(offset, 0) for offset, bits in marks.items()):
                 known.variables |= marks.variables
                 for offset, bits in marks.items():
@@ -166,7 +188,7 @@ def _probe() -> None:
 
 def _on_instruction(code: CodeType, offset: int) -> object:
     bits = _marks[id(code)].get(offset, 0)
-    if bits in (0, CALL):
+    if not bits & ~_CALLS:
         return _DISABLE
     observation = _thread.current
     if observation.is_write_seen:
@@ -176,10 +198,23 @@ def _on_instruction(code: CodeType, offset: int) -> object:
         return None
     if bits & IN_PLACE:
         value = sys._getframe(1).f_locals.get(_marks[id(code)].variables[offset], [])
-        observation.is_write_seen = isinstance(value, _MUTABLE)
+        observation.is_write_seen = isinstance(value, MUTABLE)
     if bits & BEFORE_WRITE:
         observation.is_write_begun = True
+    if bits & TARGET:
+        _check_target(observation, _marks[id(code)].targets[offset], sys._getframe(1).f_locals)
     return None
+
+
+def _check_target(observation: Observation, target: Target, variables: Mapping[str, Any]) -> None:
+    observation.target_checks += 1
+    if observation.target_checks > _MAX_TARGET_CHECKS:
+        observation.is_write_seen = True
+        return
+    if observation.private is None:
+        observation.private = {}
+    if not is_private(target, variables, observation.arguments, observation.private):
+        observation.is_write_begun |= target.is_store
 
 
 def _on_repeated_report(observation: Observation, code: CodeType) -> object:
@@ -193,7 +228,8 @@ def _on_repeated_report(observation: Observation, code: CodeType) -> object:
 
 
 def _on_call(code: CodeType, offset: int, function: Any, first: Any) -> object:
-    if not _marks[id(code)].get(offset, 0) & CALL:
+    bits = _marks[id(code)].get(offset, 0)
+    if not bits & _CALLS:
         return _DISABLE
     observation = _thread.current
     if observation.is_write_seen:
@@ -203,11 +239,15 @@ def _on_call(code: CodeType, offset: int, function: Any, first: Any) -> object:
         return None  # it reports its own writes
     if kind is MethodDescriptorType and function.__objclass__ not in _MUTABLE_BASES:
         return None  # such as `update` of a hash
+    if kind is MethodDescriptorType and id(first) in (observation.private or ()):
+        return None
+    if function is attrgetter and not bits & CALL:
+        return None
     if (
         kind in (MethodDescriptorType, BuiltinFunctionType)
         and function.__name__ in _RESIZING
         and (kind is MethodDescriptorType or function.__module__ == "_heapq")
-        and isinstance(first, _MUTABLE)
+        and isinstance(first, MUTABLE)
         and len(observation.container) == observation.size
     ):
         observation.container, observation.size = first, len(first)

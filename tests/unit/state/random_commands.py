@@ -1,18 +1,25 @@
 """Runs random commands, and compares the state with that of a copy which skips the failed ones.
 
+The copy is restored from a snapshot now and then, and proves no refusal. It must still agree.
+
 Run `python -m tests.unit.state.random_commands CALLS` for a longer search.
 """
 
+import io
 import random
 import sys
 from collections import Counter
+from unittest.mock import patch
 
+import pytest
+
+from raft.state.writes import Proof
 from tests.unit.state.graphs import entry
 from tests.unit.state.versions import load
 
 PRELUDE = """
 import bisect, contextlib, functools, heapq, json, operator
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from heapq import heappush as push
 from ipaddress import IPv4Network
 
@@ -80,6 +87,12 @@ class Machine(StateMachine):
 
     @command
     def inner(self, n: int): self.total = n
+
+    @command
+    def risky(self, n: int, items: list[int]):
+        items.sort()
+        if n > 3: self.names[1] = n
+        check(n)
 """
 SIMPLE = """
 pass
@@ -187,6 +200,49 @@ self.counts -= Counter([n])
 self.ordered[n] = n
 self.ordered.move_to_end(n)
 self.ordered.popitem(last=False)
+self.risky(n, [2, 1])
+self.risky(n, self.items)
+given.sort()
+given.append(n); given[0] += 1
+given = self.items; given.append(n)
+self.items = given; given.append(n)
+row = Row(); row.tags.append(n); row.n += n
+row = Row(); row.tags += [n]; row.n = n
+row = Row(); row.update(n); row.touched
+row = Row(0, self.items); row.tags.append(n)
+row = Row(0, self.items); row.tags += [n]
+row = Row(0, self.items); row.tags[0] = n
+row = Row(); row.tags = self.items; row.tags.append(n)
+row = Row(); row.tags.append(n); self.first = row; row.tags.append(n)
+row = replace(self.first); row.n = n
+row = replace(self.first); row.tags.append(n)
+row = self.first; row.n += n
+row = self.first; row.tags.append(n)
+row = self.rows.pop(n); row.n = n
+row = Row() if n % 2 else self.first; row.n = n
+row = Row(); (row := self.first).n = n
+row = self.first; row.n += (row := Row(1)).n
+slim = Slim(); slim.n += n
+slim = self.slim; slim.n += n
+[row.tags.append(n) for row in (Row(), self.first)]
+any(row.update(n) for row in (Row(), self.first))
+wanted = Counter(); wanted[n] += 1
+wanted = self.counts; wanted[n] += 1
+wanted = defaultdict(int); wanted[n] += 1
+wanted = defaultdict(lambda: self.items); wanted[n] += [n]
+left = dict(self.names); left[n] -= 1
+left = self.names.copy(); del left[n]
+left = dict(self.rows); left[n].n += 1
+left = dict(self.rows); left[n].tags.append(n)
+left = {0: 0, 1: self.items}; left[n % 2] += [n]
+left = {0: [], 1: self.items}; key = n % 2; left[key] += [n]
+left = {n: self.items}; left[n] += [left.update({n: 0}) is None]
+left = [[], self.items]; left[n].append(n)
+min(self.rows.values(), key=operator.attrgetter("n"))
+operator.attrgetter("touched")(self.first)
+operator.attrgetter("append")(self.items)(n)
+operator.attrgetter("n", "tags.append")(self.first)[1](n)
+operator.attrgetter("__setitem__")(self.names)(n, n)
 """.strip().splitlines()
 BLOCKS = (
     "if n % 2:\n{}",
@@ -195,6 +251,8 @@ BLOCKS = (
     "try:\n{}\nexcept LookupError:\n{}",
     "try:\n{}\nfinally:\n{}",
     "with contextlib.suppress(ValueError):\n{}",
+    "try:\n    self.risky(n, [2, 1])\nexcept ValueError:\n{}",
+    "try:\n    self.c0(n, [2, 1])\nexcept Exception:\n{}",
     "with counted(self):\n{}",
 )
 COMMANDS, CALLS = 20, 250  # for each machine
@@ -207,7 +265,7 @@ def random_block(rng, count, depth):
             bodies = (indent(random_block(rng, rng.randint(1, 2), depth - 1)) for _ in range(2))
             lines.append(rng.choice(BLOCKS).format(*bodies))
         else:
-            lines.append(rng.choice(SIMPLE))
+            lines.append(rng.choice(SIMPLE).replace("; ", rng.choice(["; ", "\n"])))
     return "\n".join(lines)
 
 
@@ -222,20 +280,30 @@ def check_machine(seed, before_call=id):
         random_block(rng, rng.randint(1, 3), 2) + rng.choice(["", "\ncheck(n)", "\ncheck(n + 1)"])
         for _ in range(COMMANDS)
     ]
-    methods = (f"@command\ndef c{i}(self, n: int):\n{indent(b)}\n" for i, b in enumerate(bodies))
+    bodies[0] = bodies[0].replace("self.c0", "self.risky")  # the others call this one
+    methods = (
+        f"@command\ndef c{i}(self, n: int, given: list[int]):\n{indent(body)}\n"
+        for i, body in enumerate(bodies)
+    )
     kind = load(PRELUDE + indent("\n".join(methods))).Machine
     machine, model = kind(), kind()
     for index in range(CALLS):
         number, n = rng.randrange(COMMANDS), rng.randrange(6)
         method = getattr(kind, f"c{number}")
-        request = entry(method.encode(n))._replace(appended_at=index * 1000)
+        request = entry(method.encode(n, [n, 1]))._replace(appended_at=index * 1000)
         before_call(method._function)
         try:
             machine.apply(request)
-        except Exception:  # noqa: BLE001 - a random command may raise anything
+        except Exception as error:  # noqa: BLE001 - a random command may raise anything
             outcomes["raised"] += 1
+            if "undone as a whole" in str(error):
+                outcomes["undone as a whole"] += 1
+                model.restore(io.BytesIO(b"".join(model.snapshot())))
+                with pytest.raises(RuntimeError, match="undone as a whole"):
+                    model.apply(request)
         else:
-            model.apply(request)
+            with patch.object(Proof, "is_refusal", lambda *_: False):
+                model.apply(request)
             outcomes["returned"] += 1
         assert machine.digest() == model.digest(), f"seed {seed}, n={n}:\n{bodies[number]}"
     return outcomes

@@ -13,6 +13,7 @@ from contextlib import suppress
 import pytest
 
 from raft import FSMHaltError
+from raft.encoding.undo_mark import without_undo_mark
 from raft.state import checkpoint, monitor, undo
 from tests.amounts import amount
 from tests.unit.state.graphs import entry
@@ -21,7 +22,10 @@ from tests.unit.state.versions import load
 
 BANK = """
 import base64, csv, heapq, ipaddress, json, re, shlex, tomllib, urllib.parse, uuid
+import operator
+from collections import defaultdict
 from ipaddress import IPv4Network
+from operator import attrgetter
 lazy from fractions import Fraction
 
 class Kind(enum.StrEnum):
@@ -45,6 +49,14 @@ class Lease:
         self.owner = self.owner.lower()
         if not self.owner:
             raise ValueError("no owner")
+
+@dataclass
+class Order:
+    total: int = 0
+    lines: list[str] = field(default_factory=list)
+
+    def add_line(self, line):
+        self.lines.append(line)
 
 FEE = Money(1)
 
@@ -97,6 +109,18 @@ REFUSALS = [
     "total = Decimal(0)\nfor each in self.cents.values(): total += each\nraise ValueError(total)",
     "errors, seen = [], {}\nerrors.append(1)\nseen[1] = 2\nraise ValueError(errors)",
     "seen = set()\nseen.add(1)\nraise ValueError",
+    "order = Order()\norder.lines.append('x')\norder.total += 1\norder.total = 2\n1 / 0",
+    "order = Order(); order.lines.append('x'); order.lines += ['y']; 1 / 0",
+    "order = Order()\norder.add_line('x')\n1 / 0",
+    "lease = replace(self.leases[0])\nlease.owner = 'eve'\n1 / 0",
+    "wanted = Counter()\nfor i in self.leases:\n    wanted[i.owner] += len(i.owner)\n1 / 0",
+    "wanted = Counter()\nfor name in self.cents: wanted[name] += 1\n1 / 0",
+    "wanted = defaultdict(int)\nwanted['ada'] += 1\n1 / 0",
+    "left = dict(self.cents)\nfor name in self.cents:\n    left[name] -= 1\n1 / 0",
+    "left = dict(self.cents)\ndel left['ada']\n1 / 0",
+    "left = self.cents.copy()\nleft['ada'] -= 1\ndel left['bob']\nleft.clear()\n1 / 0",
+    "min(self.leases, key=attrgetter('owner', 'kind.name'))\n1 / 0",
+    "min(self.leases, key=operator.attrgetter('owner'))\n1 / 0",
     "self.free.append(str(IPv4Network('nonsense')))",
     "self.notes.append(ipaddress.ip_address('nonsense'))",
     "self.notes.append(json.loads('{'))",
@@ -166,6 +190,22 @@ def test_an_ordinary_refusal_does_not_visit_the_state(body, work):
     fail(bank, "run"), fail(bank, "run")
 
     assert work == []
+
+
+def test_a_refusal_that_has_changed_its_arguments_does_not_visit_the_state(work):
+    members = """
+    @command
+    def order(self, items: list[str], order: Order) -> None:
+        items.sort()
+        order.lines.extend(items)
+        order.total += 1
+        raise ValueError
+"""
+    app = define(members=members)
+
+    fail(app.Bank(), "order", ["b", "a"], app.Order())
+
+    assert "restore" not in work
 
 
 def test_a_long_loop_is_muted_only_until_its_command_ends(work, monkeypatch):
@@ -346,6 +386,107 @@ def test_a_command_that_often_rebuilds_a_large_state_is_reported(work, monkeypat
     assert "The command `transfer` often raises" in str(*status.frequent_rebuilds())
     monkeypatch.setattr(undo.system, "monotonic", lambda: 601.0)
     assert not list(status.frequent_rebuilds())
+
+
+# ---- commands that call commands ----
+
+PAYROLL = """
+    @command
+    def pay(self, receiver: str) -> None:
+        {}
+
+    @command
+    def payroll(self, receivers: list[str]) -> list[str]:
+        failed = []
+        for receiver in receivers:
+            try: self.pay(receiver)
+            except KeyError: failed.append(receiver)
+        return failed
+"""
+DEBIT_FIRST = PAYROLL.format("self.transfer('ada', receiver)")
+
+
+@pytest.fixture(params=["proved", "unproved"])
+def any_proof(request, monkeypatch):
+    if request.param == "unproved":
+        monkeypatch.setattr(monitor.Observation, "has_written", lambda _: True)
+
+
+@pytest.mark.usefixtures("any_proof")
+@pytest.mark.parametrize("call", [apply, lambda bank, _, names: bank.payroll(names)])
+def test_a_command_fails_if_it_catches_an_error_that_follows_a_change(call):
+    bank = define(members=DEBIT_FIRST).Bank()
+    call(bank, "payroll", ["bob"])
+
+    with pytest.raises(RuntimeError, match="Make `transfer` validate before its first change"):
+        call(bank, "payroll", ["bob", "typo", "bob"])
+
+    assert bank.cents == {"ada": 7, "bob": 2}
+
+
+@pytest.mark.usefixtures("any_proof")
+@pytest.mark.parametrize(
+    "harmless",
+    ["pass", "getattr(self, 'fee')", "self.fee = Money(1)", "self.free[0] = ''.join('ab')"],
+)
+def test_a_command_can_catch_an_error_that_follows_no_real_change(harmless):
+    app = define(members=PAYROLL.format(f"{harmless}; self.transfer(receiver, 'ada')"))
+    bank = app.Bank(free=["ab"], fee=app.FEE)
+
+    bank.payroll(["bob"])
+    failed = apply(bank, "payroll", ["bob", "typo", "bob"])
+    fail(bank, "transfer", "ada", "nobody")
+
+    assert type(bank).payroll.decode(failed) == ["typo"]
+    assert bank.cents == {"ada": 15, "bob": -6}
+
+
+def test_an_inner_refusal_after_many_writes_does_not_visit_the_state(work):
+    body = "for i in range(500): self.notes.append(i)\nself.payroll(['bob', 'typo'] * 500)"
+    bank = define(body, PAYROLL.format("self.transfer(receiver, 'ada')")).Bank()
+
+    apply(bank, "run")
+
+    assert (bank.cents["bob"], work) == (-1000, ["checkpoint"])
+
+
+def test_an_inner_error_that_is_not_caught_reaches_the_caller():
+    bank = define(members=DEBIT_FIRST).Bank()
+
+    assert type(fail(bank, "pay", "typo")) is KeyError
+    assert bank.cents["ada"] == 9
+
+
+@pytest.mark.usefixtures("any_proof")
+def test_a_failed_inner_command_may_change_an_argument_unless_that_is_stored():
+    members = """
+    @command
+    def renew(self, lease: Lease) -> None:
+        lease.owner = "eve"
+        raise KeyError
+
+    @command
+    def renew_last(self, is_kept: bool) -> None:
+        lease = self.leases.pop()
+        try: self.renew(lease)
+        except KeyError: self.leases += [lease] * is_kept
+"""
+    bank = define(members=members).Bank()
+    apply(bank, "lease", 2)
+
+    apply(bank, "renew_last", False)
+
+    assert type(fail(bank, "renew_last", True)) is RuntimeError
+    assert [lease.owner for lease in bank.leases] == ["ada"]
+
+
+def test_a_stored_command_without_the_mark_keeps_the_changes_of_an_inner_one():
+    bank = define(members=DEBIT_FIRST).Bank()
+
+    bank.apply(entry(without_undo_mark(type(bank).payroll.encode(["typo"]))))
+    fail(bank, "transfer", "ada", "nobody")
+
+    assert bank.cents["ada"] == 7
 
 
 # ---- direct calls ----
