@@ -34,6 +34,12 @@ def test_a_snapshot_is_reused_only_if_it_is_current_and_intact(server):
     assert save(server).id != second.id
 
 
+def test_an_interim_snapshot_is_not_reused_because_the_restored_one_displaces_it(server):
+    first = save(server)
+    server.core.snapshotter.is_interim = lambda meta: meta.id == first.id
+    assert save(server).id != first.id
+
+
 def test_a_broken_snapshot_refuses_a_restore_unless_that_is_forced(server, caplog):
     server.fsm.snapshot = raiser(ValueError("broken"))
 

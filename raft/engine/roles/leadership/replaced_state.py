@@ -41,7 +41,8 @@ def snapshot_whole_log(
 
     try:
         for meta in core.snapshots.list():
-            if meta.last == last:
+            # The store deletes an interim snapshot as soon as the restored one is committed.
+            if meta.last == last and not core.snapshotter.is_interim(meta):
                 with suppress(SnapshotError):
                     core.snapshots.open(meta.id)[1].close()  # which verifies it
                     return meta
