@@ -377,7 +377,7 @@ def test_a_guest_that_is_made_leader_hands_leadership_back(simulate):
 
         shop.buy(guest)
 
-        assert shop.states() == ["active", "active", "guest"]
+        shop.await_states("active", "active", "guest")  # a follower may still be at the seal
         assert shop.snapshots == 0
 
     simulate(story)

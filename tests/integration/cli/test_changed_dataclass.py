@@ -71,6 +71,18 @@ def prices(hosts, name="n1"):
     return hosts.nodes[name].query(b"@prices {}", WAIT_TIMEOUT)[1:]
 
 
+def test_status_shows_the_parts_of_a_name_while_the_names_differ(hosts):
+    def parts(name):
+        return set(re.findall(r"release covers: (\S+) (\S+)", hosts.succeed(name, "raft status")))
+
+    begin(hosts, count=3)
+    assert not parts("n1")
+
+    deploy(hosts, DEARER, names=["n3"])
+    hosts.read("n1", "compare the lines `release covers`")
+    assert {label for label, _ in parts("n1") ^ parts("n3")} == {"shop.py"}
+
+
 def test_a_migration_runs_once_at_a_switch_and_on_an_old_backup(hosts):
     begin(hosts, "a", 3)
     hosts.succeed("n1", "raft backup old.raft")

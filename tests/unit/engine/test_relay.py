@@ -264,3 +264,14 @@ def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
     assert check.poll()
     assert check.objection == objection
     assert (check.poll(), check.objection) == (None, None)
+
+
+def test_a_server_that_stands_by_for_long_warns_once(host, caplog):
+    host.read_index = lambda _: ReadIndexResponse(RPCHeader("n2"), 1, 1)
+    host.core.state.has_vote = lambda _: True
+    report, release = Report("0123456789ab+py3.15", "standby"), host.core.features.release
+    check = StandbyCheck(host.core, host.core.state, host, release, lambda: report)
+    for seconds, count in (0, 0), (599, 0), (2, 1), (601, 1):
+        host.core.runtime.advance(seconds)
+        check.poll()
+        assert caplog.text.count("compare the lines") == count

@@ -25,6 +25,10 @@ def ready(name, **fields):
     return Report(name, "sealed", progress=SEAL_INDEX)._replace(**fields)
 
 
+def derived(number):
+    return f"{number:012d}+py3.15"
+
+
 def stopping(report):
     return report._replace(is_stopping=True)
 
@@ -98,12 +102,28 @@ def test_the_first_release_opens_once_behind_a_fence():
     assert cluster.tick() == []
 
 
-@pytest.mark.parametrize("third", [SILENT, UNHEARD, Report(), Report("new", "pending")])
+@pytest.mark.parametrize("third", [SILENT, UNHEARD, Report()])
 def test_the_first_release_waits_for_every_voter_and_holds_no_command(third):
     cluster = Cluster(PENDING, PENDING, third, label="")
     assert cluster.tick() == []
     assert "Start n3 with release old" in str(cluster.release_finding)
     assert not cluster.policy.delays_commands()
+
+
+@pytest.mark.parametrize(("third", "opens"), [(SILENT, True), (Report(), False)])
+def test_the_first_release_waits_for_a_silent_voter_only_as_long_as_a_restart_takes(third, opens):
+    cluster = Cluster(PENDING, PENDING, third, label="")
+    assert cluster.tick() == cluster.tick(STALL - 1) == []
+    assert ("old" in cluster.tick(2)) == opens
+
+
+@pytest.mark.parametrize(
+    ("second", "third", "opened"), [("old", "x", "old"), ("x", "y", "old"), ("x", "x", "x")]
+)
+def test_the_first_release_is_that_of_a_majority_or_else_of_the_leader(second, third, opened):
+    cluster = Cluster(PENDING, Report(second, "pending"), Report(third, "pending"), label="")
+    assert cluster.tick() == [FENCE.decode(), opened]
+    assert bool(cluster.transfers.asked) == (opened != "old")
 
 
 @pytest.mark.parametrize(("second", "opens"), [(PENDING, True), (SILENT, False)])
@@ -576,6 +596,26 @@ def test_a_standby_server_is_ready_only_while_its_release_is_not_due(second, nam
     )
     cluster.tick()
     assert cluster.policy.reason_not_ready("n3", Report(name, "standby")) == reason
+
+
+@pytest.mark.parametrize(
+    ("second", "was_run_here", "is_ready"),
+    [(derived(2), False, False), (derived(2), True, True), ("given", False, True)],
+)
+def test_two_new_derived_names_stop_a_rollout(second, was_run_here, is_ready):
+    third = Report(derived(3), "standby")
+    cluster = Cluster(OLD, Report(second, "standby"), third)
+    cluster.release.changes = {second: "shop.py"} if was_run_here else {}
+    cluster.tick()
+    assert (cluster.policy.reason_not_ready("n3", third) == "") == is_ready
+    assert ("could leave no release" in str(cluster.release_finding)) != is_ready
+
+
+def test_two_new_names_stop_no_rollout_while_the_open_release_has_a_majority():
+    second, third = (Report(derived(each), "standby") for each in (2, 3))
+    cluster = Cluster(OLD, second, third, OLD, OLD, configuration=FIVE)
+    cluster.tick()
+    assert cluster.policy.reason_not_ready("n3", third) == ""
 
 
 def test_no_standby_server_is_told_that_it_is_ready_during_a_switch(switching):
