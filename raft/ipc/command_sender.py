@@ -288,7 +288,7 @@ class CommandSender:
     def _fail_unsent(self, command: _Apply) -> None:
         client = command.client
         if client._connection.is_connected():
-            cause = "timed out waiting for a session, which needs a leader"
+            cause = "timed out waiting for a session. See `raft status` for what delays writes"
             self._fail(command, EnqueueTimeoutError(f"{_NOT_SENT}: {cause}"))
         else:
             self._fail(command, client._no_node_error("the connection is not open"))
