@@ -1,17 +1,12 @@
-"""Gives each command of a proxy its own operation id, which a retried request repeats.
+"""Gives each command of a proxy its own operation id, if no web request does that."""
 
-The first command uses the proxy's id itself. The later ones use a hash of that id and their
-position, so they are never too long, and no id that a program chooses equals one by accident. Ids
-are stored, so this rule must not change.
-"""
-
-import hashlib
 import threading
 from collections.abc import Callable
 
-from raft.errors import EnqueueTimeoutError, FSMError, RaftError
+from raft.errors import EnqueueTimeoutError
 from raft.runtime import THREADS, Deadline
 from raft.types import check_type
+from raft.util.positions import id_at, is_result
 
 
 class OperationIDs:
@@ -31,9 +26,9 @@ class OperationIDs:
         if not self._turn.acquire(blocking=False):
             timeout = self._await_turn(timeout)
         try:
-            result = send(self._next_id(), timeout)
+            result = send(id_at(self._first, self._position), timeout)
         except Exception as error:
-            if not isinstance(error, RaftError) or isinstance(error, FSMError) or error.is_answer:
+            if is_result(error):
                 self._position += 1
             raise
         else:
@@ -51,9 +46,3 @@ class OperationIDs:
                 " time, and an earlier one is still waiting for its result"
             )
         return deadline.remaining()
-
-    def _next_id(self) -> str:
-        if not self._position:
-            return self._first
-        digest = hashlib.sha256(f"{self._position} {self._first}".encode(errors="replace"))
-        return f"raft:{digest.hexdigest()[:32]}"

@@ -2,7 +2,7 @@
 
 An error describes only the call that raised it. Whether the whole request had no effect depends on
 every command that it has sent. The web integrations begin a record for each request, and nodes and
-clients add their commands to it.
+clients add their commands to it. The record also gives those commands their operation ids.
 """
 
 from collections.abc import Callable
@@ -11,6 +11,8 @@ from functools import partial, wraps
 from typing import Protocol
 
 from raft.errors import NotAppliedError
+from raft.types import check_type
+from raft.util.positions import Position, RequestIDs
 
 
 class _Outcome(Protocol):
@@ -39,6 +41,7 @@ class RequestEffects:
         self._has_effect = False
         self._undecided: set[_Outcome] = set()
         self._prune_at = 1
+        self.ids: dict[str, RequestIDs] = {}  # by the operation id that the view passes
 
     def add_effect(self) -> None:
         """Record a change that is certain."""
@@ -66,6 +69,14 @@ class RequestEffects:
 
 
 CURRENT_REQUEST: ContextVar[RequestEffects | None] = ContextVar("raft.request", default=None)
+
+
+def take_position(command: bytes, operation_id: str | None) -> Position:
+    """Return a command's position in the current request. Outside one, its id stays as it is."""
+    if not operation_id or (effects := CURRENT_REQUEST.get()) is None:
+        return Position(operation_id or "", 0, command)
+    check_type("operation_id", operation_id, str)
+    return effects.ids.setdefault(operation_id, RequestIDs(operation_id)).take(command)
 
 
 def note_command[F: _Outcome](future: F) -> F:

@@ -104,6 +104,47 @@ def test_threads_that_share_a_proxy_do_not_share_an_id(client):
         assert len(set(pool.map(shop.buy, ["tea"] * 8))) == 8
 
 
+# ---- the ids of a request ----
+
+TEA = Shop.buy.encode("tea")
+
+
+def post(view):
+    """Return what `view` returns in a request."""
+    app = flask.Flask(__name__)
+    app.testing = True
+    handle_errors(app)
+    app.post("/", endpoint="view")(lambda: {"result": view()})
+    return app.test_client().post("/").json["result"]
+
+
+def buy_with_call(cluster):
+    return Shop.buy.decode(cluster.call(TEA, TIMEOUT, operation_id="cart"))
+
+
+def buy_with_proxy(cluster):
+    return Shop.connect(cluster, timeout=TIMEOUT, operation_id="cart").buy("tea")
+
+
+def test_calls_and_proxies_of_a_request_share_the_position(cluster):
+    def view():
+        return [buy(cluster) for buy in (buy_with_call, buy_with_proxy) * 2]
+
+    assert post(view) == post(view) == [1, 2, 3, 4]
+
+
+def test_commands_in_flight_have_their_own_positions(client):
+    def view():
+        futures = [client.apply(TEA, operation_id="cart") for _ in range(3)]
+        return [*(Shop.buy.decode(each.result(TIMEOUT)) for each in futures), buy_with_call(client)]
+
+    assert post(view) == post(view) == [1, 2, 3, 4]
+
+
+def test_outside_a_request_calls_with_one_id_are_one_command(cluster):
+    assert [buy_with_call(cluster), buy_with_call(cluster), buy_with_proxy(cluster)] == [1, 1, 1]
+
+
 # ---- answers ----
 
 
