@@ -172,8 +172,10 @@ def diagnose_functions(connection: SharedConnection, now: float) -> Iterator[Fin
             Kind.FUNCTIONS,
             f"{subject} for other code: `raft run {number}` says why.",
             steps=[
-                f"Deploy the code that the run began with, or end the wait with `raft run {number}"
-                " --cancel`.",
+                "If you have edited a step or its arguments, deploy the edit under"
+                ' `if changed("name")`, with the old code in its `else`. The run then continues.',
+                f"Or deploy the code that the run began with, or end the wait with `raft run"
+                f" {number} --cancel`.",
                 "To repeat the run from a step instead, see `raft help functions`.",
             ],
             servers=[],

@@ -319,8 +319,8 @@ class Run[T]:
         """Return or raise what a wait for the result has found. `packed` is None for a timeout."""
         if packed is None:
             raise ResultTimeoutError(
-                f"timed out: run {self.number} has not ended yet. Check that a worker is running,"
-                f" or use `raft run {self.number}` to see what the run is waiting for"
+                f"timed out: run {self.number} has not ended yet. `raft run {self.number}` shows"
+                " what it is waiting for, such as a worker, an answer or other code"
             )
         if not packed:
             raise self._not_found()

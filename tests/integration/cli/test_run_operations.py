@@ -166,6 +166,7 @@ def test_doctor_names_a_run_that_waits_for_other_code(shared, raft):
     with shared.work(1):
         finding = f"1 run of sell waits for other code: `raft run {run.number}` says why"
         until(lambda: finding in raft("doctor")[1], WAIT_TIMEOUT)
+        assert 'changed("name")' in raft("doctor")[1]
         run.cancel()
         assert "sell" not in raft("doctor")[1]
 

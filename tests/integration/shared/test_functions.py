@@ -195,7 +195,7 @@ def test_an_answer_may_come_before_or_after_the_question_and_the_first_counts(sh
 
 
 def test_a_result_that_is_late_is_a_504_in_a_view(shared):
-    with pytest.raises(TimeoutError, match="that a worker is running") as caught:
+    with pytest.raises(TimeoutError, match="shows what it is waiting for") as caught:
         shared.durable(lambda: 1, name="late").start().result(0)
 
     assert answer_to(caught.value).status == 504

@@ -93,7 +93,7 @@ def test_a_changed_constant_that_would_repeat_a_call_gets_advice_that_names_chan
     driver.run.send("week")
 
     for _ in range(2):
-        assert 'a changed constant under `if changed("name")`' in driver.finish().why
+        assert '`new if changed("name") else old`' in driver.finish().why
     assert driver.acts == [28, 21]
     assert caplog.text.count("waiting for a worker with matching code") == 1
 

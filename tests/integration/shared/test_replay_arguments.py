@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from raft.shared import current_run, sleep, step, wait_for
+from raft.shared import changed, current_run, sleep, step, wait_for
 from raft.shared.durable.values.fingerprints import take_fingerprint
 from tests.integration.shared.replay_driver import Driver, record_no_fingerprints
 
@@ -177,3 +177,21 @@ def test_the_stored_form_of_a_fingerprint_does_not_change():
     order = {"order": Order(1, ("gift",)), "day": date(2030, 1, 1), "tags": {"a", "b"}}
 
     assert take_fingerprint((charge, [order], None)).hex() == "9398d1fbf680b6ce883f000000000000"
+
+
+def test_the_advice_for_an_edited_argument_lets_the_run_continue():
+    driver = Driver()
+    act, _ = driver.steps()
+
+    def mail(text):
+        step(act, text)
+        sleep(1)
+
+    driver.start(lambda: mail("Recieve"))
+    driver.attempt()
+    driver.deploy(lambda: mail("Receive"))
+    assert '`new if changed("name") else old`' in driver.finish().why
+
+    driver.deploy(lambda: mail("Receive" if changed("typo") else "Recieve"))
+
+    assert (driver.finish().state, driver.acts) == ("done", ["Recieve"])

@@ -143,9 +143,10 @@ def _class_advice(search: ClassSearch) -> str:
 def _other_argument_advice(record: Record, name: str, parameter: str) -> str:
     return (
         f"step '{record.position + 1} {name}' was recorded with another value for `{parameter}`, so"
-        " its result does not belong to this call. Read the clock, the database and settings in a"
-        " step. Loop over sorted(...) instead of a set. Put a new step or a changed constant under"
-        ' `if changed("name")`'
+        " its result does not belong to this call. If you have edited that value, deploy"
+        ' `new if changed("name") else old`, and the run continues. Otherwise read the clock, the'
+        " database and settings in a step, loop over sorted(...) instead of a set, and put a new"
+        ' step under `if changed("name")`'
     )
 
 
