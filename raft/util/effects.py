@@ -71,6 +71,16 @@ class RequestEffects:
 CURRENT_REQUEST: ContextVar[RequestEffects | None] = ContextVar("raft.request", default=None)
 
 
+WRITE_OBSERVER: ContextVar[Callable[[bytes], None] | None] = ContextVar("raft.writes", default=None)
+"""Set by the worker of a durable function, whose replays would repeat a write outside a step."""
+
+
+def note_write(command: bytes = b"") -> None:
+    """Report a write that has no operation id. Pass `command` if it may be the library's own."""
+    if (observer := WRITE_OBSERVER.get()) is not None:
+        observer(command)
+
+
 def take_position(command: bytes, operation_id: str | None) -> Position:
     """Return a command's position in the current request. Outside one, its id stays as it is."""
     if not operation_id or (effects := CURRENT_REQUEST.get()) is None:

@@ -60,9 +60,16 @@ def flaky(context, attempts):
     return context.attempt
 
 
+def count_execution(name, key):
+    """Count outside a step, where a worker does not allow `SharedDict.count` before a wait."""
+    counts = shared.dict(name)
+    counts.set(key, count := counts.get(key, 0) + 1)
+    return count
+
+
 @task(takes_context=True)
 def fail_then_sleep(context):
-    if shared.dict("tries before a sleep").count(context.task_result.id) == 1:
+    if count_execution("tries before a sleep", context.task_result.id) == 1:
         raise KeyError
     sleep(0.01)
     return context.attempt
@@ -100,7 +107,7 @@ def enqueue_pending(context):
 @task
 def enqueue_and_sleep():
     child = add.enqueue(time.time()).id
-    shared.dict("replayed children").count(child)
+    count_execution("replayed children", child)
     sleep(0.01)
     return child
 

@@ -18,6 +18,7 @@ from types import CodeType
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from raft.encoding.values import dump_value
+from raft.engine.fsm.versions import is_library_command
 from raft.logs import get_logger
 from raft.runtime import THREADS, reraise_if_thread_exit
 from raft.shared.client.validation import survives_encoding
@@ -81,6 +82,7 @@ from raft.shared.fsm.run_commands import (
     message_signal,
 )
 from raft.shared.fsm.run_store import RunRecord
+from raft.util.effects import WRITE_OBSERVER
 
 _log = get_logger(__name__)
 
@@ -90,6 +92,10 @@ _SAFE_OWNERSHIP_SECONDS = 0.98 * MIN_OWNERSHIP_NS / 1e9
 _MAX_LOGGED_WARNINGS = 10_000  # remembered for each function; beyond that, all are forgotten
 _CLEANUP_STEPS = 100  # steps that cleanup code may take beyond `MAX_STEPS`
 _LARGE_CHANGE_BYTES = 1 << 20  # of all large changes that a run's steps make to their arguments
+_WRITE_ADVICE = (
+    "the function has written to the cluster outside a step, so each replay would write again. Put"
+    " that call into a step"
+)
 
 
 class ExecutableFunction(Protocol):
@@ -228,6 +234,7 @@ class Attempt(ExecutionContext):
         self._recorded_errors: list[tuple[BaseException, str]] = []  # each with its step
         self._verdict: StepError | None = None
         self._verdict_step = ""
+        self._stray_write_at: str | None = None  # the `file:line` of the first write outside a step
         self._has_deferred_cleanup = self._has_borrowed = self._is_cancelled = False
         self._has_ended = self._has_passed_last_wait = self._has_lost_change = False
 
@@ -294,6 +301,7 @@ class Attempt(ExecutionContext):
 
     def _call_function(self) -> None:
         decimal.setcontext(decimal.getcontext().copy())  # a function changes this one in place
+        WRITE_OBSERVER.set(self._note_write)
         try:
             with use_context(self):
                 value = frames.call_user_code(self._prepare())
@@ -729,6 +737,8 @@ class Attempt(ExecutionContext):
             self.before_first_step = None
             hook()
         self._settle()
+        if self._stray_write_at is not None:
+            self._warn("write", _WRITE_ADVICE, self._stray_write_at)
 
     def _settle(self) -> None:
         """Deal with whatever the function has caught since its last step or wait."""
@@ -832,7 +842,23 @@ class Attempt(ExecutionContext):
                 return None
             self._check_size()
             self._transactions.check_wait()
+            self._check_stray_write()
             self._suspend(self._claim.waiting(seconds, awaits, alarm))
+
+    def _note_write(self, command: object) -> None:
+        """Note a write outside a step. It is an error only if a step or wait follows."""
+        if self._stray_write_at is None and current_context.get() is self:
+            is_own = isinstance(command, bytes) and is_library_command(command)
+            if not (is_own or frames.may_read_try()):  # the function may skip it in a replay
+                self._stray_write_at = frames.caller_location()
+
+    def _check_stray_write(self) -> None:
+        """Refuse a wait whose end would repeat a write, unless the run may date from 0.9.0."""
+        if (location := self._stray_write_at) is None:
+            return
+        if self.run.began == self.run.taken or marked_steps(self._history.steps, FINGERPRINT_MARK):
+            advice = f"{_WRITE_ADVICE}: {location}. Before you repeat the run, undo that write"
+            raise self.refuse(StepError(advice), location)
 
     def _suspend(self, report: ReportRun) -> None:
         """End the attempt at a wait. A subclass may instead wait in place, and call `_resume`."""

@@ -22,6 +22,7 @@ FindingKind = Literal[
     "swapped",
     "class",
     "renamed",
+    "write",
 ]
 
 
@@ -42,6 +43,7 @@ class Finding(NamedTuple):
     - `swapped`: the items of a loop over a set may have got each other's results.
     - `class`: a replayed error may match another `except` clause than the real one.
     - `renamed`: new code may have replaced a step or wait that the run had reached.
+    - `write`: a replay would repeat a write to the cluster that is not in a step.
     """
 
     kind: FindingKind
