@@ -14,12 +14,5 @@ def describe_unseen_code(code: CodeName | None) -> Iterator[Finding]:
         return
     more = len(code.unseen) - _MAX_LISTED
     listed = "; ".join(code.unseen[:_MAX_LISTED]) + (f"; and {more} more" if more > 0 else "")
-    # A machine without a name has no usable snapshot, so a name of the user's would lose its state.
-    advice = (
-        "Keep the state machine's code in files that it imports by name, or set RAFT_RELEASE to a"
-        " new name for each build."
-        if code.name
-        else "Write a `snapshot` and a `restore` that carry the whole state."
-    )
     summary = f"Forecast: an edit could change past writes. No release name covers {listed}."
-    yield Finding(Kind.FORECAST, summary, [advice], cause="unseen code")
+    yield Finding(Kind.FORECAST, summary, list(code.advice), cause="unseen code")

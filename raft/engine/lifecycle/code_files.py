@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import decode_source, find_spec
+from itertools import accumulate
 from pathlib import Path
 from types import CodeType
 from typing import Any
@@ -23,6 +24,8 @@ from raft.util.bytecode import describe_code, nested_code, read_imports
 from raft.util.imports import OWN_PACKAGES
 
 _STANDARD_FOLDER = os.path.dirname(os.path.realpath(os.__file__))
+# A fixed list, because a scratch file or a recovery script must not change the name.
+_PROGRAMS = ("app", "asgi", "main", "server", "wsgi")
 _PYC_HEADER_BYTES = 16  # they include the time of the source file
 _COMMENT_OR_STRING = re.compile(
     r"#.*"
@@ -53,6 +56,11 @@ class Module:
     def label(self) -> str:
         """The path of the file, relative to the project."""
         return "/".join(filter(None, [*self.package.split("."), os.path.basename(self.file)]))
+
+    @property
+    def root(self) -> Path:
+        """The folder that has its top-level module or package."""
+        return Path(os.path.realpath(self.file.removesuffix(self.label)))
 
     @property
     def is_compiled(self) -> bool:
@@ -134,6 +142,17 @@ class Project:
         if name not in self._by_name:
             self._by_name[name] = self._locate(name)
         return self._by_name[name]
+
+    def find_own(self, names: Iterable[str]) -> list[Module]:
+        """Return those of the modules that exist, and are not part of a library."""
+        return [each for each in map(self.find, names) if each and not each.is_library]
+
+    def find_programs(self, module: Module) -> list[Module]:
+        """Return the files such as `main.py` in the folder of a module, and in those above it."""
+        packages = list(accumulate(module.package.split("."), "{}.{}".format))
+        inner = [f"{i}.{each}" for i in packages if i for each in (*_PROGRAMS, "__main__")]
+        found = self.find_own([*_PROGRAMS, *inner])
+        return [each for each in found if each.file and each.root == module.root]
 
     def _locate(self, name: str) -> Module | None:
         parent = self.find(name.rpartition(".")[0]) if "." in name else None

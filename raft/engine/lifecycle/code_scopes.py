@@ -186,7 +186,23 @@ def dotted_name(node: ast.AST) -> DottedName:
 
 
 def read_names(node: ast.AST) -> Iterator[DottedName]:
-    """Yield the dotted names that a node reads, also in quoted annotations."""
+    """Yield the dotted names that a node reads, also in quoted annotations.
+
+    For `getattr(a, "b_" + c)`, the name is `a.b_*`.
+    """
+    match node:
+        case ast.Call(
+            ast.Name("getattr" | "hasattr"),
+            [
+                base,
+                ast.BinOp(ast.Constant(str(prefix)), ast.Add())
+                | ast.JoinedStr([ast.Constant(str(prefix)), *_]),
+                *_,
+            ],
+        ) if prefix and dotted_name(base):
+            yield (*dotted_name(base), f"{prefix}*")
+            yield from (name for each in node.args[1:] for name in read_names(each))
+            return
     if isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
         return
     if name := dotted_name(node):

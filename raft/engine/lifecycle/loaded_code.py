@@ -97,6 +97,7 @@ def load_deferred_imports(code: Slice, settings: str) -> None:
     """
     pending = [each for each in code.counted if _is_deferred(each, code)]
     wanted = [each for each in code.modules.values() if each.name == settings]
+    wanted += code.loaded_by_text
     while True:
         for module in wanted:
             if module.name not in sys.modules and not _needs_running_module(module, code):
@@ -124,8 +125,7 @@ def _needs_running_module(start: Module, code: Slice) -> bool:
         if module.name == "__main__" or is_being_imported(module.name):
             return True
         if module.name not in sys.modules:
-            found = map(code.project.find, module.scan()[0])
-            modules += {each for each in found if each and not each.is_library} - set(modules)
+            modules += set(code.project.find_own(module.scan()[0])) - set(modules)
     return False
 
 

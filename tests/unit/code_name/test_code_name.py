@@ -83,6 +83,7 @@ def test_the_hash_of_a_known_project_never_changes(tmp_path):
             "shop/prices.py": "4625ab6bc062",
         },
         (),
+        (),
     )
 
 
@@ -122,7 +123,7 @@ def test_a_machine_without_rules_to_hash_has_a_shorter_name(make, name):
 def test_a_sqlite_machine_is_named_after_its_code_python_and_sqlite(tmp_path):
     source = "import raftsqlite\ndef f(db, c): ...\ndef make(): return raftsqlite.SQLiteFSM('d', f)"
 
-    name, parts, _ = name_of(tmp_path, {"kv.py": source})
+    name, parts, *_ = name_of(tmp_path, {"kv.py": source})
 
     assert (name[12:], is_derived_name(name)) == (f"+py{PYTHON}+sqlite{SQLITE}", True)
     assert list(parts) == ["kv.py", "Python", "SQLite"]
@@ -174,7 +175,7 @@ def with_methods(snapshot="return self.state", restore="self.state = reader.read
 def test_a_machine_whose_snapshot_cannot_carry_its_state_gets_no_name(method, body):
     code = name_code(raft.ExactlyOnce(SharedMachine(with_methods(**{method: body}))))
 
-    assert code == ("", {}, (f"the whole state machine, because Prototype.{method} is a stub",))
+    assert code[:3] == ("", {}, (f"the whole state machine, because Prototype.{method} is a stub",))
 
 
 @pytest.mark.parametrize(
@@ -221,12 +222,51 @@ def test_a_program_on_standard_input_is_unseen(tmp_path):
     )
 
 
-def test_a_computed_import_is_unseen(tmp_path):
-    code = name_of(
-        tmp_path, {"kv.py": "import importlib" + machine("importlib.import_module(log)")}
+@pytest.mark.parametrize(
+    ("result", "unseen"),
+    [
+        ("importlib.import_module(log)", "what kv.py imports with import_module"),
+        ("importlib.import_module('kv' + log)", "what kv.py imports with import_module"),
+        ("map(importlib.import_module, log)", "what kv.py imports with import_module"),
+        ("log.get_model('sales', log.name)", "what kv.py imports with get_model"),
+        ("os.environ['FEE']", "the environment variable that kv.py reads in line 9"),
+        ("os.getenv('FEE')", "the environment variable that kv.py reads in line 9"),
+        ("log.with_name('fees').read_text()", "the file that kv.py reads in line 9"),
+    ],
+)
+def test_a_computed_import_or_an_input_is_unseen(tmp_path, result, unseen):
+    code = name_of(tmp_path, {"kv.py": "import importlib, os" + machine(result)})
+
+    assert code.unseen == (unseen,)
+
+
+def test_the_folder_and_the_files_of_a_machine_are_no_inputs(tmp_path):
+    main = "def main():\n Store(os.environ['DATA_DIR'])\n print(os.environ['PORT'])"
+
+    assert (
+        name_of(tmp_path, {"kv.py": "import os" + machine("open(self.file)") + main}).unseen == ()
     )
 
-    assert code.unseen == ("what kv.py imports with import_module",)
+
+@pytest.mark.parametrize(
+    ("file", "source", "is_reported"),
+    [
+        ("factory", "from kv import Store\ndef make(): return Store(3)", True),
+        ("rules", "import kv\nkv.Store.rate = 2", True),
+        ("views", "from kv import Store, T\ndef view(): return Store(), T['a']", False),
+        ("test_kv", "from kv import Store\nStore(3)", False),
+    ],
+)
+def test_another_file_never_changes_the_name_but_is_unseen_if_it_changes_the_machine(
+    tmp_path, file, source, is_reported
+):
+    files = {"kv.py": "T = {}" + machine("T")}
+
+    with project(tmp_path, files | {f"{file}.py": source}, file):
+        code = name_code(sys.modules["kv"].Store())
+
+    assert code.name == name_of(tmp_path, files).name
+    assert code.unseen == (f"what {file}.py does to the state machine",) * is_reported
 
 
 def test_code_without_source_is_named_by_what_it_does(tmp_path):
@@ -280,7 +320,17 @@ def test_only_the_django_settings_that_the_machine_names_count(tmp_path, monkeyp
 def test_a_django_setting_is_unseen_without_a_settings_module(tmp_path, monkeypatch):
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
 
-    assert name_of(tmp_path, DJANGO).unseen == ("the value of django.conf.settings.LIMIT",)
+    assert name_of(tmp_path, DJANGO).unseen == ("django.conf.settings.LIMIT in kv.py",)
+
+
+def test_a_computed_django_setting_is_unseen(tmp_path, monkeypatch):
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "conf")
+    source = DJANGO["kv.py"].replace("settings.LIMIT", "getattr(settings, input())")
+
+    code = name_of(tmp_path, {"kv.py": source, "conf.py": "LIMIT = 1"})
+
+    assert code.unseen == ("django.conf.settings in kv.py",)
+    assert "name each setting" in code.advice[0]
 
 
 def test_a_file_that_does_not_parse_is_unseen(tmp_path):
@@ -293,10 +343,11 @@ def test_a_file_that_does_not_parse_is_unseen(tmp_path):
 @pytest.mark.parametrize(
     ("source", "unseen", "advice"),
     [
-        (machine("__import__(log)"), "what kv.py imports with __import__", "RAFT_RELEASE"),
+        (machine("__import__(log)"), "what kv.py imports with __import__", "by name"),
+        (machine("open('fees').read()"), "the file that kv.py reads in line 9", "in the command"),
         (machine() + "    def snapshot(self): pass", "because Store.snapshot is a stub", "Write"),
     ],
-    ids=["computed import", "stub"],
+    ids=["computed import", "input", "stub"],
 )
 def test_doctor_reports_unseen_code_without_calling_it_a_fault(tmp_path, source, unseen, advice):
     with (
@@ -320,6 +371,14 @@ def test_an_import_in_a_function_cannot_load_a_later_edit(tmp_path):
     ) as kv:
         name_code(kv.Store())
         write(Path(kv.__file__).parent, {"rules.py": "A = 2", "rates.py": "A = 3"})
+
+        assert kv.Store().apply(None) == 1
+
+
+def test_an_import_by_a_text_cannot_load_a_later_edit(tmp_path):
+    with project(tmp_path, {"kv.py": machine("__import__('rules').A"), "rules.py": "A = 1"}) as kv:
+        name_code(kv.Store())
+        write(Path(kv.__file__).parent, {"rules.py": "A = 2"})
 
         assert kv.Store().apply(None) == 1
 

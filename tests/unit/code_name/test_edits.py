@@ -115,8 +115,70 @@ def create_app():
         shop.add(order)
     return app
 """
+# Django's modules are imported lazily, so that they need no configuration.
+DJANGO = """
+lazy from django.apps import apps
+lazy from django.conf import settings
+lazy from django.utils import timezone
+lazy from django.utils.module_loading import import_string
+lazy from sales.models import Customer
+RULES = []
+def rule(function): RULES.append(function)
+"""
+CUSTOMER = """
+from django.conf import settings
+from django.db import models
+class Stamped(models.Model): pass
+class Customer(Stamped):
+    class Tier(models.TextChoices):
+        GOLD = "gold"
+    BASE = 1
+    FEES = {"gold": BASE}
+    name = models.TextField()
+    def get_absolute_url(self): return settings.SITE_URL + "/a"
+def rename():
+    customer = Customer.objects.get()
+    customer.name = "a"
+"""
+READY = "class Config:\n def ready(self): from . import rules"
+RULE = "from kv import rule\n@rule\ndef fee(): return 1"
+
+
+def site(result, settings="", models=CUSTOMER, **files):
+    """Return a Django project, with more files for its application."""
+    return {
+        "kv.py": DJANGO + machine(result),
+        "conf.py": f"OWN = ['sales.apps.Config']\nINSTALLED_APPS = ['raft'] + OWN\n{settings}",
+        "sales/models.py": f"raise ImportError\n{models}",
+    } | {f"sales/{name}.py": source for name, source in files.items()}
+
 
 HARMLESS = {
+    "the rest of a class whose members are used": site(
+        "Customer.Tier.GOLD, Customer.FEES",
+        "SITE_URL = '<a|b>'",
+        CUSTOMER.replace('a"', '<a|b>"'),
+    ),
+    "a setting with another prefix": site("getattr(settings, 'SHOP_' + log)", "HOST = <1|2>"),
+    "a time zone that nothing uses": site("settings.A", "A = 1\nTIME_ZONE = '<a|b>'"),
+    "the rest of an installed application": site(
+        "RULES", apps=READY + "\n title = <1|2>", rules=RULE + "\ndef view(): return <1|2>"
+    ),
+    "a module that a text resembles": {
+        "kv.py": machine("'views', 'shop.views', 'views.json'"),
+        "views.py": "from kv import Store\nStore(<1|2>)",
+        "shop/views.py": "A = <1|2>",
+    },
+    "the views in main.py": {
+        "kv.py": STORE,
+        "main.py": "from kv import Store\nimport views\nstore = Store(3)\nTITLE = <1|2>",
+        "views.py": "from main import <TITLE|store>",
+    },
+    "a script or a test beside the machine": {
+        "kv.py": STORE,
+        "recover.py": "from kv import Store\nStore(<1|2>)",
+        "test_kv.py": "from kv import Store\nStore.rate = <1|2>",
+    },
     "a comment": {"kv.py": "<|# import this>" + machine("1 <|# one>")},
     "docstrings": {"kv.py": "'<a|b>'\ndef f():\n    <|'Return 1.'>\n    return 1" + machine("f()")},
     "layout": {"kv.py": "<|\n\n>" + machine("<['a', 16]|[\n\"a\",\n0x10,\n]>")},
@@ -173,6 +235,52 @@ HARMLESS = {
 
 RULES = {"rules.py": "def price(): return <1|2>"}
 EFFECTIVE = {
+    "a module that a text names": {"kv.py": machine("__import__('rules').price()")} | RULES,
+    "a module in a table of texts": {
+        "kv.py": "import importlib\nT = {'a': 'rules'}" + machine("importlib.import_module(T[log])")
+    }
+    | RULES,
+    "a function that a text names": {"kv.py": machine("log.load('rules:price')")} | RULES,
+    "a function that a setting names": site("import_string(settings.A)", "A = 'rules.price'")
+    | RULES,
+    "a model that a text names": site(
+        "apps.get_model('sales', 'Customer').BASE", models=CUSTOMER.replace("= 1", "= <1|2>")
+    ),
+    "a rule that an application registers": site(
+        "RULES", apps=READY, rules=RULE.replace("1", "<1|2>")
+    ),
+    "an application that stops registering": site(
+        "RULES", apps=READY.replace("from . import rules", "<from . import rules|pass>"), rules=RULE
+    ),
+    "a rule beside the models": site("RULES", models=RULE.replace("1", "<1|2>")),
+    "an argument in main.py": {"kv.py": STORE, "main.py": "import kv\nkv.Store(<1|2>)"},
+    "a factory that a setting names": site(
+        "1", "RAFT_APP = 'sales.node:make'", node="import kv\ndef make(): return kv.Store(<1|2>)"
+    ),
+    "a handler in app.py": {
+        "kv.py": DJANGO + machine("RULES"),
+        "app.py": RULE.replace("1", "<1|2>"),
+    },
+    "a setting with a prefix": site("getattr(settings, 'SHOP_' + log)", "from base import *")
+    | {"base.py": "SHOP_FEE = <1|2>"},
+    "a setting in an f-string": site("getattr(settings, f'SHOP_{log}')", "SHOP_FEE = <1|2>"),
+    "TIME_ZONE": site("timezone.localdate(log)", "TIME_ZONE = '<a|b>'"),
+    "USE_TZ": site("timezone.localdate(log)", "<|USE_TZ = False>"),
+    "a nested class": site("Customer.Tier.GOLD", models=CUSTOMER.replace('= "gold"', "= <1|2>")),
+    "a constant that a member reads": site("Customer.FEES", models=CUSTOMER.replace("1", "<1|2>")),
+    "a member that its class sets": site(
+        "Customer.A", models="class Customer(Model):\n A = 1\n def f(cls): cls.A = <1|2>"
+    ),
+    "a member that its class changes": site(
+        "Customer.A", models="class Customer(Model):\n A = []\n def f(self): self.A.append(<1|2>)"
+    ),
+    "a member that the body of its class changes": site(
+        "Customer.A", models="class Customer(Model):\n A = []\n A.append(<1|2>)"
+    ),
+    "another member of an enum": {
+        "kv.py": "import enum\nclass Base(enum.Enum): pass\n"
+        "class Tier(Base):\n A = <1|2>\n B = enum.auto()" + machine("Tier.B")
+    },
     "apply": {"kv.py": machine("<1|2>")},
     "an import in a function": {
         "kv.py": "def f():\n from rules import price\n return price" + machine("f()")
@@ -308,6 +416,11 @@ def make(): return raftsqlite.SQLiteFSM("data", {apply}, migrations=[create])
         }.items()
     },
 }
+
+
+@pytest.fixture(autouse=True)
+def settings_module(monkeypatch):
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "conf")
 
 
 def names_around_edit(folder, files):

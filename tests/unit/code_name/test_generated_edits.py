@@ -26,6 +26,9 @@ PLACES = [
     ("NAME = [1, 2]", "sum(NAME)", ["IT.append(VALUE)", "IT[0] = VALUE", "IT.extend([VALUE])"]),
     ("NAME = {'a': [1]}", "sum(NAME['a'])", ["IT['a'].append(VALUE)", "IT.get('a')[0] = VALUE"]),
     ("class NAME:\n    a = 1", "NAME.a", ["IT.a = VALUE", "setattr(IT, 'a', VALUE)"]),
+    ("class NAME:\n    A = 1", "NAME.A", ["IT.A = VALUE", "setattr(IT, 'A', VALUE)"]),
+    ("class NAME:\n    A = 1\n    B = [A]", "sum(NAME.B)", ["IT.B.append(VALUE)"]),
+    ("class NAME:\n    class In:\n        a = 1", "NAME.In.a", ["IT.In.a = VALUE"]),
     (
         "class NAME_:\n    a = 1\n    def tune(self, a):\n        self.a = a * 2\nNAME = NAME_()",
         "NAME.a",
