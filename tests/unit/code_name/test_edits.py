@@ -336,6 +336,10 @@ EFFECTIVE = {
         "util.py": "def fill(table): table['a'] = <1|2>",
     },
     "an argument of the constructor": {"kv.py": STORE + "A = <1|2>\ndef main(): return Store(A)"},
+    "the default of an option": {
+        "kv.py": STORE + "def main():\n import argparse\n parser = argparse.ArgumentParser()\n"
+        " parser.add_argument('--max-len', default=<1|2>)\n Store(parser.parse_args().max_len)"
+    },
     "an argument of a class method": {
         "kv.py": STORE + "    @classmethod\n    def of(cls, a): return cls(a)\nStore.of(<1|2>)"
     },
