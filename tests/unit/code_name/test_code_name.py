@@ -254,13 +254,15 @@ def test_the_folder_and_the_files_of_a_machine_are_no_inputs(tmp_path):
         ("factory", "from kv import Store\ndef make(): return Store(3)", True),
         ("rules", "import kv\nkv.Store.rate = 2", True),
         ("views", "from kv import Store, T\ndef view(): return Store(), T['a']", False),
+        ("script", "import kv, pack\npack.setup()\nkv.Store()", False),
         ("test_kv", "from kv import Store\nStore(3)", False),
     ],
 )
 def test_another_file_never_changes_the_name_but_is_unseen_if_it_changes_the_machine(
     tmp_path, file, source, is_reported
 ):
-    files = {"kv.py": "T = {}" + machine("T")}
+    files = {"kv.py": "import pack\nT = {}" + machine("T, pack.setup")}
+    files |= installed("pack", "1.0", source="def setup(): pass")
 
     with project(tmp_path, files | {f"{file}.py": source}, file):
         code = name_code(sys.modules["kv"].Store())
