@@ -80,6 +80,10 @@ def _driver_errors(error: BaseException, names: set[str]) -> list[BaseException]
 # ---- errors that report a halt ----
 
 
+class LostWriteError(FSMFailedError):
+    """A replayed command has raised, although this server had acknowledged its success."""
+
+
 def command_halt_error(log: Log, error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `FSM.apply` hits a fault of the local machine."""
     return FSMFailedError(
@@ -161,6 +165,8 @@ def record_halt(
     the likely cause. `write` receives a function, and must call it on a thread that may write to
     the stable store.
     """
+    if isinstance(error, LostWriteError):  # the entry has succeeded once, so it is not the cause
+        return error
     if halted_at(stable) != error.index:
         write(lambda: stable.set(HALT_KEY, b"%d" % error.index))
         return error

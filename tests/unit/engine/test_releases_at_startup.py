@@ -4,7 +4,7 @@ import pytest
 
 from raft.engine.fsm.releases import RELEASE_KEY, OtherReleaseError, UnreadableStateError
 from raft.engine.snapshotting.kept_states import KeptStates
-from raft.errors import StoreError
+from raft.errors import FSMFailedError, StoreError
 from raft.testing.script import configuration_entry, servers
 from raft.types import Log
 from tests.unit.sole_server import Machine, OnDisk, SoleServer, raiser
@@ -162,7 +162,33 @@ def test_a_server_keeps_its_state_if_a_switch_may_replace_it(
     server.store.store_logs([configuration_entry(last.index + 1, last.term, servers(*voters))])
     monkeypatch.setattr(KeptStates, "_keep", lambda _, name, __: kept.append(name))
     server.run(release="new", seals=False)
-    assert kept == expected
+    assert kept == [each.format(index=last.index) for each in expected]
+
+
+class WithoutDataFile(Machine):
+    def apply(self, log):
+        raise FileNotFoundError("prices.json")
+
+
+@pytest.mark.parametrize("way_out", ["repair", "delete the record"])
+def test_a_sole_voter_halts_if_a_replayed_command_raises_that_had_succeeded(tmp_path, way_out):
+    server = SoleServer(tmp_path)
+    server.run(b"a", release="old", seals=False)
+    for _ in range(2):
+        node = server.start(WithoutDataFile(), release="old")
+        server.runtime.advance(2)
+        assert (isinstance(node.failure, FSMFailedError), node.is_ready()) == (True, False)
+        assert "prices.json" in str(node.failure)
+        assert str(node.failure).endswith(f"delete {tmp_path / 'raft.results'} first")
+        server.stop()
+
+    if way_out == "repair":
+        assert server.run(release="old") == ""
+        assert server.fsm.commands() == [b"a"]
+    else:
+        (tmp_path / "raft.results").unlink()
+        assert server.start(WithoutDataFile(), release="old").is_ready()
+        server.stop()
 
 
 def test_only_the_open_release_recovers_its_commands_and_then_any_may_start():
