@@ -80,6 +80,69 @@ def test_a_deployment_takes_the_state_of_the_majority(seed, order):
     world.scheduler.run(run)
 
 
+@pytest.mark.parametrize(
+    ("seed", "hashed", "order"),
+    cases(
+        range(3),
+        ["snapshot", "digest"],
+        [(0, 1, 2), (2, 1, 0), (0, 2, 1)],
+        always=[(0, "snapshot", (0, 1, 2)), (2, "digest", (0, 1, 2))],
+    ),
+)
+def test_a_deployment_does_not_spread_a_state_whose_difference_no_result_shows(seed, hashed, order):
+    world = Counters(seed, result=lambda *_: None, hashed=hashed)
+
+    def run():
+        world.begin(world.hosts[seed])
+        world.hosts[2].fsm.total += 100
+        for host in map(world.hosts.__getitem__, order):
+            world.release[host.id] = "r2"
+            world.restart(host)
+            world.write(host)
+        world.scheduler.sleep(5)
+        assert [host.fsm.total for host in world.hosts] == [world.total] * 3
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize(
+    ("seed", "hashed"), cases(range(3), ["zone", "bit", "none"], always=[(1, "zone")])
+)
+def test_snapshots_that_differ_harmlessly_cost_neither_a_server_nor_a_long_stop(seed, hashed):
+    world = Counters(seed, hashed=hashed)
+    n1, n2, _ = world.hosts
+
+    def run():
+        world.begin(world.hosts[seed])
+        began = world.scheduler.now
+        n1.call(lambda node: node.shutdown().result(), 120)
+        assert world.scheduler.now - began < 2
+        n1.crash()
+        world.release["n1"] = "r2"
+        n1.start()
+        world.await_readiness(n1)
+        n2.crash()
+        world.scheduler.sleep(3)
+        world.assert_served()
+        assert world.leader().node._core.result_finding is None
+
+    world.scheduler.run(run)
+
+
+def test_the_leader_logs_once_that_an_outvoted_server_needs_a_restart(caplog):
+    world = Counters(0)
+    n1, _, n3 = world.hosts
+
+    def run():
+        world.begin(n1)
+        world.diverge(n3)
+        (text,) = [each for each in caplog.messages if "had one result" in each]
+        assert "Fix the cause on n3, and restart" in text
+        assert "raft restore" not in text
+
+    world.scheduler.run(run)
+
+
 @pytest.mark.parametrize(("seed", "size"), cases(range(4), [3, 4, 5], always=[(0, 3)]))
 def test_a_majority_always_keeps_applying(seed, size):
     world = Counters(seed, size)

@@ -198,13 +198,25 @@ def test_a_finding_and_the_right_state_outlast_switches(hosts, end):
     assert rows_of(hosts) == [hosts.acknowledged * (1 if end == "restore" else 2)] * 3
 
 
-def test_a_host_keeps_its_own_state_if_no_result_shows_a_difference(hosts):
+def test_a_deployment_takes_the_state_of_the_majority_if_no_result_shows_a_difference(hosts):
     form(hosts, 3)
     hosts.nodes["n3"]._core.fsm_layers[-1].rows.clear()
     deploy(hosts, "b")
+
+    assert rows_of(hosts) == [hosts.acknowledged] * 3
+    assert list(hosts.root.glob("n3/before-switch/minority-*.raft"))
+
+
+def test_a_host_keeps_its_own_state_through_a_rollback_if_there_is_no_majority(hosts):
+    form(hosts, 3)
+    hosts.nodes["n2"]._core.fsm_layers[-1].rows *= 2
+    hosts.nodes["n3"]._core.fsm_layers[-1].rows.clear()
+    deploy(hosts, "b")
+    (own,) = hosts.root.glob("n1/before-switch/own-*.raft")
+    deploy(hosts, "a")
     assert rows_of(hosts) == [[]] * 3
 
-    hosts.succeed("n1", "raft restore n1/before-switch/own.raft")
+    hosts.succeed("n1", f"raft restore {own}")
 
     assert rows_of(hosts) == [hosts.acknowledged] * 3
 

@@ -145,7 +145,7 @@ def test_a_full_disk_prevents_only_the_first_start_with_a_release(server):
     ("voters", "disputed", "expected"),
     [
         (["n1"], 0, []),
-        (["n1", "n2"], 0, ["own.raft"]),
+        (["n1", "n2"], 0, ["own-{index}.raft"]),
         (["n1"], 3, ["disputed-3.raft"]),
         (["n1"], 99, []),
     ],

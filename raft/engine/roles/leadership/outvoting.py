@@ -48,6 +48,22 @@ def find_outvoted(
     return []
 
 
+def find_minority(states: Mapping[ServerID, int], members: Configuration) -> list[ServerID]:
+    """Return the voters whose state has another hash than that of a majority.
+
+    This evidence is too weak to outvote them, because equal states may have different hashes. They
+    only take the majority's snapshot, which does no harm in that case.
+    """
+    for majority, size in Counter(map(without_order, states.values())).most_common(1):
+        if size >= members.quorum():
+            return sorted(
+                i
+                for i, state in states.items()
+                if are_comparable(state, majority) and without_order(state) != majority
+            )
+    return []
+
+
 def _contradicts(one: _Evidence, other: _Evidence) -> bool:
     if are_comparable(one.state, other.state) and one.state != other.state:
         return differ(one.mark, other.mark)
