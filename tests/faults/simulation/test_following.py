@@ -2,6 +2,7 @@
 
 import pytest
 
+from raft.engine.lifecycle import object_readers
 from raft.errors import AnswerLostError, NotAppliedError
 from tests.faults.simulation.counters import Counters
 
@@ -69,6 +70,38 @@ def test_the_leader_takes_no_snapshots_for_a_host_that_has_no_use_for_them(has_q
         world.write(n1, 3 if has_query else 0)
         world.scheduler.sleep(5)
         assert taken == []
+
+    world.scheduler.run(run)
+
+
+def test_an_object_with_a_query_follows_in_the_process_of_the_application(monkeypatch):
+    monkeypatch.setattr(object_readers, "shares_process", lambda _: True)
+    world = Counters(0)
+
+    def run():
+        _, n3 = start_canary(world)
+        world.await_readiness(n3)
+        assert n3.fsm.total == world.total
+        world.write(n3)
+        assert n3.fsm.total == world.total
+
+    world.scheduler.run(run)
+
+
+def test_a_large_object_with_a_query_costs_no_snapshots(monkeypatch):
+    monkeypatch.setattr(object_readers, "shares_process", lambda _: True)
+    monkeypatch.setattr(object_readers, "MAX_OPTIONAL_BYTES", 1)
+    world = Counters(0)
+
+    def run():
+        _, n3 = start_canary(world)
+        world.write(n3)
+        world.await_readiness(n3)
+        taken = []
+        world.cluster.on_snapshot = taken.append
+        world.write(n3, 3)
+        world.scheduler.sleep(5)
+        assert (taken, n3.node.is_ready()) == ([], True)
 
     world.scheduler.run(run)
 
