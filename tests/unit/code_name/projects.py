@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 from types import ModuleType
 
-from raft.engine.lifecycle.code_name import CodeName, name_code
+from raft.engine.lifecycle.code_name import CodeName, name_code, set_factory
 
 _numbers = count()
 
@@ -45,6 +45,7 @@ def importing(*folders: Path) -> Iterator[None]:
     """Put folders on the path, and then forget the modules that came from them."""
     known, path, had_no_cache = set(sys.modules), sys.path[:], sys.dont_write_bytecode
     sys.path[:0], sys.dont_write_bytecode = map(str, folders), True
+    set_factory("")
     try:
         yield
     finally:

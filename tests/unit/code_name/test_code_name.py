@@ -21,6 +21,7 @@ import raftsqlite
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.lifecycle import loaded_code
 from raft.engine.lifecycle.code_name import is_derived_name, name_code
+from raft.service.application import Application
 from raft.shared import SharedMachine
 from tests.unit.code_name.projects import importing, installed, machine, name_of, project, write
 
@@ -269,6 +270,22 @@ def test_another_file_never_changes_the_name_but_is_unseen_if_it_changes_the_mac
 
     assert code.name == name_of(tmp_path, files).name
     assert code.unseen == (f"what {file}.py does to the state machine",) * is_reported
+
+
+def test_the_factory_that_a_node_is_started_with_counts(tmp_path, monkeypatch):
+    def names(rate):
+        files = {"kv.py": machine(), "shop.py": f"import kv\ndef make(): return kv.Store({rate})"}
+        with project(tmp_path, files, "shop") as shop, monkeypatch.context() as patch:
+            patch.setenv("RAFT_APP", "shop:make")
+            in_a_script = name_code(shop.make())
+            patch.delenv("RAFT_APP")
+            patch.chdir(sys.path[0])
+            in_the_node = name_code(Application("shop:make", Path).load())
+        assert in_the_node == in_a_script
+        assert not in_the_node.unseen
+        return in_the_node.name
+
+    assert names(3) == names(3) != names(4)
 
 
 def test_code_without_source_is_named_by_what_it_does(tmp_path):
