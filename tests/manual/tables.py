@@ -105,7 +105,7 @@ NOT_VARIABLES = re.compile(
 # Strings that are no metrics: files, loggers, Django's checks, and spans with their attributes.
 NOT_METRICS = re.compile(
     r"raft\.(db|committed|results|app|applying|starts|serve|work|files|dead_servers|serving\..+|[EW]\d+"
-    r"|send_hook|request|code|call|step|function|index|try|run\..+)"
+    r"|send_hook|request|writes|test_node|code|call|step|function|index|try|run\..+)"
 )
 
 

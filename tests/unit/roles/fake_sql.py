@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from raft import LogType
-from raft.encoding.sql_control import Report, parse_control_entry
+from raft.encoding.sql_control import PAUSING_RULES, Report, parse_control_entry
 from raft.engine.fsm.versions import parse_version_entry
 from raft.persistent import PersistentFSM
 from tests.unit.roles.mixed_versions import Versioned, program
@@ -47,6 +47,18 @@ class Machine(Versioned, PersistentFSM):
 def upgraded(name, own=0, **fields):
     report = Report(rules=1, applied=10**6)._replace(**fields)
     return replace(program(name, 0, own), sql=report.encode())
+
+
+def in_command(name, **fields):
+    """Return the header of a server that runs the command at index 2, and can pause it."""
+    return upgraded(name, rules=PAUSING_RULES, applied=1, **fields)
+
+
+def stick_under_the_first_rules(monkeypatch):
+    """Let the leader be stuck in the command at index 2, in a log that keeps the first rules."""
+    report = Report(rules=PAUSING_RULES, applied=1, stuck=2)
+    monkeypatch.setattr("raft.engine.core.Core.sql_report", lambda _: report)
+    monkeypatch.setattr("raft.engine.roles.leadership.sql_coordinator.RULES_VERSION", 1)
 
 
 def appended(led):

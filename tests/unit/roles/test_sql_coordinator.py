@@ -18,7 +18,14 @@ from raft.runtime import Deadline
 from raft.sessions import ExactlyOnce
 from raft.testing.script import ScriptedNode, entries
 from raft.types import Log
-from tests.unit.roles.fake_sql import PASSED, Machine, appended, upgraded
+from tests.unit.roles.fake_sql import (
+    PASSED,
+    Machine,
+    appended,
+    in_command,
+    stick_under_the_first_rules,
+    upgraded,
+)
 from tests.unit.roles.mixed_versions import THREE, Led, probe, program
 
 pytestmark = pytest.mark.slow
@@ -154,11 +161,12 @@ def test_a_held_command_fails_safely_when_leadership_ends(rehearsing):
     assert isinstance(rehearsing.command.exception(0), NotLeaderError)
 
 
-def test_a_command_is_aborted_only_if_every_voter_is_stuck_in_it():
-    led = lead(upgraded("n2", stuck=2), upgraded("n3"), stuck=2)
+def test_a_command_is_aborted_only_if_every_voter_is_stuck_in_it(monkeypatch):
+    stick_under_the_first_rules(monkeypatch)
+    led = lead(in_command("n2", stuck=2), in_command("n3"))
     assert (Action.ABORT, 2) not in appended(led)
 
-    led.restart(upgraded("n3", stuck=2))
+    led.restart(in_command("n3", stuck=2))
     led.runtime.advance(0.3)
     assert appended(led).count((Action.ABORT, 2)) == 1
 

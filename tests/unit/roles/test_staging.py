@@ -15,7 +15,13 @@ from raft.sessions import ExactlyOnce
 from raft.testing.script import ScriptedNode, entries
 from raft.types import Configuration, Peer, Server, ServerSuffrage
 from tests.unit.engine.cores import explain
-from tests.unit.roles.fake_sql import Machine, appended, upgraded
+from tests.unit.roles.fake_sql import (
+    Machine,
+    appended,
+    in_command,
+    stick_under_the_first_rules,
+    upgraded,
+)
 from tests.unit.roles.mixed_versions import (
     SESSIONS,
     Led,
@@ -75,11 +81,12 @@ def test_a_quorum_creates_the_first_schema_without_the_staging_servers():
     assert (Action.REHEARSE, 1) in appended(led)
 
 
-def test_an_abort_that_needs_all_voters_waits_for_a_staging_server():
-    led = lead(upgraded("n2", stuck=2), upgraded("n3"), fsm=ExactlyOnce(Machine(0, stuck=2)))
+def test_an_abort_that_needs_all_voters_waits_for_a_staging_server(monkeypatch):
+    stick_under_the_first_rules(monkeypatch)
+    led = lead(in_command("n2", stuck=2), in_command("n3"), fsm=ExactlyOnce(Machine(0)))
     assert (Action.ABORT, 2) not in appended(led)
 
-    restart(led, upgraded("n3", stuck=2))
+    restart(led, in_command("n3", stuck=2))
     assert (Action.ABORT, 2) in appended(led)
 
 
