@@ -540,15 +540,21 @@ multiprocessing.set_start_method("{start_method}", force=True)
 
 SLOW_EXIT = """
 import multiprocessing, time
+from raft import runtime
 from raft.engine.lifecycle.threads import Lifecycle
 from raft.logs import get_logger
+
+def start_late(name, target, start=runtime._start_named_thread):
+    if name == "raftlog-writer":
+        time.sleep(0.3)  # on a thread that `threading.enumerate` does not list
+    start(name, target)
 
 def exit_late(self, run=Lifecycle._run_shutdown):
     run(self)
     time.sleep(0.3)  # as a busy machine can delay this thread
     get_logger("raft.test").warning("the last words")  # which starts the log's writer thread
 
-Lifecycle._run_shutdown = exit_late
+Lifecycle._run_shutdown, runtime._start_named_thread = exit_late, start_late
 multiprocessing.set_start_method("fork", force=True)
 INSTALLED_APPS += ["django.contrib.contenttypes"]
 RAFT_APP = "shop:Shop"
