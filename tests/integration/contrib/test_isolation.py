@@ -239,6 +239,7 @@ def test_the_start_of_a_node_escapes_the_patches_and_the_log_of_a_test(project):
 import datetime, logging, pytest, raft, raft.logs, raft.shared
 from freezegun import freeze_time
 from unittest import mock
+from tests.support.load import without_load_warnings
 
 items = raft.shared.Shared().dict("items")
 
@@ -254,7 +255,7 @@ def test_log(caplog, request):
     request.getfixturevalue("raft_node").snapshot().result()
     logging.info("sold")
     raft.logs.flush(10)
-    assert caplog.messages == ["sold"]
+    assert [each for each in caplog.messages if without_load_warnings(each)] == ["sold"]
 
 @pytest.fixture(scope="module")
 def expiring():

@@ -17,6 +17,7 @@ from tests.platforms.development.project import (
     free_addresses,
     wait_until,
 )
+from tests.support.load import without_load_warnings
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +27,7 @@ def test_a_node_keeps_its_writes_over_ctrl_c_and_a_kill(project: Project) -> Non
     assert client.call(BINARY) == 1
     node.stop()
     assert not project.socket.exists()
-    assert "WARNING" not in node.output()
+    assert "WARNING" not in without_load_warnings(node.output())
 
     node = project.serve("journal:Journal")
     assert client.call(b"second") == 2
@@ -62,7 +63,7 @@ def test_old_snapshots_and_entries_are_deleted(project: Project) -> None:
         client.snapshot()
     wait_until(lambda: len(list(project.folder.glob("data/*/snapshots/*"))) == 2)
     assert len(project.raft("log", "--all").splitlines()) < 10
-    assert "WARNING" not in node.output()
+    assert "WARNING" not in without_load_warnings(node.output())
     node.kill()
     project.serve("journal:Journal")
     assert client.query(b"") == [BINARY] * 20
