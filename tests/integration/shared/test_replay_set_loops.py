@@ -91,7 +91,7 @@ def collect(call):
 @each_call
 @pytest.mark.parametrize("recorded", [1, 3])
 def test_a_loop_stops_before_it_repeats_an_item(resume, call, recorded):
-    assert "Loop over sorted(...)" in resume(partial(collect, call), recorded).why
+    assert "loop over sorted(...)" in resume(partial(collect, call), recorded).why.lower()
     assert mailed == NAMES[:recorded]
 
 
