@@ -4,7 +4,8 @@ A program is a tuple of statements, and each kind of statement has a source temp
 `$n` is the statement's unique label, `$x` is a string that identifies the iteration of the loops
 around it, and `$body` and `$other` are nested blocks. Programs collect what they see in `out`.
 
-The templates leave out what docs/functions.md lists as the limits of a replay.
+The templates leave out what docs/functions.md lists as the limits of a replay, except for the
+mistakes at which a run stops with advice.
 """
 
 import itertools
@@ -188,9 +189,11 @@ TEMPLATES = STEPS | WAITS | LOOPS | BLOCKS | HANDLERS | TYPED | KEYED
 # An `__exit__` that may return True sees every error, so its step handles every error.
 _CATCH_ALL = {"except_all", "rollback", "with_swallowing_class"}
 _RAISING = ("flaky", "broken", "using", "using_final", "using_predicate", "raise")
-MAY_STOP = {"unrecordable", "endless_reread", "for_own_set", "for_own_variable"}
-MAY_STOP |= {"error:object", "error:long_text", "typed_subclass"}
-"""The features that allow a run to stop with advice. Any other stop is needless."""
+# These features allow a run to stop with any advice.
+_MAY_STOP = {"unrecordable", "endless_reread", "for_own_set", "for_own_variable"}
+_MAY_STOP |= {"error:object", "error:long_text", "typed_subclass"}
+# These pass a step a value that was read outside a step, so a run may wait at that step only.
+_MAY_WAIT_AT = {"timestamp": "act", "date": "ping"}
 
 _MAX_DEPTH = 3
 _MAX_LOOP_DEPTH = 1  # nested loops would multiply the number of steps, and replays are quadratic
@@ -295,6 +298,15 @@ def features(program: Program) -> set[str]:
             found.add(f"error:{each.error}")
         found.update(*map(features, each.blocks))
     return found
+
+
+def is_stop_allowed(program: Program, advice: str) -> bool:
+    """Return True if a program has a reason to stop with `advice`. Any other stop is needless."""
+    found = features(program)
+    return bool(found & _MAY_STOP) or any(
+        f" {_MAY_WAIT_AT[kind]}' was recorded with another value for `ignored`" in advice
+        for kind in found & _MAY_WAIT_AT.keys()
+    )
 
 
 def simplifications(program: Program) -> Iterator[Program]:

@@ -32,10 +32,10 @@ from typing import Any, NamedTuple
 
 from tests.faults.oracle import plain
 from tests.faults.oracle.programs import (
-    MAY_STOP,
     Program,
     features,
     generate,
+    is_stop_allowed,
     render,
     simplifications,
 )
@@ -144,11 +144,13 @@ class Oracle:
     def judge(self, program: Program, mode: str, seed: int) -> Verdict:
         """Run a program in one mode, and compare it with plain Python."""
         sources = [render(program, is_edited=each) for each in (False, True)]
+        turns = self._execute(sources, self._plans(mode, seed))
+        state, advice = turns[-1].end or ("endless", None)
         return judge_turns(
-            self._execute(sources, self._plans(mode, seed)),
+            turns,
             render(program, is_plain=True),
             was_edited=mode == "random",
-            may_stop=mode in MODES and bool(features(program) & MAY_STOP),
+            may_stop=mode in MODES and state == "stopped" and is_stop_allowed(program, advice),
         )
 
     def shrink(self, program: Program, mode: str, seed: int) -> Program:

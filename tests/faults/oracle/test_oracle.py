@@ -10,6 +10,7 @@ from tests.faults.oracle.programs import (
     Statement,
     features,
     generate,
+    is_stop_allowed,
     render,
     simplifications,
 )
@@ -42,6 +43,18 @@ def test_each_statement_with_typed_values_or_keys_does_what_plain_python_does():
 
     others = {(kind, each.name) for (kind, _), each in verdicts.items() if each.name != "same"}
     assert others == {("typed_subclass", "stopped")}, verdicts
+
+
+@pytest.mark.parametrize("kind", ["timestamp", "date"])
+def test_a_value_from_outside_a_step_allows_only_the_stop_for_that_argument(kind):
+    program = Statement(kind, 1), Statement("sleep", 2)
+
+    with open_oracle() as oracle:
+        verdict = oracle.judge(program, "moved", 0)
+
+    assert verdict.name == "stopped", verdict
+    assert not is_stop_allowed(program, verdict.reason.replace("`ignored`", "`item`"))
+    assert not is_stop_allowed((Statement("client", 1),), verdict.reason)
 
 
 def test_a_reordered_loop_never_gets_the_error_of_another_item():
