@@ -1,5 +1,6 @@
 """A server that a majority contradicts stands by, and a correct program keeps being served."""
 
+from functools import partial
 from itertools import product
 
 import pytest
@@ -101,6 +102,28 @@ def test_a_deployment_does_not_spread_a_state_whose_difference_no_result_shows(s
             world.write(host)
         world.scheduler.sleep(5)
         assert [host.fsm.total for host in world.hosts] == [world.total] * 3
+
+    world.scheduler.run(run)
+
+
+def assert_a_stop_repairs_the_third_host(world):
+    n1, n2, n3 = world.hosts
+    n3.fsm.total += 100
+    world.restart(n2)
+    world.write(n1)
+    world.scheduler.sleep(5)
+    assert [host.fsm.total for host in world.hosts] == [world.total] * 3
+
+
+def test_a_stop_compares_a_small_state_whose_callback_refers_to_a_large_object():
+    world = Counters(0, result=lambda *_: None)
+    callback = partial(len, bytes(17 << 20))
+
+    def run():
+        world.begin(world.hosts[0])
+        for host in world.hosts:
+            host.fsm.callback = callback
+        assert_a_stop_repairs_the_third_host(world)
 
     world.scheduler.run(run)
 
