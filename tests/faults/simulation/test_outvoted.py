@@ -128,6 +128,20 @@ def test_a_stop_compares_a_small_state_whose_callback_refers_to_a_large_object()
     world.scheduler.run(run)
 
 
+@pytest.mark.parametrize("busy", [0, 2])
+def test_a_stop_compares_again_if_a_server_was_taking_a_snapshot(busy):
+    world = Counters(0, result=lambda *_: None)
+    answers = iter([True])
+
+    def run():
+        world.begin(world.hosts[0])
+        hasher = world.hosts[busy].node._core.fsm.checks.hasher
+        hasher._is_taking_snapshot = lambda: next(answers, False)
+        assert_a_stop_repairs_the_third_host(world)
+
+    world.scheduler.run(run)
+
+
 @pytest.mark.parametrize(
     ("seed", "hashed"), cases(range(3), ["zone", "bit", "none"], always=[(1, "zone")])
 )
