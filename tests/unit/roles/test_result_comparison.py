@@ -91,6 +91,16 @@ def test_a_server_with_another_result_and_no_equal_state_is_reported_once(state)
     )
 
 
+def test_a_finding_that_ends_at_once_is_still_logged(caplog):
+    cluster = Cluster()
+    cluster.run(0.75)
+    assert cluster.result_finding
+    assert "had one result" not in caplog.text
+    cluster.dispatch(Apply(LogType.BARRIER, b"", ACCEPT))
+    cluster.run(3)
+    assert caplog.text.count("Entry 5 had one result on n1 and n2, another on n3") == 1
+
+
 def test_another_result_from_an_equal_state_is_judged_harmless_once():
     cluster = Cluster(SAME)
     assert (cluster.run(10), cluster.result_finding) == ([CHECK, VERDICT], None)
