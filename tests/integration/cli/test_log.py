@@ -327,7 +327,7 @@ def test_the_folder_that_a_changed_replay_keeps_has_the_earlier_state(hosts):
     hosts.check_out("v1")  # the user's promise, which the edit breaks
     hosts.form(1)
     hosts.crash("n1")
-    hosts.make_fsm = lambda: ExactlyOnce(Changed())
+    hosts.make_fsm = lambda: ExactlyOnce(Doubling())
     hosts.start("n1")
     finding = hosts.read("n1", "--before")
 
