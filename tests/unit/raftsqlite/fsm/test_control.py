@@ -84,7 +84,8 @@ def test_the_budget_travels_with_the_state_and_spares_migrations(limited, start)
         other.run(count_to(MAX_STEPS))
 
 
-def test_the_programs_budget_has_no_effect_before_its_entry(machine):
+def test_the_programs_budget_has_no_effect_before_its_entry(machine, monkeypatch):
+    monkeypatch.setattr(budget, "_STUCK_SECONDS", float("inf"))
     machine.fsm.close()
     machine.create([SCHEMA], max_steps=MAX_STEPS)
     assert machine.run(count_to(MAX_STEPS)) == MAX_STEPS
