@@ -42,7 +42,13 @@ def write(folder: Path, files: Mapping[str, str]) -> None:
 
 @contextmanager
 def importing(*folders: Path) -> Iterator[None]:
-    """Put folders on the path, and then forget the modules that came from them."""
+    """Put folders on the path, and then forget the modules that came from them.
+
+    Modules of the same names that earlier tests have imported are hidden meanwhile.
+    """
+    names = {each.stem for folder in folders if folder.is_dir() for each in folder.iterdir()}
+    names -= {"raft", "raftsqlite", "__main__", *sys.stdlib_module_names}
+    hidden = {i: sys.modules.pop(i) for i in list(sys.modules) if i.partition(".")[0] in names}
     known, path, had_no_cache = set(sys.modules), sys.path[:], sys.dont_write_bytecode
     sys.path[:0], sys.dont_write_bytecode = map(str, folders), True
     set_factory("")
@@ -60,6 +66,7 @@ def importing(*folders: Path) -> Iterator[None]:
             if entry.startswith(tuple(map(str, folders))):
                 del sys.path_importer_cache[entry]
         sys.path[:], sys.dont_write_bytecode = path, had_no_cache
+        sys.modules.update(hidden)
 
 
 @contextmanager

@@ -317,6 +317,7 @@ def test_the_files_of_an_editable_package_count(tmp_path, monkeypatch):
             return name_of(tmp_path, {"kv.py": "lazy import rules" + machine("rules.A")}).name
 
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, Finder])
+    monkeypatch.delitem(sys.modules, "rules", raising=False)
 
     assert name("A = 1") != name("A = 2")
 
