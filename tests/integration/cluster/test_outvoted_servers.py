@@ -80,7 +80,8 @@ def test_an_outvoted_server_refuses_local_reads_until_its_restart(tmp_path):
         shop.prices["n3"] = 100
         shop.restart(shop["n3"])
 
-        wait_for(shop["n3"].node.is_ready, WAIT_TIMEOUT)
+        # It is ready before the majority's snapshot has arrived, because it relays calls.
+        wait_for(lambda: shop["n3"].node._core.fsm.standby() is None, WAIT_TIMEOUT)
         assert shop.sales("n3") == [100, 100]
 
 
