@@ -13,6 +13,7 @@ import pytest
 from examples.ports import free_address
 from raft import Config, RaftError, RaftState
 from raft.cli.main import main
+from raft.encoding.health import HostDelays
 from raft.endpoint import Endpoint
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
@@ -233,8 +234,10 @@ def hosts(tmp_path_factory, monkeypatch, capsys):
         "cli.doctor._SLOW_WRITE_THRESHOLD",
         "engine.diagnostics.explain._SLOW_WRITE_SECONDS",
         "engine.diagnostics.explain._MIN_PAUSE_SECONDS",
+        "engine.diagnostics.slow_hosts._MEASURING_SECONDS",
     ):
         monkeypatch.setattr(f"raft.{name}", math.inf)
+    monkeypatch.setattr("raft.engine.diagnostics.slow_hosts._MAX_SAMPLE", HostDelays(0.0, 0.0))
     # Whether a restart replays a command must not depend on how long the test was idle.
     monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", 0)
     hosts = Hosts(root, monkeypatch, capsys)
