@@ -106,6 +106,25 @@ def test_a_deployment_does_not_spread_a_state_whose_difference_no_result_shows(s
     world.scheduler.run(run)
 
 
+def test_a_rebuilt_server_passes_the_verdict_on_its_former_state(monkeypatch):
+    monkeypatch.setattr(Refreshes, "on_tick", lambda *_: None)  # so that it gets the log
+    world = Counters(0)
+    n1, _, n3 = world.hosts
+
+    def run():
+        world.begin(n1)
+        world.diverge(n3)
+        world.odd = set()
+        n3.crash()
+        n3.disk.wipe()
+        n3.start()
+        world.scheduler.sleep(10)
+        assert not n3.node._core.fsm.checks.outvoting_verdict
+        assert (world.standing_by(), n3.fsm.total) == (set(), world.total)
+
+    world.scheduler.run(run)
+
+
 def assert_a_stop_repairs_the_third_host(world):
     n1, n2, n3 = world.hosts
     n3.fsm.total += 100
