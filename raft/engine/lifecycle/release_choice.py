@@ -6,6 +6,7 @@ apply the commands that a crash has left to that release.
 
 import os
 from collections.abc import Mapping
+from contextvars import ContextVar
 from typing import NamedTuple
 
 from raft.config import Config, validate_config
@@ -14,6 +15,10 @@ from raft.errors import InvalidConfigError
 from raft.interfaces import FSM, fsm_layers
 from raft.persistent import PersistentFSM
 from raft.util.variables import read_variable
+
+# Set while a test's node is built. Its data ends with the test, and a release's snapshots would
+# be taken in the background, under the test's patches.
+IS_DISPOSABLE = ContextVar("is_disposable", default=False)
 
 
 class ReleaseChoice(NamedTuple):
@@ -26,6 +31,8 @@ class ReleaseChoice(NamedTuple):
 
 def choose_release(config: Config, fsm: FSM) -> ReleaseChoice:
     """Return the release of `fsm`. Raises `InvalidConfigError` for a bad RAFT_RELEASE."""
+    if IS_DISPOSABLE.get():
+        return ReleaseChoice()
     names = [name for name in (config.release, read_release(os.environ)) if name]
     replayed = next(filter(is_derived_name, reversed(names)), "")
     given = next((name for name in names if not is_derived_name(name)), "")

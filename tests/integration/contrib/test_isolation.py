@@ -285,6 +285,9 @@ def test_patched(target):
     with mock.patch(target, side_effect=TypeError) as patch:
         assert raft.RaftClient().query(b"") == 0
         assert pkgutil.resolve_name(target) is patch
+
+def test_no_release_takes_snapshots_later():
+    assert not raft.RaftClient().stats().get("release")
 """
     files = {"conftest.py": PLUGIN, "test_a.py": tests}
 
