@@ -197,7 +197,7 @@ def main(arguments: list[str] | None = None) -> int:
         if (peers := options.data / "peers.json").exists():
             recover(config, store, snapshots, peers)
         is_new = not has_existing_state(store, store, snapshots)
-        # Whoever has the token may join, so the token also protects the traffic between nodes.
+        # The token lets a node join, so it also serves to encrypt the traffic between nodes.
         transport = TCPTransport(options.raft, secret=hashlib.sha256(token.encode()).digest())
         with Raft(config, machine, store, store, snapshots, transport) as node:
             if options.bootstrap and is_new:

@@ -36,7 +36,7 @@ _UNSAFE_RETRY = (
 
 
 class Client(Protocol):
-    """What a command needs from its `RaftClient`, which owns the connection and the session."""
+    """The interface through which a command uses its client's connection and session."""
 
     _is_closed: bool
     _connection: ClientConnection

@@ -39,7 +39,7 @@ _RESIZING = frozenset({"pop", "popitem", "popleft", "remove", "setdefault", "hea
 
 
 class Observation:
-    """What one thread has done since `observe` returned this object."""
+    """A record of one thread's activity since `observe` returned this object."""
 
     is_write_seen = False
     is_write_begun = False

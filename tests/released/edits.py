@@ -1,4 +1,4 @@
-"""What a node stores about its code: migrations and types; and `raft.starts`.
+"""Check a node's stored record of its migrations and types, and the file `raft.starts`.
 
 | folder | history |
 |---|---|

@@ -162,6 +162,7 @@ def _bound_names(node: ast.AST) -> Iterator[str]:
         case ast.comprehension(_, source, tests):  # its target is not a variable of the scope
             yield from (name for each in (source, *tests) for name in _bound_names(each))
             return
+        # Only some subclasses of these two have a `name`, so mypy knows of none.
         case ast.stmt(name=str(name)) | ast.pattern(name=str(name)):  # type: ignore[misc]
             yield name
         case ast.ExceptHandler(name=str(name)):

@@ -132,7 +132,7 @@ for end in terminate, sys.exit:
 def test_the_exit_does_not_wait_for_a_node_whose_folder_is_gone(tmp_path):
     lines = """
 node = start()
-node.snapshot().result(30)  # so that none is under way
+node.snapshot().result(30)  # so that no snapshot is in progress
 shutil.rmtree("data")
 lock.acquire()  # a snapshot would now wait for minutes
 """

@@ -31,7 +31,7 @@ def sell(db: Any, command: bytes, *, price: int = 5) -> int:
 
 
 class Code(NamedTuple):
-    """What a host has installed."""
+    """The code that is installed on a host."""
 
     number: int
     apply: Callable[[Any, bytes], Any] = sell

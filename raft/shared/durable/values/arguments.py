@@ -293,7 +293,7 @@ class StepArguments:
     hidden: bytes | None = None
     """A digest of the strings in the objects and the closure that `digest` omits, if any."""
     fingerprint: bytes | None = None
-    """What a replay compares, if the run's records have that (`fingerprints.py`)."""
+    """The fingerprints that a replay compares, if the run has recorded any (`fingerprints.py`)."""
     is_shortened = False
     """True if items were skipped. `digest` is then only an outline, and changes are not tracked."""
     outline: bytes | None = None
