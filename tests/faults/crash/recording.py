@@ -9,7 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -124,13 +124,15 @@ def record(command: Sequence[str], folder: Path, marks: Path) -> list[Event]:
     return events
 
 
-_LINE = re.compile(r"(?P<pid>\d+) +(?P<call>\w+)\((?P<arguments>.*)\) += (?P<result>-?\w+)")
+_LINE = re.compile(r"(?P<pid>\d+) +(?P<call>\w+)\((?P<arguments>.*)\) += (?P<result>-?\w+|\?)")
+_UNFINISHED = re.compile(r"(?P<text>(?P<pid>\d+) .*) <unfinished \.\.\.>$")
+_RESUMED = re.compile(r"(?P<pid>\d+) +<\.\.\. \w+ resumed>(?P<text>.*)")
 _STRING = re.compile(r'"((?:\\x[0-9a-f]{2})*)"')
 _DESCRIPTOR = re.compile(r"(\d+|AT_FDCWD)<((?:\\x[0-9a-f]{2})*)>")
 
 
 class _Reader:
-    """Turns the lines of strace into events; one program after another, no two at once."""
+    """Turns the lines of strace into events."""
 
     def __init__(self, folder: Path, marks: Path) -> None:
         self._prefix = f"{folder}/"
@@ -139,21 +141,42 @@ class _Reader:
         self._names = {str(path.relative_to(folder)) for path in folder.rglob("*")}
         self._positions: dict[tuple[str, str], int] = {}  # of (process, descriptor)
 
-    def read(self, lines: Iterator[str]) -> Iterator[Event]:
+    def read(self, lines: Iterable[str]) -> Iterator[Event]:
+        """Yield the events in their order.
+
+        strace splits a call's line if another thread does anything meanwhile, such as allocating
+        memory. That matters only if both calls are events.
+        """
+        count = 0
+        unfinished: dict[str, tuple[str, int]] = {}  # for each thread: the line's start, and count
         for line in lines:
-            if line.endswith("<unfinished ...>\n") or "resumed>" in line:
-                raise RecordingError("two calls at once: the order of what they did is not known")
-            found = _LINE.match(line)
-            if found is None or found["result"].startswith("-") or found["result"] == "?":
-                continue  # a signal, the end of a process, a call that failed
-            call = found["call"]
-            read = getattr(self, f"_on_{_SAME.get(call, call)}", None)
-            if read is not None:
-                yield from read(found["pid"], found["arguments"], found["result"])
-            elif any(path is not None for path in self._paths(found["arguments"])):
+            if start := _UNFINISHED.match(line):
+                unfinished[start["pid"]] = start["text"], count
+                continue
+            text, count_at_start = line, count
+            if end := _RESUMED.match(line):
+                text, count_at_start = unfinished.pop(end["pid"])
+                text += end["text"]
+            events = list(self._events(text))
+            if events and count != count_at_start:
                 raise RecordingError(
-                    f"{call} is not known here: {_plain(found['arguments'])[:200]}"
+                    f"two calls at once, in an unknown order: {_plain(text)[:200]}"
                 )
+            count += len(events)
+            yield from events
+
+    def _events(self, line: str) -> Iterator[Event]:
+        found = _LINE.match(line)
+        if found is None or found["result"].startswith("-"):
+            return  # a signal, the end of a process, a call that failed
+        call, arguments = found["call"], found["arguments"]
+        read = getattr(self, f"_on_{_SAME.get(call, call)}", None)
+        if read is not None and found["result"] != "?":
+            yield from read(found["pid"], arguments, found["result"])
+        elif any(
+            path is not None for path in (*self._paths(arguments), self._target(arguments)[1])
+        ):
+            raise RecordingError(f"the effect of {call} is not known: {_plain(arguments)[:200]}")
 
     def _relative(self, path: str) -> str | None:
         """Return a path below the folder, "" for itself, None for what lies elsewhere."""

@@ -22,6 +22,7 @@ from tests.faults.crash.recording import (
     Resize,
     Sync,
     Write,
+    _Reader,
     can_record,
     record,
 )
@@ -251,3 +252,24 @@ def test_an_unsupported_file_operation_fails_the_recording(needs_strace, tmp_pat
 
     with pytest.raises(RecordingError):
         events_of(program, tmp_path)
+
+
+def overlapping_syncs(first, second):
+    """Return the events of a trace in which one file's sync runs during that of another."""
+    first, second = ("".join(f"\\x{byte:02x}" for byte in path) for path in (first, second))
+    trace = [
+        f"7 fsync(3<{first}> <unfinished ...>\n",
+        f"8 fsync(4<{second}>) = 0\n",
+        "7 <... fsync resumed>) = 0\n",
+    ]
+    return list(_Reader(Path("/absent"), Path("/marks")).read(trace))
+
+
+def test_a_call_outside_the_folder_may_overlap_with_a_recorded_one():
+    assert overlapping_syncs(b"/absent/log", b"/elsewhere") == [Sync("log")]
+    assert overlapping_syncs(b"/elsewhere", b"/absent/log") == [Sync("log")]
+
+
+def test_two_recorded_calls_at_once_fail_the_recording():
+    with pytest.raises(RecordingError, match="two calls at once"):
+        overlapping_syncs(b"/absent/log", b"/absent/state")

@@ -10,7 +10,6 @@ a state machine, which promises that only for `store_position`.
 
 import os
 import shutil
-import signal
 import sys
 import tempfile
 import threading
@@ -530,17 +529,13 @@ SCENARIOS: dict[str, LogScenario] = {
 def run(scenario: LogScenario, folder: Path, say: Callable[[str], object]) -> None:
     """Run all phases, each in a process of its own that ends on the spot."""
     number = 1
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     for phase in scenario.phases:
         child = os.fork()
         if child == 0:
-            # The parent's `fork` still reads /proc, and strace must not see two calls at once.
-            signal.sigwait([signal.SIGUSR1])
-            # Not on the first thread: stores open on another one there, and strace would see two.
+            # Not on the first thread: there a store opens on another thread than it works on.
             work = partial(_run_phase, scenario, folder, phase, number, say)
             threading.Thread(target=work).start()
             threading.Event().wait()
-        os.kill(child, signal.SIGUSR1)
         _, status = os.waitpid(child, 0)
         if status:
             sys.exit(f"a phase ended with status {status}")
