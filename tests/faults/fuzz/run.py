@@ -43,6 +43,10 @@ NODES: dict[str, tuple[type[Inputs], type[Target]]] = {
 STREAMS: dict[str, Callable[[], StreamTarget]] = {"tls": TLSTarget, "secret": SecretTarget}
 
 
+class StallError(ViolationError):
+    """One call into C took longer than an input may block other threads."""
+
+
 def node_batch(
     chance: random.Random,
     critical: CriticalRecords,
@@ -64,7 +68,7 @@ def node_batch(
                 if critical.texts:
                     raise ViolationError(critical.texts[0])
             except ViolationError as error:
-                raise ViolationError(f"input {number}: {error}\n{data[:600].hex()}") from error
+                raise type(error)(f"input {number}: {error}\n{data[:600].hex()}") from error
     return Counter(requests=target.requests, successes=target.successes, halts=halts)
 
 
@@ -82,7 +86,7 @@ def feed_measured(feed: Callable[[bytes], bool], data: bytes, number: int, costs
         with costs.measuring_time():
             halted = feed(data)
         if costs.longest_stall > costs.stall_limit:
-            raise ViolationError(f"{len(data)} bytes stood all threads still: {costs}")
+            raise StallError(f"{len(data)} bytes stood all threads still: {costs}")
         return halted
     return feed(data)
 
@@ -104,6 +108,20 @@ def stream_batch(
 
 
 Feed = Callable[[random.Random, Costs], Counter[str]]
+
+
+def feed_batch(feed: Feed, seed: str, costs: Costs) -> Counter[str]:
+    """Feed one batch. If it stalls, measure it again.
+
+    A virtual machine charges a thread for the time in which its host ran something else. Only a
+    stall that the inputs cause comes back with the same inputs.
+    """
+    before = costs.longest_stall, costs.stalled_by
+    try:
+        return feed(random.Random(seed), costs)
+    except StallError:
+        costs.longest_stall, costs.stalled_by = before
+        return feed(random.Random(seed), costs) + Counter(measured_again=1)
 
 
 def fuzz(protocol: str, batches: range, seed: int, feed: Feed) -> bool:
@@ -134,7 +152,7 @@ def _feed_some(
     done, figures = 0, Counter[str]()
     for batch in batches:
         try:
-            figures += feed(random.Random(f"{protocol}/{seed}/{batch}"), costs)
+            figures += feed_batch(feed, f"{protocol}/{seed}/{batch}", costs)
         except ViolationError as error:
             print(f"VIOLATION {protocol}: {error}")
             print(

@@ -7,8 +7,10 @@ import random
 import selectors
 import socket
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 
@@ -22,7 +24,15 @@ from tests.amounts import amount
 from tests.faults.fuzz.costs import LONGEST_STALL, MEMORY_BASE, Costs
 from tests.faults.fuzz.inputs import Inputs, frame
 from tests.faults.fuzz.listener import GREETING, CriticalRecords, Target, ViolationError
-from tests.faults.fuzz.run import NODES, STREAMS, feed_measured, node_batch, stream_batch
+from tests.faults.fuzz.run import (
+    NODES,
+    STREAMS,
+    StallError,
+    feed_batch,
+    feed_measured,
+    node_batch,
+    stream_batch,
+)
 from tests.unit.transport.tools import dial, is_closed_by_peer, open_descriptors, transport_threads
 
 WAIT_TIMEOUT = 10.0 * SCALE
@@ -80,6 +90,21 @@ def test_an_input_that_stands_others_still_is_noticed(
 
     with pytest.raises(ViolationError, match="stood all threads still"):
         feed_measured(target.feed, GREETING + frame(0, many), 1, Costs())
+
+
+def test_a_stall_is_a_violation_if_the_same_inputs_cause_it_again() -> None:
+    inputs = []
+
+    def feed(chance, _costs, stalls):
+        inputs.append(chance.random())
+        if len(inputs) <= stalls:
+            raise StallError("stood all threads still")
+        return Counter(requests=1)
+
+    assert feed_batch(partial(feed, stalls=1), "a", Costs()) == {"requests": 1, "measured_again": 1}
+    assert inputs[0] == inputs[1]
+    with pytest.raises(StallError):
+        feed_batch(partial(feed, stalls=4), "a", Costs())
 
 
 def test_the_tasks_of_earlier_nodes_do_not_count_as_an_inputs_memory(monkeypatch) -> None:
