@@ -92,7 +92,7 @@ def _owner_name(client: bytes, owner: bytes) -> str:
 def list_jobs(connection: SharedConnection, limit: int | None = None) -> dict[str, dict[str, Any]]:
     """Return the state and the scheduled time of each job's last run.
 
-    The time is None if release 0.0.3 ran the job, because that release did not store the period.
+    The time is None for a legacy record (docs/formats.md), which lacks the period.
     """
     return {
         name: {"state": state, "due": number * period[0] if period else None}

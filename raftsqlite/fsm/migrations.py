@@ -101,7 +101,7 @@ def run_migrations(
     """Run all of `migrations` and store `position`, or raise `MigrationError`.
 
     Without a position, this is a rehearsal, which is rolled back. Foreign keys are checked at the
-    end, or under the rules of 0.2.0 after each migration. If they were enforced, rebuilding a table
+    end, or under the first rules after each migration. If they were enforced, rebuilding a table
     would run ON DELETE actions. `report_effect` is called before the commit, and may prevent it.
     """
     with ExitStack() as stack:

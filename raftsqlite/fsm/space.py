@@ -1,7 +1,7 @@
 """Converts a database to auto-vacuum, with which each commit gives its free pages back.
 
 Auto-vacuum only moves pages, so it changes no rowid, and servers with and without it decide alike.
-SQLite can switch it on only by rewriting the file, and the states of 0.2.0 lack it.
+SQLite can switch it on only by rewriting the file, and legacy states (docs/formats.md) lack it.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Remembers with which wrapper a data directory has applied the sessions of earlier releases.
 
-Entries of releases up to 0.2.0 state no session limit, so each server applies that of its wrapper
+A legacy entry (docs/formats.md) states no session limit, so each server applies that of its wrapper
 (see `raft.sessions`). The record kept here never decides a command. It only lets a server halt
 instead of replaying such an entry differently than before.
 
@@ -50,7 +50,7 @@ def read_legacy_limit(stable: StableStore, snapshots: SnapshotStore) -> int:
 
 
 def _ran_0_2_0_without_shared(stable: StableStore, snapshots: SnapshotStore) -> bool:
-    """Every server of 0.2.0 keeps a commit record, but feature records only with `raft.shared`."""
+    """That version keeps a commit record, but feature records only with `raft.shared`."""
     if isinstance(snapshots, WithLostEntries):
         commit_record = snapshots.read_commit_record()
     else:

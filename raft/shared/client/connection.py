@@ -302,7 +302,7 @@ class SharedConnection:
                 time.sleep(_POLL_RETRY_DELAY)
 
     def is_legacy_namespace_empty(self, part: str) -> bool:
-        """Return True if a namespace used by releases before 0.1.0 is empty.
+        """Return True if a legacy namespace (docs/formats.md) is empty.
 
         The result is cached for `_LEGACY_CHECK_TTL` seconds.
         """

@@ -118,7 +118,7 @@ def pack(value: Value, *, warn: bool = True) -> bytes:
 def unpack(key: str, data: bytes) -> Value:
     """Decode a stored value, or log a warning and return None if it cannot be decoded.
 
-    Releases before 0.1.0 accepted some values that cannot be decoded.
+    Legacy data (docs/formats.md) may have such values.
     """
     try:
         return load_value(data)

@@ -45,7 +45,7 @@ def with_trace_context(data: bytes, context: bytes) -> bytes:
 def trace_context_of(data: bytes) -> bytes:
     """Return the context that `with_trace_context` has added, or empty bytes.
 
-    In a run that was stored up to 0.9.0, the marker may follow the encoded value instead.
+    In a legacy run (docs/formats.md), the marker may follow the encoded value instead.
     """
     _, marker, context = data.rpartition(_MARKER)
     return context if marker else b""

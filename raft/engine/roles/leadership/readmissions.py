@@ -2,7 +2,7 @@
 
 The voter is demoted and then promoted, which is as safe as removing it and adding it again. In
 between, its suffrage is `STAGING`, so that another leader can finish the work, even from a
-snapshot. The demotion's entry also names it. In a log of 0.4.0, that is the only trace.
+snapshot. The demotion's entry also names it. In an older log, that may be the only trace.
 """
 
 from raft.engine.core import Core

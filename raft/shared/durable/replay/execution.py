@@ -196,8 +196,8 @@ class Attempt(ExecutionContext):
         super().__init__(_step_key_prefix(run))
         self.run = run
         self.is_legacy = began_without_marks(run.steps)
-        """True if a worker of 0.1.0 began the run. It keeps the order of its sets, and the checks
-        that 0.1.0 lacked only warn."""
+        """True for a legacy run (docs/formats.md). It keeps the order of its sets, and the checks
+        that were added since only warn."""
         self.on_finding: Callable[[Finding], object] | None = None
         """Called with each warning, mismatch and verdict."""
         self.on_recorded: Callable[[], object] | None = None
@@ -853,7 +853,7 @@ class Attempt(ExecutionContext):
                 self._stray_write_at = frames.caller_location()
 
     def _check_stray_write(self) -> None:
-        """Refuse a wait whose end would repeat a write, unless the run may date from 0.9.0."""
+        """Refuse a wait whose end would repeat a write, unless the run may predate this rule."""
         if (location := self._stray_write_at) is None:
             return
         if self.run.began == self.run.taken or marked_steps(self._history.steps, FINGERPRINT_MARK):

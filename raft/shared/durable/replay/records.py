@@ -90,13 +90,13 @@ def without_mark(packed: bytes) -> bytes:
 
 
 def began_without_marks(steps: Iterable[Sequence[Any]]) -> bool:
-    """Return True if a worker of 0.1.0 recorded the first result in `RunRecord.steps`."""
+    """Return True for a legacy run, whose first result in `RunRecord.steps` has no mark."""
     first = _first_result(steps)
     return first is not None and not (is_marked_result(first) or read_mark(first))
 
 
 def has_fingerprints(steps: Iterable[Sequence[Any]]) -> bool:
-    """Return False if a worker up to 0.9.0 recorded the first result in `RunRecord.steps`."""
+    """Return False if the first result in `RunRecord.steps` was recorded without a fingerprint."""
     first = _first_result(steps)
     return first is None or FINGERPRINT_MARK in read_mark(first)
 
