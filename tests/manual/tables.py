@@ -167,7 +167,10 @@ def variables() -> str:
 
 
 def settings() -> str:
-    """Return a row for each field of `Config`. Fail if its docstring lacks the field's default."""
+    """Return a row for each field of `Config`, with the first sentence of its description.
+
+    Fail if the docstring lacks the field's default.
+    """
     attributes = inspect.getdoc(Config).partition("\nAttributes:\n")[2]
     described = dict(re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", attributes, re.M))
     reloadable = {field.name for field in fields(ReloadableConfig)}
@@ -181,7 +184,7 @@ def settings() -> str:
             default = "required"
         else:
             assert stated == f"{default}.", f"the default of {field.name} is {default}: {stated}"
-        meaning = re.sub(r"docs/([\w-]+)\.md", r"[\1](\1.md)", meaning).removesuffix(".")
+        meaning = meaning.partition(". ")[0].removesuffix(".")
         name = f"`{field.name}`" + (" (reloadable)" if field.name in reloadable else "")
         rows.append((name, default, meaning))
     return table(("setting", "default", "meaning"), rows)
