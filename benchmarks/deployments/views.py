@@ -1,4 +1,4 @@
-"""The Flask views of docs/tutorial.md, with its timeouts. A read returns one seat, not all."""
+"""Flask views that reserve and read a seat, with the timeouts of docs/tutorial.md."""
 
 import json
 import os

@@ -32,6 +32,7 @@ PROGRAMS = {
         "servers.md": [
             "# conftest.py",
             "# test_web.py",
+            "# operations.py",
             "# commands.py",
             "# mysite/urls.py",
             "# sales/tests.py",

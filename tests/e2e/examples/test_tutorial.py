@@ -1,8 +1,8 @@
 """Run every code block of the tutorial, in order, in a single shell.
 
 Only the ports differ from the page. A `python` block is saved under the file name in its first
-line, an `sh` block is executed, and a `text` block is the expected output of the preceding
-commands.
+line, a `diff` block edits such a file, an `sh` block is executed, and a `text` block is the
+expected output of the preceding commands.
 """
 
 import os
@@ -35,6 +35,19 @@ def used_by(text, files):
     return names.union(*(used_by(files[name], files) for name in names))
 
 
+def edited(files, diff):
+    """Return the name and the new text of the one saved module that has the lines to replace."""
+    lines = diff.splitlines(keepends=True)
+    old, new = ("".join(line[1:] for line in lines if line[0] != other) for other in "+-")
+    names = [name for name, text in files.items() for _ in range(text.count(old))]
+    assert len(names) == 1, f"this edit does not fit exactly one place: {diff}"
+    return names[0], files[names[0]].replace(old, new)
+
+
+def save(name, text):
+    return f"cat >{name}.py <<'END_OF_FILE'\n{text}END_OF_FILE"
+
+
 def translate(page):
     """Return a shell script that follows the page, and the expected outputs by file name."""
     prose = BLOCK.sub("", page)
@@ -44,10 +57,14 @@ def translate(page):
         if language == "python":
             name = re.match(r"# (\w+)\.py\n", text)
             assert name, f"a program has no file name: {text}"
-            script.append(f"cat >{name[1]}.py <<'END_OF_FILE'\n{text}END_OF_FILE")
+            script.append(save(name[1], text))
             assert name[1] not in unused, f"{name[1]}.py is replaced before it has run"
             files[name[1]] = text
             unused.add(name[1])
+        elif language == "diff":
+            module, program = edited(files, text)
+            script.append(save(module, program))
+            files[module] = program
         elif language == "sh":
             script.append(f'{{\n{text}}} >"$HOME/{number}.out"')
             unused -= used_by(text, files) | ({"conftest"} if "pytest --" in text else set())
@@ -121,6 +138,7 @@ def test_every_step_prints_what_the_page_shows(home):
     "block",
     [
         "```\nraft status\n```",
+        "```diff\n-a line of no file\n+another line\n```",
         "```json\n[]\n```",
         "```text\noutput of nothing\n```",
         "```python\nprint('no file name')\n```",

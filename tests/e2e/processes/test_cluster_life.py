@@ -167,7 +167,7 @@ class Site:
         self.rule = rule
 
     def check(self):
-        """Check that three voters are healthy, accept writes, and have all acknowledged ones."""
+        """Check that all hosts vote, are healthy, accept writes, and have all acknowledged ones."""
         self.write(*self.hosts)
         self.ledger.check(*self.hosts)
         for host in self.hosts:
@@ -251,7 +251,7 @@ def deploy_with_a_host_down(site):
 
 def revert_the_logic_of_a_dataclass(site):
     first = site.hosts[0]
-    steps = Section("dataclasses.md", "Changing the code")
+    steps = Section("dataclasses.md", "Checking a change")
     with site.ledger.writing(*site.hosts[1:]):
         steps.says("It refuses to start if data would be lost")
         first.stop_service()
@@ -263,7 +263,7 @@ def revert_the_logic_of_a_dataclass(site):
         )
         assert (done.returncode, b"Row.rule has data" in done.stderr) == (1, True), done.stderr
 
-        steps.says("Revert the logic, but keep the new fields")
+        Section("dataclasses.md", "Rolling back").says("Revert the logic, but keep the new fields")
         site.push("b again")
         deploy(*site.hosts)
     site.switch("b again", *site.hosts)
@@ -410,6 +410,41 @@ def lose_two_and_recover(site):
             survivor.run(f"{add} {host.name} {site.addresses[host.name]}")
 
 
+def add_a_server(site):
+    steps = Section("install.md", "Add a server")
+    with site.ledger.writing(*site.hosts):
+        steps.says("list the existing servers and the new one")
+        site.install("n4")
+        site.hosts[0].run(steps.code("raft add"))
+    steps.says("Add the server to `MEMBERS` on the other hosts")
+    for host in site.hosts:
+        host.set_members([each.name for each in site.hosts])
+
+
+def recover_from_the_newer_of_two_survivors(site):
+    stale, newer, *lost = site.hosts
+    stale.stop_service()
+    site.write(newer)
+    site.lose(*lost)
+
+    steps = Section("install.md", "Recover the cluster")
+    newer.run(steps.code("sudo systemctl stop"))
+    dry_run, ends = steps.code("raft recover"), {}
+    for host in stale, newer:
+        found = re.search(r"entry (\d+) of term (\d+)", host.run(dry_run, check=False))
+        ends[host] = int(found[2]), int(found[1])
+    steps.says("the highest term, and among those the highest entry")
+    assert ends[newer] > ends[stale]
+    newer.run(steps.code("raft recover --yes"))
+    newer.run(start := steps.code("sudo systemctl start"))
+    steps.says("Rename the data directory")
+    stale.run(f'mv "$FOLDER" "$FOLDER.old"\n{start}')
+    others, add = [stale, *site.install(*(each.name for each in lost))], steps.code("raft add")
+    site.ledger.check(newer)
+    for host in others:
+        newer.run(f"{add} {host.name} {site.addresses[host.name]}")
+
+
 def lose_all_and_restore_a_backup(site):
     site.hosts[1].run(Section("backup.md", "Backups").code("raft backup"))
     backup, saved = site.hosts[1].directory / "monday.raft", list(site.ledger.rows)
@@ -456,5 +491,16 @@ def test_following_the_manual_loses_no_write_without_a_warning(site):
         lose_all_and_restore_a_backup,
     ):
         print(f"---- {time.strftime('%X')} {step.__name__}, after {len(site.ledger.rows)} writes")
+        step(site)
+        site.check()
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.full
+@pytest.mark.parametrize("site", ["dataclass"], indirect=True)
+def test_the_deployment_guide_alone_grows_and_recovers_a_cluster_with_all_writes(site):
+    install(site)
+    site.push("b")
+    for step in deploy_host_by_host, add_a_server, recover_from_the_newer_of_two_survivors:
         step(site)
         site.check()

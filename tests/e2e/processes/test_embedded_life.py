@@ -1,12 +1,11 @@
 """The life of test_cluster_life.py, with nodes inside gunicorn, and without the `raft` command.
 
 The hosts have a secret, and gunicorn recycles their workers. Every write goes through a view.
-The programs for membership and recovery are those of the guide and the tutorial.
+The programs for membership and recovery are those of the manual.
 """
 
 import itertools
 import json
-import re
 import shutil
 import signal
 import tempfile
@@ -27,11 +26,9 @@ from tests.e2e.processes.web_hosts import (
     kill_with_children,
     stop,
 )
-from tests.integration.cli.hosts import REPAIR_ARGUMENTS, REPAIR_SCRIPT, TUTORIAL
+from tests.integration.cli.hosts import REPAIR_ARGUMENTS, REPAIR_SCRIPT
 from tests.support.hosts import wait_for
 
-SCRIPTS = dict(re.findall(r"```python\n# (admin.py)\n(.*?)```", TUTORIAL, re.DOTALL))
-SCRIPTS["repair.py"] = REPAIR_SCRIPT
 SHOP = """
 import json
 
@@ -97,8 +94,7 @@ class Site:
         for host in new:
             self._cleanup.callback(lambda host=host: print(f"---- {host.id}\n{host.log()}"))
             host.environment |= {"RAFT_APP": "shop:Shop", "SECRET_FILE": f"{self.folder}/secret"}
-            for name, text in SCRIPTS.items():
-                (host.folder / name).write_text(text)
+            (host.folder / "repair.py").write_text(REPAIR_SCRIPT)
             views = host.folder / self.framework.views
             imports = "from flask import request\n" if self.framework is FLASK else ""
             views.write_text(imports + views.read_text().replace(PRINTED_CALL, ORDER))
@@ -233,7 +229,9 @@ def replace_a_server(site):
     site.lose(site.hosts[2])
     (new,) = site.install("n4")
     site.boot(new)
-    site.hosts[0].run("python admin.py remove n3")
+    with site.hosts[0].client() as client:
+        client.remove_server("n3", timeout=30)
+        client.read_barrier(30).result(30)
     site.add(new)
 
 

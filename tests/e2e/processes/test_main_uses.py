@@ -14,6 +14,7 @@ import pytest
 
 from examples.ports import free_address
 from raft import RaftClient
+from tests.e2e.processes.manual_hosts import Section
 from tests.support.hosts import ROOT, WAIT_TIMEOUT, Host
 
 pytestmark = pytest.mark.timeout(180)
@@ -56,9 +57,8 @@ class Project:
         return done.stdout + done.stderr
 
     def start(self, name, members=("n1", "n2", "n3")):
-        """Start a node with the printed variables, adapted to this machine."""
-        (exports,) = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
-        words = [word for word in shlex.split(exports, comments=True) if word != "export"]
+        """Start a node with the variables of docs/install.md, adapted to this machine."""
+        words = shlex.split(Section("install.md", "Install").code("RAFT_APP="))
         local = {
             "HOST": name,
             "MEMBERS": ",".join(f"{each}={self.addresses[each]}" for each in members),
@@ -92,7 +92,7 @@ class FlaskProject(Project):
     success = "1 passed"
 
     def create(self):
-        self.save("shop.py", "web.py", "conftest.py", "test_web.py", "commands.py")
+        self.save("shop.py", "web.py", "conftest.py", "test_web.py", "operations.py", "commands.py")
 
 
 class DjangoProject(Project):
@@ -108,7 +108,7 @@ class DjangoProject(Project):
     def create(self):
         self.run("-m", "django", "startproject", "mysite", ".")
         self.run("manage.py", "startapp", "sales")
-        self.save("shop.py", *(name for name in PROGRAMS if "/" in name))
+        self.save("shop.py", "operations.py", *(name for name in PROGRAMS if "/" in name))
         (settings,) = re.findall(r"```\n(INSTALLED_APPS = .*?)```", PAGE, re.DOTALL)
         with (self.folder / "mysite/settings.py").open("a") as file:
             file.write('INSTALLED_APPS += ["sales"]\n' + settings.replace("= [..., ", "+= ["))

@@ -28,7 +28,6 @@ QUICK = Config(
     commit_timeout=0.005,
 )
 WAIT_TIMEOUT = 20.0  # seconds
-TUTORIAL = (Path(__file__).parents[3] / "docs" / "tutorial.md").read_text()
 REPAIR_SCRIPT = (Path(__file__).parents[3] / "examples" / "repair.py").read_text()
 REPAIR_ARGUMENTS = {
     "recover": ["peers.json"],

@@ -32,13 +32,13 @@ def test_every_page_is_listed_with_its_title():
         assert re.search(rf"^  {topic}(\.md)? +\w", listed, re.MULTILINE), path
 
 
-def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_guides_first():
+def test_the_list_has_all_pages_and_the_readme_begins_with_the_same_ones():
     order = " ".join(CONTENTS.values()).split()
     table = (ROOT / "README.md").read_text().partition("\n## Documentation\n")[2]
     listed = show([], {})
 
     assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
-    assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
+    assert re.findall(r"\(docs/([\w-]+)\.md\)", table)[:5] == CONTENTS["Start here"].split()
     assert re.findall(r"^  ([\w-]+)(?:\.md)? ", listed, re.MULTILINE) == [*order, "references"]
     assert listed.splitlines()[2:4] == ["Start here:", "  tutorial             Tutorial"]
     assert "  dataclass-reference  Dataclass reference" in listed
