@@ -210,6 +210,24 @@ def test_guests_take_over_after_a_crash_if_they_have_every_command(simulate):
     simulate(story)
 
 
+def test_a_host_that_was_down_during_a_permitted_replay_takes_its_state(simulate):
+    def story(shop):
+        *present, absent = shop.hosts
+        shop.buy(absent, "cake")
+        absent.crash()
+        for host in present:
+            shop.lose_database(host)
+        for host in present:
+            shop.install(host, DEARER)
+            host.node._core.features.release.replayed = OLD.name
+        shop.ledger.clear()  # the replay changes the price
+        shop.buy(present[0])
+
+        shop.install(absent, DEARER)
+
+    simulate(story)
+
+
 @pytest.mark.parametrize("count", [1, 3])
 def test_databases_lost_after_a_switch_come_back_with_the_code_that_is_asked_for(simulate, count):
     def story(shop):

@@ -6,12 +6,16 @@ from itertools import count
 
 import pytest
 
+from raft.engine.fsm.releases import SEALED
 from raft.engine.roles import follower
+from raft.engine.roles.leadership.deployments import Deployments
+from raft.engine.roles.leadership.peers import Peers
 from raft.errors import NothingNewToSnapshotError
 from raft.persistent import PersistentFSM
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.runtime import Scheduler
+from tests.faults.simulation.campaign.operations import transfer_to
 
 PATIENCE = 60.0  # virtual seconds
 PRICES = {"old": 1, "new": 10}
@@ -142,6 +146,17 @@ class Tills:
         self.scheduler.sleep(2.0)
         self.candidate = self.hosts[1]
 
+    def isolate_after_seal(self):
+        """Let the first host lead for a while without sending its snapshot, and cut it off."""
+        release = self.hosts[0].node._core.features.release
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Peers, "send_snapshot", lambda *_: True)
+            self.wait_for(lambda: release.label in (SEALED, "new"), "a seal")
+            self.scheduler.sleep(2.0)
+            self.cluster.cut_off(self.hosts[:1])
+            self.scheduler.sleep(2.0)
+        self.candidate = self.hosts[1]
+
     def states(self):
         return {(each["total"], each["points"]) for each in self._data.values()}
 
@@ -229,5 +244,81 @@ def test_a_server_gives_up_its_replay_if_another_seals_the_release(
         world.await_active(*world.hosts)
         world.sell()
         assert world.states() == {(total, 0)}
+
+    world.run(story)
+
+
+@pytest.mark.parametrize("machine", [Till, TillOnDisk])
+@pytest.mark.parametrize(("code", "total"), [("new", 43), ("old", 7)])
+def test_servers_agree_if_a_partition_follows_the_seal_of_a_replay(
+    monkeypatch, machine, code, total
+):
+    world = Tills(monkeypatch, machine, 3)
+    first, *others = world.hosts
+
+    def story():
+        world.sell()
+        world.snapshot(first)  # so the replays begin at different entries
+        world.sell()
+        world.install("new", *world.hosts, replayed="old")
+        world.isolate_after_seal()
+        assert first.node._core.features.release.label == SEALED
+
+        world.install(code, *others, replayed="old")
+        world.sell()
+        world.install(code, first)
+        world.cluster.network.heal()
+
+        world.await_active(*world.hosts)
+        world.sell()
+        assert [each for each, _ in world.states()] == [total]
+
+    world.run(story)
+
+
+def test_a_replay_replaces_the_state_of_a_server_that_has_opened_the_new_release(monkeypatch):
+    monkeypatch.setattr(Deployments, "_has_stalled", lambda *_: True)
+    world = Tills(monkeypatch, Till, 3)
+    first, *others = world.hosts
+
+    def story():
+        world.sell(2)
+        world.snapshot(first)
+        world.install("new", *world.hosts, replayed="old")
+        world.isolate_after_seal()
+        assert first.node._core.features.release.label == "new"
+
+        world.await_active(*others)
+        world.sell()
+        world.cluster.network.heal()
+
+        world.sell()
+        assert world.states() == {(43, 0)}
+
+    world.run(story)
+
+
+def test_a_server_gives_up_a_replay_past_the_seal_if_the_first_leader_returns(monkeypatch):
+    monkeypatch.setattr(Deployments, "_has_stalled", lambda *_: True)
+    world = Tills(monkeypatch, Till, 3)
+    first, second, _ = world.hosts
+
+    def story():
+        world.sell(2)
+        world.snapshot(first)
+        world.sell()
+        world.install("new", *world.hosts, replayed="old")
+        world.isolate_after_seal()
+        with monkeypatch.context() as patch:
+            patch.setattr(Deployments, "_decide", lambda *_: None)
+            world.await_active(second)
+            world.scheduler.sleep(5.0)  # it steps down as a caretaker, and is elected again
+            world.cluster.network.heal()
+            world.scheduler.sleep(5.0)
+            world.candidate = first
+            second.call(transfer_to(first), PATIENCE)
+
+        world.scheduler.sleep(5.0)
+        assert world.states() == {(15, 0)}
 
     world.run(story)
