@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from raft.engine.context import NodeContext
 from raft.engine.forwarding.leader_client import LeaderClient
-from raft.engine.fsm.releases import COMPARE_NAMES, ReleaseTracker, Report
+from raft.engine.fsm.releases import COMPARE_NAMES, STALE_OBJECT, ReleaseTracker, Report
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.engine.lifecycle.code_name import is_derived_name
 from raft.engine.state import NodeState
@@ -41,6 +41,7 @@ class StandbyCheck:
         self._state, self._leader, self._release, self._report = state, leader, release, report
         self._logger = context.logger
         self._warn_at: float | None = None  # None unless this server stands by
+        self._has_warned_of_object = False
         self._goal, self._goal_due = NO_INDEX, math.inf  # a commit index, and when to have it
         # Whether the machine's object has had all committed entries recently. For any thread.
         self.is_current = False
@@ -54,6 +55,9 @@ class StandbyCheck:
         if report.state not in _ASKING_STATES or report.is_stopping:
             self.objection, self.is_current, self._goal = None, False, NO_INDEX
             return None
+        if self._release.has_outgrown_following() and not self._has_warned_of_object:
+            self._has_warned_of_object = True
+            self._logger.warning("standing by with an outdated object advice=%s", STALE_OBJECT)
         if report.state == ReleaseState.GUEST and self.objection == "":
             return None
         with suppress(RaftError, OSError):

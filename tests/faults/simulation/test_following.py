@@ -88,7 +88,7 @@ def test_an_object_with_a_query_follows_in_the_process_of_the_application(monkey
     world.scheduler.run(run)
 
 
-def test_a_large_object_with_a_query_costs_no_snapshots(monkeypatch):
+def test_a_large_object_with_a_query_costs_no_snapshots_and_is_reported(monkeypatch, caplog):
     monkeypatch.setattr(object_readers, "shares_process", lambda _: True)
     monkeypatch.setattr(object_readers, "MAX_OPTIONAL_BYTES", 1)
     world = Counters(0)
@@ -102,6 +102,9 @@ def test_a_large_object_with_a_query_costs_no_snapshots(monkeypatch):
         world.write(n3, 3)
         world.scheduler.sleep(5)
         assert (taken, n3.node.is_ready()) == ([], True)
+        assert isinstance(read_barrier(n3)[1], NotAppliedError)
+        assert sum("no longer updated" in each for each in caplog.messages) == 1
+        assert "no longer updated" in " ".join(n3.node.explain())
 
     world.scheduler.run(run)
 
