@@ -5,6 +5,7 @@ from itertools import product
 
 import pytest
 
+from raft.engine.roles.leadership import result_comparison
 from raft.engine.roles.leadership.refreshes import Refreshes
 from tests.faults.simulation.counters import Counters
 
@@ -102,6 +103,52 @@ def test_a_deployment_does_not_spread_a_state_whose_difference_no_result_shows(s
             world.write(host)
         world.scheduler.sleep(5)
         assert [host.fsm.total for host in world.hosts] == [world.total] * 3
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("leader", [0, 2])
+def test_a_server_is_outvoted_if_the_periodic_comparison_finds_another_digest(leader):
+    world = Counters(0, result=lambda *_: None, hashed="digest")
+
+    def run():
+        world.begin(world.hosts[leader])
+        world.hosts[2].fsm.total += 100
+        world.hosts[leader].call(lambda node: node.compare_replicas(5), 10)
+        world.cluster.wait_for(lambda: world.standing_by() == {"n3"}, 10, "a verdict")
+        world.assert_served()
+
+    world.scheduler.run(run)
+
+
+def test_a_stop_reports_that_the_last_two_hosts_of_a_release_differ(caplog):
+    world = Counters(0, result=lambda *_: None)
+    n1, n2, n3 = world.hosts
+
+    def run():
+        world.begin(n3)
+        world.release["n1"] = "r2"
+        world.restart(n1)
+        n3.fsm.total += 100
+        world.release["n2"] = "r2"
+        world.restart(n2)
+        assert sum("no majority has one" in each for each in caplog.messages) == 1
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_a_stop_reports_that_the_state_is_too_large_to_compare(caplog, monkeypatch, is_slow):
+    monkeypatch.setattr("raft.engine.fsm.state_hash._MAX_STATE_BYTES", 1)
+    monkeypatch.setattr(result_comparison, "_LARGE_BYTES", 0)
+    world = Counters(0)
+    n1, n2, _ = world.hosts
+
+    def run():
+        world.begin(n1)
+        n1.node._core.fsm.timings.seconds["restore"] = float(is_slow)
+        world.restart(n2)
+        assert sum("too large to compare" in each for each in caplog.messages) == 1
 
     world.scheduler.run(run)
 
