@@ -35,6 +35,10 @@ from raft.runtime import THREADS, Deadline, LazyThread
 from raft.util.lockfree import Waiters
 
 _NOT_SENT = "the command was not sent"
+# Seconds for which a chain may go without any result. A hung state machine looks like a slow one,
+# so this is long. The client keeps the time, because `apply` may hold the node's interpreter lock.
+_HANG_TIMEOUT = 600.0
+_HUNG = "no command has had a result for 10 minutes. `raft doctor` says what the node is doing"
 
 
 class _Path(NamedTuple):
@@ -87,6 +91,7 @@ class CommandSender:
         self._waiting: set[_Apply] = set()  # for the background thread
         self._chain: _Path | None = None  # None once it has ended
         self._in_chain: set[_Apply] = set()  # sent in the latest chain, and not answered
+        self._quiet_since: float | None = None  # None again whenever an ordered command ends
         self._positions, self._chain_numbers = count(), count(1)
         self._barriers: deque[tuple[list[Future[Any]], Callable[[], None]]] = deque()
         self._room, self._wakeup = Waiters(THREADS), THREADS.gate()
@@ -264,6 +269,8 @@ class CommandSender:
 
     def _forget(self, command: _Apply) -> None:
         command.leave()
+        if command.due == math.inf:
+            self._quiet_since = None
         self._in_chain.discard(command)
         self._pending.pop(command.future, None)
         if self._barriers or (self._waiting and not self._in_chain):
@@ -297,9 +304,33 @@ class CommandSender:
 
     def _run(self) -> None:
         while not self._is_stopped:
-            self._wakeup.wait()
+            self._wakeup.wait(STALL_TIMEOUT)
+            self._check_progress()
             self._release_barriers()
             self._send_waiting()
+
+    def _check_progress(self) -> None:
+        now, since = THREADS.monotonic(), self._quiet_since
+        if not self._in_chain:
+            self._quiet_since = None
+            return
+        if since is None:
+            since = self._quiet_since = now
+        if now - since >= _HANG_TIMEOUT:
+            self._abandon_ordered_commands()
+
+    def _abandon_ordered_commands(self) -> None:
+        """Fail them, and close the connection, whose room their requests would keep for good."""
+        chain, self._chain = self._chain, None
+        ordered = [each for each in self._pending.copy().values() if each.due == math.inf]
+        links = {chain.link} if chain else {each.client._connection for each in ordered}
+        for link in links:  # first, so that a caller who sees a failure gets a new connection
+            link.request_close()
+        for each in ordered:
+            if each in self._waiting:
+                self._fail(each, EnqueueTimeoutError(f"{_NOT_SENT}: {_HUNG}"))
+            else:
+                self._fail(each, ResultTimeoutError(f"the command may still take effect: {_HUNG}"))
 
     def _release_barriers(self) -> None:
         while self._barriers:
@@ -341,10 +372,15 @@ class CommandSender:
                 chain = chain if self._resend(command, chain) else None
 
     def _resend(self, command: _Apply, path: _Path) -> bool:
+        is_endless = command.deadline.at is None
+        deadline = Deadline(THREADS, _HANG_TIMEOUT) if is_endless else command.deadline
         try:
-            return self._submit(command, path, command.deadline)
+            return self._submit(command, path, deadline)
         except EnqueueTimeoutError as error:
-            self._fail(command, error)
+            if is_endless:  # this thread cannot check the progress while it waits for room
+                self._abandon_ordered_commands()
+            else:
+                self._fail(command, error)
             return True
 
     def _give_up(self, error: Exception, *, is_final: bool) -> None:

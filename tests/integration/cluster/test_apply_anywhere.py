@@ -1,11 +1,18 @@
 """Test that `RaftClient.apply` works on any host, in order, and once."""
 
+import threading
 import weakref
 from contextlib import ExitStack
 
 import pytest
 
-from raft import CommandTooLargeError, EnqueueTimeoutError, ExactlyOnce, RaftClient
+from raft import (
+    CommandTooLargeError,
+    EnqueueTimeoutError,
+    ExactlyOnce,
+    RaftClient,
+    ResultTimeoutError,
+)
 from raft.endpoint import Endpoint
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
@@ -131,6 +138,24 @@ def test_without_a_leader_each_command_learns_that_it_had_no_effect(
     monkeypatch.undo()
     site.cluster.heal()
     assert site.client.apply(b"last").result(WAIT_TIMEOUT) == 1 + has_session
+
+
+def test_commands_without_a_deadline_fail_if_the_state_machine_hangs(start, monkeypatch):
+    site, is_over = start(), threading.Event()
+    assert site.client.apply(b"first").result(WAIT_TIMEOUT) == 1
+    apply = site.machine.apply
+    site.machine.apply = lambda log: is_over.wait() and apply(log)
+    try:
+        futures = [site.client.apply(each) for each in ROWS[:3]]
+        site.client.leader_with_id()  # so the node has received them
+        monkeypatch.setattr("raft.ipc.command_sender._HANG_TIMEOUT", 0.0)
+        site.client._sender._wakeup.open()  # in place of its timer
+
+        assert {type(each.exception(WAIT_TIMEOUT)) for each in futures} == {ResultTimeoutError}
+    finally:
+        monkeypatch.undo()
+        is_over.set()
+    assert site.client.apply(b"last").result(WAIT_TIMEOUT) > 1
 
 
 def test_a_discarded_client_is_freed_once_its_commands_are_done(start):
