@@ -36,6 +36,39 @@ def test_a_run_fails_before_a_wait_can_repeat_its_write(driver, earlier_waits):
     assert "outside a step" in str(info.result)
 
 
+@pytest.mark.parametrize("earlier_steps", [0, 1])
+def test_a_run_fails_before_the_retry_of_a_step_can_repeat_its_write(driver, earlier_steps):
+    invoice, (_, fail) = driver.shared.counter("invoice"), driver.steps()
+
+    def function():
+        for _ in range(earlier_steps):
+            step(int)
+        invoice.add()
+        step(fail, "mail", 1)
+
+    info = driver.execute(function)
+
+    assert (info.state, type(info.result), invoice.get()) == ("failed", StepError, 1)
+    assert driver.acts == []
+
+
+def test_an_old_run_keeps_its_rule_when_it_records_its_first_steps(driver, monkeypatch):
+    _, fail = driver.steps()
+
+    def function():
+        driver.shared.counter("invoice").add()
+        step(fail, "mail", 1)
+        step(int)
+        step(int)
+
+    with monkeypatch.context() as old:
+        old.setattr("raft.shared.dicts.note_write", lambda: None)
+        driver.start(function)
+        driver.attempt()
+
+    assert (driver.finish().state, set(driver.kinds())) == ("done", {"write"})
+
+
 def test_writes_that_no_replay_repeats_are_allowed(driver):
     add = driver.shared.counter("invoice").add
 

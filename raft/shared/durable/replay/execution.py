@@ -235,6 +235,7 @@ class Attempt(ExecutionContext):
         self._verdict: StepError | None = None
         self._verdict_step = ""
         self._stray_write_at: str | None = None  # the `file:line` of the first write outside a step
+        self._may_have_passed_write = False  # an earlier attempt of an old run, without a record
         self._has_deferred_cleanup = self._has_borrowed = self._is_cancelled = False
         self._has_ended = self._has_passed_last_wait = self._has_lost_change = False
 
@@ -405,6 +406,9 @@ class Attempt(ExecutionContext):
             if record.is_borrowed and (parameter := self._find_other_argument(record, compared)):
                 self._end_with_mismatch(_other_argument_advice(record, name, parameter))
             return self._replay(name, record, arguments, function)
+        # A function that only starts runs or sends messages is retried as a whole, by design.
+        if function is not None and not self._may_have_passed_write:
+            self._check_stray_write()
         self._check_new_step(name, arguments, call)
         if self._history.has_fingerprints:
             arguments.fingerprint = take_fingerprint(compared)
@@ -851,9 +855,11 @@ class Attempt(ExecutionContext):
             is_own = isinstance(command, bytes) and is_library_command(command)
             if not (is_own or frames.may_read_try()):  # the function may skip it in a replay
                 self._stray_write_at = frames.caller_location()
+                is_resumed = self.run.began != self.run.taken
+                self._may_have_passed_write = is_resumed and not self._call_counts
 
     def _check_stray_write(self) -> None:
-        """Refuse a wait whose end would repeat a write, unless the run may predate this rule."""
+        """Refuse a step or wait after a write, unless the run may predate this rule."""
         if (location := self._stray_write_at) is None:
             return
         if self.run.began == self.run.taken or marked_steps(self._history.steps, FINGERPRINT_MARK):
