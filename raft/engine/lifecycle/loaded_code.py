@@ -89,25 +89,42 @@ def _may_hold_state(value: object, owner: type) -> bool:
 # ---- imports that would run later ----
 
 
-def load_deferred_imports(code: Slice, settings: str) -> None:
-    """Import the project's modules that counted code imports lazily or inside a function.
+def load_deferred_imports(code: Slice, settings: str) -> set[str]:
+    """Import the modules and packages that counted code imports lazily or inside a function.
 
-    A failure is left for the program to meet, because the import may be optional. A module is left
-    alone if it may need one that is still being imported, or would run the script a second time.
+    Return the names of those that this host's installation cannot import. That is no error, because
+    the import may be optional. A module is left alone if it may need one that is still being
+    imported, or would run the script a second time.
     """
+    failed = set[str]()
     pending = [each for each in code.counted if _is_deferred(each, code)]
     wanted = [each for each in code.modules.values() if each.name == settings]
     wanted += code.loaded_by_text
     while True:
         for module in wanted:
-            if module.name not in sys.modules and not _needs_running_module(module, code):
-                with suppress(Exception, SystemExit):  # an import runs the user's code
-                    import_module(module.name)
+            is_due = module.name not in sys.modules and not _needs_running_module(module, code)
+            if is_due and _import_fails(module, code):
+                failed.add(module.name)
         ready = [each for each in pending if code.modules[each.scope.module].name in sys.modules]
         if not ready:
-            return
+            return failed
         pending = [each for each in pending if each not in ready]
         wanted = [module for each in ready for module in code.imported_by(each)]
+        sources = [code.project.find(each.source[0]) for each in ready if each.source]
+        wanted += [i for i in sources if i and i.is_library and i.name not in OWN_PACKAGES]
+
+
+def _import_fails(module: Module, code: Slice) -> bool:
+    """Import a module, and return True if something outside the project is missing for that.
+
+    Any other failure may depend on how far the program has come, as in a recovery script.
+    """
+    with suppress(Exception, SystemExit):  # an import runs the user's code
+        try:
+            import_module(module.name)
+        except ImportError as error:
+            return not (error.name and code.project.find_own([error.name]))
+    return False
 
 
 def _is_deferred(statement: Statement, code: Slice) -> bool:

@@ -353,6 +353,34 @@ def test_a_computed_django_setting_is_unseen(tmp_path, monkeypatch):
     assert "name each setting" in code.advice[0]
 
 
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"rules.py": "import driver\nA = 1"},
+        installed("rules", "1.0", source="import driver\nA = 1"),
+    ],
+    ids=["module", "package"],
+)
+def test_a_host_on_which_an_import_inside_a_function_fails_has_another_name(tmp_path, files):
+    files = files | {"kv.py": "def f():\n import rules\n return rules.A" + machine("f()")}
+
+    broken, whole = name_of(tmp_path, files), name_of(tmp_path, files | installed("driver", "1.0"))
+
+    assert broken.name != whole.name
+    assert broken.parts == whole.parts | {"the import of rules": "fails"}
+
+
+def test_an_import_that_needs_a_later_variable_of_the_project_does_not_change_the_name(tmp_path):
+    files = {
+        "kv.py": "def f():\n import rules\n return rules.A" + machine("f()"),
+        "rules.py": "from web import node\nA = 1",
+    }
+
+    early, late = (name_of(tmp_path, files | {"web.py": each}) for each in ("", "node = 1"))
+
+    assert early.name == late.name
+
+
 def test_a_file_that_does_not_parse_is_unseen(tmp_path):
     files = {"kv.py": "def f():\n import rules\n rules.A" + machine("f()"), "rules.py": "A = ("}
 
