@@ -94,7 +94,7 @@ def test_a_value_that_cannot_be_saved_is_a_finding_until_it_is_overwritten(clust
     cluster.wait_for(lambda: "cannot be" not in " ".join(node.explain()))
 
 
-def test_a_slow_digest_is_computed_only_on_request(monkeypatch):
+def test_a_sole_voter_computes_a_slow_digest_only_on_request(monkeypatch):
     def configure(config):
         config.compare_interval = 0.01
 

@@ -1,4 +1,4 @@
-"""Test how long a comparison of replicas waits for slow digests, in virtual time."""
+"""Test how comparisons of replicas adapt to slow digests, in virtual time."""
 
 from types import SimpleNamespace
 from typing import Any, cast
@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raft.engine.diagnostics.divergence import ReplicaComparer
+from raft.status.machine_status import WithStatus
 from raft.types import RaftState, ReplicaComparison
 
 INDEX, NEVER = 7, float("inf")
@@ -84,3 +85,23 @@ def test_a_digest_still_counts_after_a_later_one_has_replaced_it() -> None:
     core = FakeCore({"n1": 1, "n2": 20}, replaced_at=10)
 
     assert core.compare(extend=False) == ReplicaComparison(INDEX, (), ())
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_alone", "times"),
+    [(0.01, False, [600, 1200, 1800, 2400]), (0.2, False, [1200, 2400]), (0.2, True, [])],
+)
+def test_the_interval_of_a_dataclass_grows_with_the_time_of_its_digest(
+    seconds: float, is_alone: bool, times: list[float]
+) -> None:
+    core, machine, compared_at = cast(Any, FakeCore({})), WithStatus(), list[float]()
+    core.fsm_layers, core.is_alone = [machine], lambda: is_alone
+    core.config = SimpleNamespace(compare_interval=600.0)
+    core.main_exited = SimpleNamespace(wait=lambda pause: core.wait(pause) or core.now > 2400)
+    machine._raft_status.digest_seconds = seconds
+    comparer = cast(Any, ReplicaComparer(core, Mock(), True))
+    comparer.compare = lambda *_, **__: compared_at.append(core.now)
+
+    comparer.run()
+
+    assert compared_at == times
