@@ -23,6 +23,7 @@ from raft.engine.lifecycle import loaded_code
 from raft.engine.lifecycle.code_name import is_derived_name, name_code
 from raft.service.application import Application
 from raft.shared import SharedMachine
+from raft.transport.hashicorp import HashicorpTransport
 from tests.unit.code_name.projects import importing, installed, machine, name_of, project, write
 
 ROOT = Path(__file__).parents[3]
@@ -507,3 +508,17 @@ def test_a_reloaded_module_gets_a_new_name(tmp_path):
         importlib.reload(kv.rules)
 
         assert name_code(kv.Store()).name != before.name
+
+
+@pytest.mark.slow
+def test_doctor_reports_that_a_transport_for_go_has_no_releases(tmp_path):
+    transport = HashicorpTransport("127.0.0.1:0")
+    members = {"n1": transport.local_addr()}
+    with (
+        project(tmp_path, {"kv.py": machine()}) as kv,
+        raft.open_node(tmp_path / "data", kv.Store(), "n1", members, transport=transport) as node,
+    ):
+        (finding,) = [each for each in find_problems(node._core) if each.cause == "unseen code"]
+
+    assert "this transport cannot carry releases" in finding.summary
+    assert not finding.is_fault
