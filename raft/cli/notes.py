@@ -38,7 +38,8 @@ that only root can read.
 MEMBERSHIP = """
 The leader refuses a change that would stop the cluster, or if the wrong server answers at the
 address. It also refuses a new address for a server that still runs at its old one. A refusal
-changes nothing. `raft doctor` lists the changes that wait for a server to answer.
+changes nothing. Start a new server before you add it. `raft doctor` lists the changes that wait for
+a server to answer.
 """
 
 REMOVE = """

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.client import _CREDENTIALS_ADVICE, RaftClient
-from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
+from raft.errors import InvalidConfigurationError, NotAppliedError, OutcomeUnknownError, RaftError
 from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
 from raft.status.apply_marker import read_unfinished
@@ -82,10 +82,12 @@ def format_local_time(at: float) -> str:
     return time.strftime("%Y-%m-%d %X", time.localtime(at))
 
 
-def check_id_unused(client: RaftClient, server_id: str, address: str) -> None:
-    """Raise `NotAppliedError` if a live server already uses this id at a different address.
+def check_new_server(
+    client: RaftClient, server_id: str, address: str, timeout: float | None = None
+) -> None:
+    """Raise `NotAppliedError` unless this server answers at `address`, and no other has its id.
 
-    The leader checks this too, but it first waits if the new address is silent.
+    The leader waits `timeout` seconds for an answer, or by default as long as in a catch-up.
     """
     present = live_address(client, server_id)
     if present not in ("", address):
@@ -94,6 +96,10 @@ def check_id_unused(client: RaftClient, server_id: str, address: str) -> None:
             f" another id. To change the address of {server_id} instead, run `raft move"
             f" {server_id} {address}`"
         )
+    try:
+        client._request_once("probe_new_server", server_id, address, timeout)
+    except OutcomeUnknownError as error:
+        raise NotAppliedError(f"{server_id} was not added: {error}") from None
 
 
 def live_address(client: RaftClient, server_id: str) -> str:

@@ -199,6 +199,10 @@ def add_nonvoter(server_id: str, machine: str) -> dict[str, Way]:
     }
 
 
+def by_operator(ways: dict[str, Way]) -> dict[str, Way]:
+    return {name: ways[name] for name in ("command", "page") if name in ways}
+
+
 def move(server_id: str, machine: str) -> dict[str, Way]:
     return {
         "command": partial(by_command, ["move", "--yes", server_id, machine]),
@@ -228,6 +232,7 @@ demote = partial(take_vote, "demote", "demote_voter")
 
 IS_RUNNING = "is (already )?running at"
 IS_N4 = "server n4 answers"
+IS_SILENT = "'n4' was not added, because it does not answer at"
 IS_TAKEN = "duplicate address|already uses the address"
 NO_MAJORITY = "without n2 no command would work"
 BRIEFLY = 0.2  # seconds, for a call that the leader would hold back for longer
@@ -267,6 +272,37 @@ MISTAKES = [
     ),
     Row("add at a member's address", cluster(), add("n4", "c"), IS_TAKEN),
     Row("add at a member's other name", cluster(), add("n4", "alias-b"), "server n2 answers"),
+    Row("add where nobody listens", cluster(), by_operator(add("n4", "new")), IS_SILENT),
+    Row(
+        "add a non-voter where nobody listens",
+        cluster(),
+        by_operator(add_nonvoter("n4", "new")),
+        IS_SILENT,
+    ),
+    Row(
+        "add a non-voter with a space after its id",
+        cluster(new_is("n4")),
+        by_operator(add_nonvoter("n4 ", "new")),
+        "'n4 ' was not added: .*server n4 answers",
+    ),
+    Row(
+        "add a non-voter at a member's other name",
+        cluster(),
+        by_operator(add_nonvoter("n4", "alias-b")),
+        "server n2 answers",
+    ),
+    Row(
+        "add another cluster's server as a non-voter",
+        cluster(new_has_its_own_cluster),
+        by_operator(add_nonvoter("n4", "new")),
+        "belongs to cluster",
+    ),
+    Row(
+        "replace where nobody listens",
+        cluster(),
+        by_operator(replace("n3", "n4", "new")),
+        IS_SILENT,
+    ),
     Row("add without a port", cluster(), add("n4", "127.0.0.1"), "port|PORT"),
     Row("move to a clone", cluster(new_is("n3")), move("n3", "new"), IS_RUNNING),
     Row("move to another server", cluster(c_is_down, new_is("n4")), move("n3", "new"), IS_N4),
@@ -376,7 +412,12 @@ CORRECT_USES = [
     ),
     Row("promote a non-voter", cluster(c_has_no_vote), add("n3", "c", catch_up=True), THREE),
     Row("add a non-voter", cluster(new_is("n4")), add_nonvoter("n4", "new"), f"{THREE} (n4@new)"),
-    Row("add a non-voter early", cluster(), add_nonvoter("n4", "new"), f"{THREE} (n4@new)"),
+    Row(
+        "add a non-voter early",
+        cluster(),
+        by_calls(("add_nonvoter", "n4", "new")),
+        f"{THREE} (n4@new)",
+    ),
     Row(
         "add a lost non-voter's id",
         cluster(c_has_no_vote, c_is_down, new_is("n3")),
@@ -439,7 +480,10 @@ CORRECT_USES = [
 
 
 @pytest.mark.parametrize("row", MISTAKES, ids=lambda row: row.name)
-def test_a_mistake_is_refused(row: Row, tmp_path: Path) -> None:
+def test_a_mistake_is_refused(row: Row, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if row.expected == IS_SILENT:
+        monkeypatch.setattr("raft.ipc.new_members.CATCH_UP_SILENCE_TIMEOUTS", BRIEFLY / SCALE)
+        monkeypatch.setattr("raft.contrib.web.actions._ANSWER_TIMEOUT", BRIEFLY)
     with row.scene(tmp_path) as scene:  # the ways can share it, because none may change it
         before = scene.state()
         for name, way in row.ways.items():

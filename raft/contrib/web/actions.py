@@ -19,7 +19,7 @@ from raft.errors import (
     RaftError,
     SnapshotError,
 )
-from raft.service.operations import check_id_unused, check_majority, wait_for
+from raft.service.operations import check_majority, check_new_server, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError, StepError
@@ -29,6 +29,7 @@ from raft.shared.inspection import LOCK_PREFIXES, remove_schedule
 # Timeouts, in seconds, for membership changes and for commands on locks and runs.
 _MEMBERSHIP_CHANGE_TIMEOUT = 10.0
 _COMMAND_TIMEOUT = 5.0  # shorter, because no server has to catch up first
+_ANSWER_TIMEOUT = 3.0  # seconds for which a new server may stay silent
 _MAX_MESSAGE_LENGTH = 500  # characters; the result message must fit in the session cookie
 # Maximum length of a numeric form field, so that its value fits in a signed 64-bit integer.
 _MAX_DIGITS = 18
@@ -83,13 +84,18 @@ def _take_snapshot(client: RaftClient, _: Form) -> str:
 
 def _add_server(client: RaftClient, form: Form) -> str:
     server_id, address = form.get("id", ""), form.get("address", "")
-    check_id_unused(client, server_id, address)
+    check_new_server(client, server_id, address, _ANSWER_TIMEOUT)
     if "nonvoter" in form:
         if client.get_configuration().has_vote(server_id):
             raise NotAppliedError(f"{server_id} is already a voter: use Demote instead")
         client.add_nonvoter(server_id, address, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
         return f"{server_id} is now a non-voter."
     client.add_voter(server_id, address, timeout=_MEMBERSHIP_CHANGE_TIMEOUT, catch_up=True)
+    return f"{server_id} is now a voter."
+
+
+def _promote_server(client: RaftClient, form: Form) -> str:
+    client._request_once("promote", server_id := form.get("id", ""), _MEMBERSHIP_CHANGE_TIMEOUT)
     return f"{server_id} is now a voter."
 
 
@@ -186,6 +192,7 @@ ACTIONS: dict[str, Callable[[RaftClient, Form], str]] = {
     "transfer": _transfer_leadership,
     "snapshot": _take_snapshot,
     "add": _add_server,
+    "promote": _promote_server,
     "demote": _demote_voter,
     "remove": _remove_server,
     "free": _free_lock,

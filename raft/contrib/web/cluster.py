@@ -230,7 +230,7 @@ def _available_actions(view: ClusterView, server: ServerRow) -> list[str]:
     actions = []
     if server.problem not in ("unreachable", "excluded from quorum", "diverged"):
         if not server.has_vote:
-            actions.append("add")
+            actions.append("promote")
         elif server.id in view.health.get("successors", [server.id]):
             actions.append("transfer")
     with suppress(RaftError):

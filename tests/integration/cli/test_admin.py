@@ -473,8 +473,8 @@ def test_a_server_that_answers_is_not_replaced_by_another_of_its_id(
         operator.run("add", taken.id, "clone:1", status=EXIT_FAILED)
         assert f"{taken.id} is already running at {taken.address}" in operator.errors
     assert leader.node.get_configuration().result().server(healthy.id) == healthy.server()
-    with RaftClient(operator.address) as client:
-        admin.check_id_unused(client, lost.id, "another:1")
+    operator.run("add", lost.id, "another:1", status=EXIT_FAILED)
+    assert "does not answer at another:1" in operator.errors  # its id is free
 
 
 def test_a_transfer_without_effect_has_failed(

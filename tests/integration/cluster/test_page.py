@@ -31,6 +31,7 @@ from raft.transport.listening import split_address
 from raft.util.system import raise_open_file_limit
 from tests.integration.cluster.browser import PROGRAM, Browser
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
+from tests.integration.cluster.page_forms import form, words
 from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in, press
 from tests.integration.cluster.shop import sell, shop
 
@@ -164,10 +165,22 @@ def test_a_server_without_a_vote_gets_one(
     client.add_nonvoter(new.id, new.address)
     assert f'aria-label="Promote: {new.id}"' in log_in(visitor)
 
-    page = press(visitor, "add", id=new.id, address=new.address)
+    page = press(visitor, "promote", id=new.id)
 
     assert f"{new.id} is now a voter." in page
     assert f'aria-label="Demote: {new.id}"' in page
+
+
+def test_an_outdated_page_does_not_promote_a_removed_server(visitor, cluster, client):
+    new = cluster.add()
+    client.add_nonvoter(new.id, new.address)
+    action, fields = form(log_in(visitor), "Promote")
+    client.remove_server(new.id)
+
+    page = visitor.post(action, data=fields, follow_redirects=True).text
+
+    assert f"This attempt had no effect: there is no server '{new.id}'" in words(page)
+    assert client.get_configuration().server(new.id) is None
 
 
 def test_a_server_that_the_majority_needs_cannot_be_removed(
@@ -234,14 +247,14 @@ def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
     behind = {"Host": "127.0.0.1:8080", "Origin": "https://cluster.example.com"}
     visitor.post("/login", data={"token": TOKEN}, headers=behind, base_url="https://localhost")
     page = visitor.get("/", headers=behind, base_url="https://localhost").text
-    form = re.search(r'name="form" value="(.+?)"', page)
-    assert form
+    found = re.search(r'name="form" value="(.+?)"', page)
+    assert found
 
     def snapshot(proof: str) -> int:
         data, place = {"form": proof}, "https://localhost"
         return visitor.post("/do/snapshot", data=data, headers=behind, base_url=place).status_code
 
-    assert (snapshot(form[1]), snapshot("another"), snapshot("")) == (303, 403, 403)
+    assert (snapshot(found[1]), snapshot("another"), snapshot("")) == (303, 403, 403)
 
 
 def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:

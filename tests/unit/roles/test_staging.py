@@ -114,7 +114,7 @@ def test_a_dead_server_is_removed_only_if_three_voters_remain(kinds, removed):
 
 
 def test_the_commands_take_a_staging_server_for_a_voter(monkeypatch):
-    monkeypatch.setattr(admin, "check_id_unused", lambda *_: None)
+    monkeypatch.setattr(admin, "check_new_server", lambda *_: None)
     monkeypatch.setattr(admin, "check_majority", lambda *_: None)
     removed = []
     client = SimpleNamespace(
