@@ -32,6 +32,7 @@ from flask import (
 )
 from flask.sessions import SecureCookieSessionInterface
 from flask.typing import ResponseReturnValue
+from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response
 
 from raft.client import RaftClient
@@ -109,6 +110,8 @@ def make_page(
         PERMANENT_SESSION_LIFETIME=_SESSION_LIFETIME,
         MAX_CONTENT_LENGTH=MAX_REQUEST_BYTES,
     )
+    # A redirect to the mount point's final slash would name the host that a proxy has put in.
+    app.url_map.strict_slashes = False
     app.jinja_env.filters.update(FILTERS)
     page = _AdminPage(client, token, is_operator)
     app.before_request(page.check_access)
@@ -123,6 +126,7 @@ def make_page(
     app.add_url_rule("/livez", "livez", page.livez)
     app.add_url_rule("/readyz", "readyz", page.readyz)
     app.register_error_handler(RaftError, page.handle_node_error)
+    app.register_error_handler(HTTPException, _render_http_error)
     return app
 
 
@@ -134,19 +138,24 @@ def _derive_signing_key(token: str) -> bytes:
     return hashlib.scrypt(token.encode(), salt=b"raft page", n=2**14, r=8, p=1)
 
 
-def _return_url() -> str:
-    """Return the URL of the view that submitted the form, to redirect back to it.
+def _return_path() -> str:
+    """Return the path and query of the view that submitted the form.
 
     Any other target is replaced with the overview page, which prevents open redirects.
     """
     back = request.form.get("back", "")
-    return request.script_root + back if _VIEW_URL_PATTERN.fullmatch(back) else url_for("show")
+    return back if _VIEW_URL_PATTERN.fullmatch(back) else "/"
 
 
 def _render(view: str, **values: Any) -> str:
     query = request.query_string.decode(errors="replace")
     here = f"{request.path}?{query}" if query else request.path
-    return render_template(f"page_{view}.html", here=here, **values)
+    return render_template(f"page_{view}.html", **{"here": here} | values)
+
+
+def _render_http_error(error: HTTPException) -> ResponseReturnValue:
+    """Explain a refused request, with a link to the overview."""
+    return _render("refusal", error=error), error.code or 500, error.get_headers()
 
 
 class _HttpsAwareSessionInterface(SecureCookieSessionInterface):
@@ -181,23 +190,21 @@ class _AdminPage:
     def check_access(self) -> ResponseReturnValue | None:
         """Reject unauthenticated and cross-site requests. Return None to let a request proceed."""
         g.nonce = secrets.token_urlsafe(16)
-        if request.endpoint in _PUBLIC_ENDPOINTS:
+        if request.routing_exception or request.endpoint in ("login", *_PUBLIC_ENDPOINTS):
             return None
-        if (
-            request.endpoint not in ("login", *_READ_ONLY_ENDPOINTS)
-            and not self._passes_csrf_check()
-        ):
+        is_view = request.endpoint in _READ_ONLY_ENDPOINTS
+        if not self._is_operator(request):
+            if self._token and is_view:
+                return _render("login"), 401
+            self._log_rejection("unauthenticated request")
+            if self._token:
+                return _render("login", here=_return_path(), has_ended=True), 403
+            abort(403, "Only operators may see this.")
+        if not is_view and not self._passes_csrf_check():
             self._log_rejection("cross-site request")
-            return "Cross-site request rejected.\n", 403
-        if request.endpoint == "login":
-            return None
-        if self._is_operator(request):
-            session.setdefault("form", secrets.token_urlsafe(16))
-            return None
-        if self._token and request.endpoint in _READ_ONLY_ENDPOINTS:
-            return _render("login"), 401
-        self._log_rejection("unauthenticated request")
-        return "Only operators may see this.\n", 403
+            abort(403, "This form is outdated, or comes from another site, so it had no effect.")
+        session.setdefault("form", secrets.token_urlsafe(16))
+        return None
 
     def _has_logged_in(self, _: Request) -> bool:
         """Return True if the cookie belongs to a login session that has not been revoked.
@@ -247,7 +254,7 @@ class _AdminPage:
         """Start a login session if the token is correct, and redirect back to the view."""
         typed = request.form.get("token", "")
         given = {typed.encode(), unquote(typed).encode()}  # it may be copied from an env file
-        back = re.sub(r"[?&]wrong=1$", "", _return_url())
+        back = re.sub(r"[?&]wrong=1$", "", request.script_root + _return_path())
         if self._token and any(hmac.compare_digest(each, self._token.encode()) for each in given):
             self._revoke_session()
             # The value doubles as the session id.
@@ -314,14 +321,14 @@ class _AdminPage:
     def handle_action(self, action: str) -> ResponseReturnValue:
         """Perform an operator's action, and redirect back with a result message."""
         if action not in ACTIONS:
-            return "Unknown action.\n", 404
+            abort(404)
         _log.info(
             "operator requested action=%s id=%s",
             action,
             sanitize_for_log(request.form.get("id", "")),
         )
         flash(perform_action(self._client, action, request.form))
-        return redirect(_return_url(), 303)
+        return redirect(request.script_root + _return_path(), 303)
 
     def handle_node_error(self, error: RaftError) -> ResponseReturnValue:
         """Respond with 503 if the local node is unreachable. Only operators see the cause."""

@@ -345,9 +345,9 @@ def test_a_new_token_ends_all_visits(
 def test_a_stranger_writes_no_lines_into_the_log(
     visitor: FlaskClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    visitor.get("/x%0Aoperator requested action=remove")
+    visitor.post("/do/x%0Aoperator requested action=remove")
 
-    assert "path=/x\\noperator requested" in caplog.text
+    assert "path=/do/x\\noperator requested" in caplog.text
 
 
 def test_strangers_see_whether_the_node_can_serve_and_no_more(

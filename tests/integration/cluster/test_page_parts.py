@@ -20,8 +20,8 @@ from raft.ipc.connection import ClientConnection
 from raft.shared import Run, Shared, SharedMachine, step
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
-from tests.integration.cluster.page_forms import buttons, operator, press, read, words
-from tests.integration.cluster.page_login import HOST, NASTY, TOKEN
+from tests.integration.cluster.page_forms import buttons, form, operator, press, read, words
+from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in
 from tests.integration.cluster.shop import shop
 from tests.support.spies import record_calls
 
@@ -177,7 +177,7 @@ def test_runs_are_listed_by_function_and_state_and_found_by_id(
     for wanted in ("order 99", "17", "9" * 30, "9" * 5000):
         assert "No run has the id or number" in read(visitor, "/runs", find=wanted)
     assert len(ids(state="none", most="many")) == 5
-    assert [visitor.get(f"/runs/{n}").status_code for n in (17, 1 << 70, "x")] == [404, 404, 403]
+    assert [visitor.get(f"/runs/{n}").status_code for n in (17, 1 << 70, "x")] == [404] * 3
 
 
 @pytest.mark.slow
@@ -285,7 +285,8 @@ def test_a_stranger_sees_and_changes_nothing_of_an_application(
     for path in ("/", "/locks", "/runs", "/runs?find=order+18", run, "/runs/17"):
         login, refusal = with_token.get(path), mounted.get(path)
         assert (login.status_code, words(login.text)) == (401, "Cluster Operator's token Log in")
-        assert (refusal.status_code, refusal.text) == (403, "Only operators may see this.\n")
+        assert refusal.status_code == 403
+        assert words(refusal.text) == "Forbidden Only operators may see this. Go to the overview"
     data = {"id": str(runs["wait"].number)}
     assert with_token.post("/do/cancel", data=data, headers={"Origin": HOST}).status_code == 403
     assert runs["wait"].look().state == "waiting"
@@ -306,6 +307,32 @@ def test_a_form_leads_back_to_its_view_and_nowhere_else(client: RaftClient) -> N
     assert after_login("/runs?state=failed&wrong=1") == "/cluster/runs?state=failed"
     for back in ("//localhost", "/\\localhost", "http://localhost/", "/logout", "/?\n"):
         assert after_login(back) == "/cluster/"
+
+
+def test_a_mounted_page_opens_without_a_final_slash_and_links_back_from_unknown_paths(client):
+    page = make_page(client, is_operator=lambda _: True)
+    visitor = Client(DispatcherMiddleware(page, {"/cluster": page}))
+
+    assert "<h2>Servers</h2>" in visitor.get("/cluster").text
+    for path, status in ("/cluster/favicon.ico", 404), ("/cluster/do/cancel", 405):
+        answer = visitor.get(path)
+        assert (answer.status_code, '<a href="/cluster/">' in answer.text) == (status, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("origin", [HOST, "https://proxy.example.com"])
+def test_an_action_after_a_logout_leads_through_the_login_to_its_view(client, shared, origin):
+    run = shared.durable(lambda: 1, name="sell").start()
+    visitor = make_page(client, token=TOKEN).test_client()
+    log_in(visitor)
+    action, fields = form(visitor.get(f"/runs/{run.number}").text, "Cancel run")
+    visitor.post("/logout", data=fields)
+
+    page = visitor.post(action, data=fields, headers={"Origin": origin}).text
+
+    assert words(page).startswith("You are logged out, so this attempt had no effect. Cluster")
+    assert f'name="back" value="/runs/{run.number}"' in page
+    assert run.look().state == "ready"
 
 
 # ---- in trouble ----
