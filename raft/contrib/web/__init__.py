@@ -327,7 +327,7 @@ class _AdminPage:
             action,
             sanitize_for_log(request.form.get("id", "")),
         )
-        flash(perform_action(self._client, action, request.form))
+        flash(*perform_action(self._client, action, request.form))
         return redirect(request.script_root + _return_path(), 303)
 
     def handle_node_error(self, error: RaftError) -> ResponseReturnValue:

@@ -3,6 +3,7 @@
 Each handler takes the submitted form fields, and returns a message to show to the operator.
 """
 
+import hashlib
 import json
 from collections.abc import Callable, Mapping
 
@@ -37,19 +38,26 @@ _MAX_DIGITS = 18
 Form = Mapping[str, str]
 
 
-def perform_action(client: RaftClient, action: str, form: Form) -> str:
-    """Run the handler `ACTIONS[action]`, and return a message that describes the outcome."""
+class _ActionFailedError(Exception):
+    """An action did not reach its goal. The message is a whole sentence for the operator."""
+
+
+def perform_action(client: RaftClient, action: str, form: Form) -> tuple[str, str]:
+    """Run the handler `ACTIONS[action]`. Return a message about the outcome, and its CSS class."""
+    severity = "bad"
     try:
         _check_reachable(client, needs_leader=action != "snapshot")
-        message = ACTIONS[action](client, form)
+        message, severity = ACTIONS[action](client, form), "well"
+    except _ActionFailedError as error:
+        message = str(error)
     except (NotAppliedError, InvalidConfigError, RunNotFoundError) as error:
         # The operator may be repeating an action that has taken effect.
         message = f"This attempt had no effect: {error}"
     except CatchUpError as error:
         message = f"This attempt gave no vote: {error}"
     except (RaftError, TimeoutError) as error:
-        message = f"The outcome is unknown: {error}"
-    return truncate_line(message, _MAX_MESSAGE_LENGTH)
+        message, severity = f"The outcome is unknown: {error}", "poor"
+    return truncate_line(message, _MAX_MESSAGE_LENGTH), severity
 
 
 def _check_reachable(client: RaftClient, *, needs_leader: bool) -> None:
@@ -70,7 +78,10 @@ def _check_reachable(client: RaftClient, *, needs_leader: bool) -> None:
 
 
 def _transfer_leadership(client: RaftClient, form: Form) -> str:
-    return f"{client.leadership_transfer(form.get('id', ''))} is now the leader."
+    leader = client.leadership_transfer(wanted := form.get("id", ""))
+    if wanted not in ("", leader):
+        raise _ActionFailedError(f"The election of {wanted} has failed. {leader} is the leader.")
+    return f"{leader} is now the leader."
 
 
 def _take_snapshot(client: RaftClient, _: Form) -> str:
@@ -79,7 +90,7 @@ def _take_snapshot(client: RaftClient, _: Form) -> str:
     except NothingNewToSnapshotError:
         return "Nothing was applied since the last snapshot."
     except SnapshotError as error:
-        return f"The snapshot has failed: {error}"
+        raise _ActionFailedError(f"The snapshot has failed: {error}") from None
 
 
 def _add_server(client: RaftClient, form: Form) -> str:
@@ -147,8 +158,11 @@ def _send_message(client: RaftClient, form: Form) -> str:
         value = json.loads(form.get("value", ""))
     except ValueError, RecursionError:
         raise NotAppliedError('the message must be JSON, such as "yes" or 17') from None
+    # The same value for the same wait is one message, however often the browser submits it.
+    submission = json.dumps([_parse_int_field(form, "position"), value])
+    message_id = f"page {hashlib.sha256(submission.encode()).hexdigest()}"
     try:
-        is_sent = run.send(form.get("name", ""), value)
+        is_sent = run.send(form.get("name", ""), value, id=message_id)
     except (ValueError, StepError) as error:  # the name or the value is invalid
         raise NotAppliedError(str(error)) from None
     if not is_sent:

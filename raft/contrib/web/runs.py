@@ -45,6 +45,8 @@ class RunView(NamedTuple):
     """Seconds until the run resumes or, if it has ended, is deleted. None if unknown or never."""
     awaited_message: str
     """The name that the run has passed to `receive`, or empty if it waits for no message."""
+    awaited_position: str
+    """The number of that message among those with its name."""
     can_cancel: bool
     can_delete: bool
     repeat_label: str
@@ -140,7 +142,7 @@ def _build_run_views(
                 status_text.strip(),
                 _awaited_run(run),
                 seconds,
-                _awaited_message(run),
+                *_awaited_message(run),
                 can_cancel=cluster.can_write and run.state not in FINAL_STATES,
                 can_delete=cluster.can_write and run.state in FINAL_STATES,
                 repeat_label=_repeat_button_label(run) if cluster.can_write else "",
@@ -199,17 +201,19 @@ def _awaited_run(run: RunRecord) -> int:
     return int(match[1]) if match else 0
 
 
-def _awaited_message(run: RunRecord) -> str:
+def _awaited_message(run: RunRecord) -> tuple[str, str]:
+    """Return the name and the position of the message that a run waits for, or empty strings."""
     if not run.awaits.startswith(MESSAGE_SIGNAL_PREFIX):
-        return ""
-    return run.awaits.removeprefix(MESSAGE_SIGNAL_PREFIX).rpartition(" ")[0]  # without its number
+        return "", ""
+    name, _, position = run.awaits.removeprefix(MESSAGE_SIGNAL_PREFIX).rpartition(" ")
+    return name, position
 
 
 def _describe_signal(run: RunRecord) -> str:
     """Describe the answer, message or other run that a run is waiting for."""
     if run.awaits.startswith(ANSWER_SIGNAL_PREFIX):
         return f"the answer “{truncate_line(run.awaits.removeprefix(ANSWER_SIGNAL_PREFIX))}”"
-    if name := _awaited_message(run):
+    if name := _awaited_message(run)[0]:
         return f"a message “{truncate_line(name)}”"
     if run.awaits.startswith(TURN_SIGNAL):
         return truncate_line(run.awaits, 300)

@@ -120,6 +120,14 @@ class Browser:
         """Type a text where the focus is."""
         self.ask("Input.insertText", text=text)
 
+    def click(self, selector: str, times: int = 1) -> None:
+        """Click an element with the mouse. Several clicks go to the same place."""
+        element = f"document.querySelector({json.dumps(selector)})"
+        box = self.run(f"{element}.scrollIntoView(), {element}.getBoundingClientRect().toJSON()")
+        at = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        for kind in ["mousePressed", "mouseReleased"] * times:
+            self.ask("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **at)
+
     def press(self, key: str) -> None:
         """Press Tab or Enter."""
         code, text = {"Tab": (9, ""), "Enter": (13, "\r")}[key]

@@ -1,6 +1,7 @@
 """Test the admin web page: its content, its access control, and its behavior in a browser."""
 
 import json
+import logging
 import os
 import re
 import socket
@@ -24,7 +25,7 @@ from raft.client import RaftClient
 from raft.contrib.web import MAX_REQUEST_BYTES, make_page
 from raft.contrib.web.actions import ACTIONS
 from raft.endpoint import Endpoint
-from raft.shared import Shared, SharedMachine
+from raft.shared import RunFailedError, Shared, SharedMachine, receive, step
 from raft.testing.cluster import SCALE, Cluster
 from raft.testing.fsm import RecordingFSM
 from raft.transport.listening import split_address
@@ -533,6 +534,85 @@ def test_the_page_fits_every_window(
         Shared(client).durable(sell).using(delay=600).start(22, 900)
         open_page.wait_for("update().then(() => document.querySelectorAll('td a').length == 6)")
         assert open_page.run("document.activeElement.href") == focused
+
+
+@pytest.mark.timeout(90)
+def test_a_cancel_cleans_up_although_the_run_changed_after_the_tick(client, open_page) -> None:
+    shared, may_fail, released = Shared(client, timeout=WAIT_TIMEOUT), threading.Event(), []
+
+    def charge() -> None:
+        may_fail.wait(WAIT_TIMEOUT)
+        raise ConnectionError("the bank is down")
+
+    @shared.durable(pause=1200)
+    def book() -> None:
+        try:
+            step(charge)
+        finally:
+            step(released.append, "seat")
+
+    state = "update().then(() => document.querySelector('.why strong').textContent == '{}')"
+    with shared.work(1):
+        run = book.start()
+        open_page.open(f"{open_page.run('location.href')}runs/{run.number}")
+        open_page.wait_for(state.format("Running"))
+        open_page.click("[name=cleanup]")
+        may_fail.set()
+        open_page.wait_for(state.format("Waiting"))
+        assert open_page.run("document.activeElement.name") == "cleanup"
+
+        open_page.click("button.destroys")
+
+        with pytest.raises(RunFailedError, match="cancelled"):
+            run.result(WAIT_TIMEOUT)
+    assert released == ["seat"]
+
+
+@pytest.mark.timeout(90)
+def test_a_draft_survives_a_refusal_and_a_double_click_sends_it_once(client, open_page) -> None:
+    shared = Shared(client, timeout=WAIT_TIMEOUT)
+    chat = shared.durable(lambda: [receive("user"), receive("user")], name="chat")
+    field, send = "document.querySelector('[name=value]')", "[aria-label^='Send message']"
+    with shared.work(1):
+        run = chat.start()
+        open_page.open(f"{open_page.run('location.href')}runs/{run.number}")
+        open_page.wait_for(f"update().then(() => {field})")
+        open_page.click("[name=value]")
+        open_page.write('"ye')
+        open_page.click(send)
+        open_page.wait_for("document.readyState == 'complete' && find('message').children.length")
+        assert open_page.run(f"update().then(() => {field}.value)") == '"ye'
+
+        open_page.run(f"{field}.focus(), {field}.setSelectionRange(3, 3)")
+        open_page.run(f"{field}.form.append(''), update()")  # makes the refresh replace the form
+        open_page.write('s"')
+        open_page.click(send, times=2)
+        open_page.wait_for("document.querySelector('#message .well')")
+        run.send("user", "last")
+
+        assert run.result(WAIT_TIMEOUT) == ["yes", "last"]
+
+
+@pytest.mark.full
+@pytest.mark.timeout(90)
+def test_a_refused_add_keeps_its_form_and_a_second_click_submits_nothing(
+    cluster: Cluster, open_page: Browser, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raft.contrib.web")
+    entered = ["n9", cluster.leader().address]
+    for name, text in zip(("id", "address"), entered, strict=True):
+        open_page.click(f"form.line [name={name}]")
+        open_page.write(text)
+    open_page.click("[name=nonvoter]")
+
+    open_page.run(
+        "form = document.querySelector('form.line'), form.requestSubmit(), form.requestSubmit()"
+    )
+
+    open_page.wait_for("document.readyState == 'complete' && find('message').children.length")
+    assert open_page.run("fields().map(each => each.checked || each.value)") == [*entered, True]
+    assert open_page.questions == ["Add this server?"]
+    assert caplog.text.count("operator requested action=add") == 1
 
 
 def test_the_page_warns_if_the_leader_runs_another_class(tmp_path: Path) -> None:

@@ -6,18 +6,20 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from flask.testing import FlaskClient
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.test import Client
 
+from raft import OutcomeUnknownError, SnapshotError
 from raft.client import RaftClient
 from raft.contrib.web import make_page
 from raft.contrib.web.cluster import QUERY_TIMEOUT
 from raft.endpoint import Endpoint
 from raft.ipc.connection import ClientConnection
-from raft.shared import Run, Shared, SharedMachine, step
+from raft.shared import Run, Shared, SharedMachine, receive, step
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import WAIT_TIMEOUT
 from tests.integration.cluster.page_forms import buttons, form, operator, press, read, words
@@ -203,6 +205,39 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
     assert (run.look().state, run.look().steps) == ("ready", [])
     done = str(runs["finish"].number)
     assert "This attempt had no effect: run" in press(visitor, failed, "Repeat", id=done)
+
+
+@pytest.mark.slow
+def test_a_form_that_is_submitted_twice_sends_one_message(visitor, shared) -> None:
+    chat = shared.durable(lambda: [receive("user") for _ in range(3)], name="chat")
+    with shared.work(1):
+        run = chat.start()
+        for position in 1, 2:  # the next wait may get the same value again
+            wait_for(lambda at=position: run.look().why == f"waits for message user {at}")
+            page = visitor.get(f"/runs/{run.number}").text
+            for _ in range(2):
+                assert "Sent the message" in press(visitor, page, "Send message", value="1")
+        run.send("user", "last")
+
+        assert run.result(WAIT_TIMEOUT) == [1, 1, "last"]
+
+
+@pytest.mark.slow
+def test_a_refusal_looks_different_from_a_success(visitor, shared, client, monkeypatch) -> None:
+    def look_of(action: str, **data: object) -> str:
+        answer = visitor.post(
+            f"/do/{action}", data=data, headers={"Origin": HOST}, follow_redirects=True
+        )
+        return re.findall(r'id="message"><p class="(\w+)"', answer.text)[0]
+
+    run = shared.durable(lambda: 1, name="sell").start()
+    assert [look_of("cancel", id=run.number) for _ in range(2)] == ["well", "bad"]
+
+    monkeypatch.setattr(client, "leadership_transfer", lambda _: "n1")
+    assert [look_of("transfer", id=each) for each in ("n1", "n2")] == ["well", "bad"]
+    for error, look in (SnapshotError("no room"), "bad"), (OutcomeUnknownError("lost"), "poor"):
+        monkeypatch.setattr(client, "snapshot", Mock(side_effect=error))
+        assert look_of("snapshot") == look
 
 
 @pytest.mark.slow
