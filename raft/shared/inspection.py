@@ -11,6 +11,8 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.dicts import SharedDict
 from raft.shared.durable.worker.schedules import find_zone
 from raft.shared.fsm.commands import RemoveSchedule
+from raft.shared.fsm.run_commands import CANCEL_STEP
+from raft.shared.fsm.run_store import RunRecord
 from raft.status.findings import Finding, Kind
 from raft.types import sanitize_for_log
 
@@ -147,6 +149,16 @@ def remove_schedule(connection: SharedConnection, function: str) -> None:
             f"a running worker still has the schedule of {function}: first remove it from the code,"
             " and restart the workers"
         )
+
+
+def find_cancel_step(run: RunRecord) -> int | None:
+    """Return how many steps preceded a run's cancel with cleanup, or None if there was none."""
+    return next((at for at, (name, _, _) in enumerate(run.steps) if name == CANCEL_STEP), None)
+
+
+def has_cleaned_up(run: RunRecord) -> bool:
+    """Return True if a run has ended by a cancel with cleanup, which a replay would meet again."""
+    return run.is_cancelled and find_cancel_step(run) is not None
 
 
 def diagnose_functions(connection: SharedConnection, now: float) -> Iterator[Finding]:

@@ -40,7 +40,7 @@ from raft.contrib.web.actions import ACTIONS, perform_action
 from raft.contrib.web.cluster import ClusterMonitor, PageStatus
 from raft.contrib.web.filters import FILTERS
 from raft.contrib.web.primitives import LocalReader, lock_list_context, overview_context
-from raft.contrib.web.runs import find_run, run_detail_context, run_list_context
+from raft.contrib.web.runs import find_runs, run_detail_context, run_list_context
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, Throttle
@@ -79,7 +79,7 @@ def make_page(
     cluster's membership, free locks, control runs and remove schedules. Other users can access only
     the login form, `/livez` and `/readyz`.
 
-    `/runs` lists runs, `/runs?find=order+17` finds one by id or number, `/runs/NUMBER` shows one,
+    `/runs` lists runs, `/runs?find=order+17` finds them by id or number, `/runs/NUMBER` shows one,
     and `/locks` lists locks. The page refreshes every two seconds, and responds with 503 while its
     node does not respond. Due times are in the schedule's zone, and other times in the host's.
     Deleting a run does not free its id. The page reads from its own host's node, so it also loads
@@ -88,7 +88,7 @@ def make_page(
     Three buttons need care:
 
     - "Free" takes a lock from its owner, which may keep working until it next renews the lock.
-    - "Cancel run" lets the current step finish, and fails the run. Its `finally` blocks run only if
+    - "Cancel run" lets the current step finish, and ends the run. Its `finally` blocks run only if
       you tick "with its cleanup steps".
     - "Discard and repeat" runs the chosen step and all later ones again, with the same
       `step_key()`.
@@ -278,14 +278,15 @@ class _AdminPage:
         )
 
     def list_runs(self) -> ResponseReturnValue:
-        """Render the list of runs, or redirect to the run whose id or number was searched for."""
+        """Render the list of runs, or redirect to the only run that a search has found."""
         function, state, wanted = (request.args.get(n, "") for n in ("function", "state", "find"))
         limit = request.args.get("most", 0, int)
 
         def read(connection: LocalReader, cluster: PageStatus) -> dict[str, Any]:
-            if wanted.strip() and (number := find_run(connection, function, wanted)):
-                abort(redirect(url_for("run", number=number), 303))
-            return run_list_context(connection, cluster, function, state, limit)
+            found = find_runs(connection, function, wanted)
+            if len(found) == 1:
+                abort(redirect(url_for("run", number=found[0].number), 303))
+            return run_list_context(connection, cluster, function, state, limit, found)
 
         return self._render_view("runs", read, function=function, wanted=wanted)
 

@@ -11,7 +11,7 @@ from raft.client import RaftClient
 from raft.contrib.web.cluster import QUERY_TIMEOUT
 from raft.contrib.web.filters import truncate_line
 from raft.contrib.web.primitives import LocalReader
-from raft.contrib.web.runs import read_run
+from raft.contrib.web.runs import REWIND_ADVICE, read_run
 from raft.errors import (
     CatchUpError,
     InvalidConfigError,
@@ -25,7 +25,8 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError, StepError
 from raft.shared.fsm.commands import DeleteKeys
-from raft.shared.inspection import LOCK_PREFIXES, remove_schedule
+from raft.shared.fsm.run_store import RunRecord
+from raft.shared.inspection import LOCK_PREFIXES, find_cancel_step, has_cleaned_up, remove_schedule
 
 # Timeouts, in seconds, for membership changes and for commands on locks and runs.
 _MEMBERSHIP_CHANGE_TIMEOUT = 10.0
@@ -136,24 +137,24 @@ def _free_lock(client: RaftClient, form: Form) -> str:
 
 
 def _cancel_run(client: RaftClient, form: Form) -> str:
-    run = _run_from_form(client, form)
+    run, record = _run_from_form(client, form)
     cleanup = "cleanup" in form
     if not run.cancel(cleanup=cleanup):
-        raise NotAppliedError(f"run {run.number} has already ended")
+        raise NotAppliedError(f"{_name(record)} has already ended")
     if cleanup:
-        return f"Asked run {run.number} to clean up and end."
-    return f"Cancelled run {run.number}. A step that is in progress will still finish."
+        return f"Asked {_name(record)} to clean up and end."
+    return f"Cancelled {_name(record)}. A step that is in progress will still finish."
 
 
 def _delete_run(client: RaftClient, form: Form) -> str:
-    run = _run_from_form(client, form)
+    run, record = _run_from_form(client, form)
     if not run.delete():
-        raise NotAppliedError(f"run {run.number} has not ended yet")
-    return f"Deleted run {run.number}."
+        raise NotAppliedError(f"{_name(record)} has not ended yet")
+    return f"Deleted {_name(record)}."
 
 
 def _send_message(client: RaftClient, form: Form) -> str:
-    run = _run_from_form(client, form)
+    run, record = _run_from_form(client, form)
     try:
         value = json.loads(form.get("value", ""))
     except ValueError, RecursionError:
@@ -166,8 +167,8 @@ def _send_message(client: RaftClient, form: Form) -> str:
     except (ValueError, StepError) as error:  # the name or the value is invalid
         raise NotAppliedError(str(error)) from None
     if not is_sent:
-        raise NotAppliedError(f"run {run.number} did not accept the message")
-    return f"Sent the message to run {run.number}."
+        raise NotAppliedError(f"{_name(record)} did not accept the message")
+    return f"Sent the message to {_name(record)}."
 
 
 def _remove_schedule(client: RaftClient, form: Form) -> str:
@@ -176,23 +177,32 @@ def _remove_schedule(client: RaftClient, form: Form) -> str:
 
 
 def _repeat_run(client: RaftClient, form: Form) -> str:
-    run = _run_from_form(client, form)
-    if not run.repeat(_parse_int_field(form, "after") if form.get("after") else None):
+    run, record = _run_from_form(client, form)
+    after = _parse_int_field(form, "after") if form.get("after") else None
+    if after is None and has_cleaned_up(record):
+        raise NotAppliedError(f"{_name(record)} was cancelled with its cleanup. {REWIND_ADVICE}")
+    if not run.repeat(after):
         raise NotAppliedError(
-            f"run {run.number} cannot be repeated: it has not failed, and is not waiting for a"
+            f"{_name(record)} cannot be repeated: it has not failed, and is not waiting for a"
             " retry or for a worker with matching code"
         )
-    return f"Resumed run {run.number}."
+    if find_cancel_step(record._replace(steps=record.steps[:after])) is not None:
+        return f"Resumed the cleanup of {_name(record)}, which remains cancelled."
+    return f"Resumed {_name(record)}."
 
 
-def _run_from_form(client: RaftClient, form: Form) -> Run[object]:
-    """Return a handle for the run named in the form, or raise `RunNotFoundError`.
+def _name(run: RunRecord) -> str:
+    return f"run {truncate_line(run.id) or run.number}"
+
+
+def _run_from_form(client: RaftClient, form: Form) -> tuple[Run[object], RunRecord]:
+    """Return a handle and the record of the form's run, or raise `RunNotFoundError`.
 
     The run is looked up locally first. If some servers lack `raft.shared`, a command would wait for
     them instead of failing.
     """
     record = read_run(LocalReader(client), _parse_int_field(form, "id"))
-    return Run(SharedConnection(client, _COMMAND_TIMEOUT), record.number)
+    return Run(SharedConnection(client, _COMMAND_TIMEOUT), record.number), record
 
 
 def _parse_int_field(form: Form, name: str) -> int:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from raft.client import RaftClient
 from raft.contrib.web.cluster import QUERY_TIMEOUT
 from raft.shared.client.connection import SharedConnection
-from raft.shared.fsm.run_store import FAILED, READY
+from raft.shared.fsm.run_store import FAILED, READY, STATES
 from raft.shared.inspection import (
     JOBS_NAMESPACE,
     LOCK_PREFIXES,
@@ -17,6 +17,10 @@ from raft.shared.inspection import (
     list_schedules,
 )
 from raft.types import sanitize_for_log
+
+CANCELLED = "cancelled"
+PAGE_STATES = (*STATES, CANCELLED)
+"""The states of runs on the page. A cancelled run needs no attention, so it is not `failed`."""
 
 _MAX_OVERVIEW_ROWS = 10  # maximum rows in the overview's tables of locks, queues and sizes
 _MAX_TABLE_ROWS = 100  # maximum rows in the other tables
@@ -81,13 +85,23 @@ def _largest_by_key_count(keys: Mapping[str, int]) -> dict[str, int]:
     return dict(heapq.nsmallest(_MAX_OVERVIEW_ROWS, keys.items(), lambda each: (-each[1], each[0])))
 
 
+def read_functions(connection: LocalReader) -> dict[str, Any]:
+    """Return the statistics of each durable function, with a count for each of `PAGE_STATES`."""
+    functions: dict[str, Any] = connection.query_runs("functions")
+    cancelled = connection.query_runs("cancelled")
+    for name, each in functions.items():
+        each[CANCELLED] = min(cancelled.get(name, 0), each[FAILED])  # the second query is newer
+        each[FAILED] -= each[CANCELLED]
+    return functions
+
+
 def _functions_context(connection: LocalReader) -> dict[str, Any]:
     """Return the template variables for the table of durable functions.
 
     If the table is truncated, functions with failed runs, or with ready runs but no workers, are
     kept first.
     """
-    functions = connection.query_runs("functions")
+    functions = read_functions(connection)
 
     def is_healthy(name: str) -> bool:
         return not functions[name][FAILED] and not (
@@ -98,6 +112,7 @@ def _functions_context(connection: LocalReader) -> dict[str, Any]:
     return {
         "functions": {name: functions[name] for name in shown},
         "function_count": len(functions),
+        "states": PAGE_STATES if any(each[CANCELLED] for each in functions.values()) else STATES,
         "failed": sum(each[FAILED] for each in functions.values()),
     }
 

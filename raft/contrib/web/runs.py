@@ -2,12 +2,13 @@
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raft.contrib.web.cluster import PageStatus
 from raft.contrib.web.filters import format_count, truncate_line
-from raft.contrib.web.primitives import LocalReader
-from raft.shared.durable.handles import RunInfo, describe_run, dropped_change_warning, list_records
+from raft.contrib.web.primitives import CANCELLED, PAGE_STATES, LocalReader, read_functions
+from raft.shared.durable.handles import RunInfo, describe_run, dropped_change_warning
 from raft.shared.durable.replay.findings import failing_step
 from raft.shared.durable.results import RunNotFoundError
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX
@@ -18,25 +19,28 @@ from raft.shared.fsm.run_store import (
     FINAL_STATES,
     READY,
     RUNNING,
-    STATES,
     TURN_SIGNAL,
     WAITING,
     RunRecord,
 )
+from raft.shared.inspection import has_cleaned_up
 from raft.types import MAX_NAME_BYTES
 from raft.util.durations import format_duration
 
 # Number of runs listed by default, and the maximum that a request can ask for.
 _DEFAULT_RUN_LIMIT, _MAX_RUN_LIMIT = 50, 500
-_MAX_FUNCTIONS_SEARCHED = 100  # maximum number of functions searched when looking up a run id
 # The maximum number of workers that the page lists for a function.
 _MAX_WORKERS_SHOWN = 20
+
+REWIND_ADVICE = "To run it again, discard its steps from the first one that the cleanup has undone"
 
 
 class RunView(NamedTuple):
     """A durable function run as the page shows it, with the actions that are currently possible."""
 
     info: RunInfo
+    state: str
+    """One of `PAGE_STATES`."""
     status_text: str
     """A sentence or two that explain what the run is doing or waiting for."""
     awaited_run: int
@@ -49,36 +53,51 @@ class RunView(NamedTuple):
     """The number of that message among those with its name."""
     can_cancel: bool
     can_delete: bool
+    can_rewind: bool
     repeat_label: str
     """The label of the button that resumes the run immediately; empty if it cannot be resumed."""
 
 
 def run_list_context(
-    connection: LocalReader, cluster: PageStatus, function: str, state: str, limit: int
+    connection: LocalReader,
+    cluster: PageStatus,
+    function: str,
+    state: str,
+    limit: int,
+    found: Sequence[RunRecord],
 ) -> dict[str, Any]:
     """Return the template variables for the list of runs.
 
-    `function` and `state` filter the list. An empty string matches all runs.
+    `function` and `state` filter the list. An empty string matches all runs. The runs that a search
+    has `found` take the place of the list.
     """
     state, limit = (
-        state if state in STATES else "",
+        state if state in PAGE_STATES else "",
         min(max(limit, _DEFAULT_RUN_LIMIT), _MAX_RUN_LIMIT),
     )
-    functions = connection.query_runs("functions")
+    functions = read_functions(connection)
     chosen = [each for name, each in functions.items() if function in ("", name)]
-    counts = {state: sum(each[state] for each in chosen) for state in STATES}
+    counts = {state: sum(each[state] for each in chosen) for state in PAGE_STATES}
     workers = connection.query("workers", function) if function else []
     return {
         "state": state,
         "counts": counts,
-        "total": counts[state] if state else sum(counts.values()),
+        "found": len(found),
+        "total": len(found) or counts.get(state, sum(counts.values())),
         "runs": _build_run_views(
-            connection, cluster, functions, list_records(connection, function, state, limit)
+            connection, cluster, functions, found or _list_runs(connection, function, state, limit)
         ),
         "more": _MAX_RUN_LIMIT if limit < _MAX_RUN_LIMIT else 0,
         "workers": sorted(workers)[:_MAX_WORKERS_SHOWN],
         "worker_count": sum(each["workers"] for each in chosen),
     }
+
+
+def _list_runs(connection: LocalReader, function: str, state: str, limit: int) -> list[RunRecord]:
+    is_cancelled = {CANCELLED: True, FAILED: False}.get(state)
+    stored_state = FAILED if is_cancelled else state
+    rows = connection.query_runs("runs", function, stored_state, limit, is_cancelled)
+    return [RunRecord(*row) for row in rows]
 
 
 def run_detail_context(connection: LocalReader, cluster: PageStatus, number: int) -> dict[str, Any]:
@@ -96,21 +115,19 @@ def read_run(connection: LocalReader, number: int) -> RunRecord:
     return RunRecord(*row)
 
 
-def find_run(connection: LocalReader, function: str, wanted: str) -> int:
-    """Look up a run by its id or number. Return the run's number, or 0 if there is no match."""
-    if len(wanted) > MAX_NAME_BYTES:
-        return 0
-    for name in (
-        [function]
-        if function
-        else list(connection.query_runs("functions"))[:_MAX_FUNCTIONS_SEARCHED]
-    ):
-        for _, number, _ in connection.query(
-            "get", RUN_IDS_PREFIX + name, [wanted, wanted.strip()]
-        ).values():
-            return int(number)
-    number = int(wanted) if wanted.strip().isdecimal() else 0
-    return number if not number >> 62 and connection.query_runs("result", number) != b"" else 0
+def find_runs(connection: LocalReader, function: str, wanted: str) -> list[RunRecord]:
+    """Return all runs with this id or number. An id is unique only within its function."""
+    if not wanted.strip() or len(wanted) > MAX_NAME_BYTES:
+        return []
+    numbers = {int(wanted)} if wanted.strip().isdecimal() else set()
+    for name in [function] if function else connection.query_runs("functions"):
+        ids = connection.query("get", RUN_IDS_PREFIX + name, [wanted, wanted.strip()])
+        numbers.update(number for _, number, _ in ids.values())
+    runs = []
+    for number in sorted(numbers, reverse=True):
+        with suppress(RunNotFoundError):  # an id outlives its run
+            runs.append(read_run(connection, number))
+    return runs
 
 
 def _build_run_views(
@@ -136,16 +153,19 @@ def _build_run_views(
             )
         if warning := dropped_change_warning(run):
             status_text += f" Warning: {truncate_line(warning, 300)}."
+        repeat_label = _repeat_button_label(run) if cluster.can_write else ""
         views.append(
             RunView(
                 describe_run(run),
+                CANCELLED if run.is_cancelled else run.state,
                 status_text.strip(),
                 _awaited_run(run),
                 seconds,
                 *_awaited_message(run),
                 can_cancel=cluster.can_write and run.state not in FINAL_STATES,
                 can_delete=cluster.can_write and run.state in FINAL_STATES,
-                repeat_label=_repeat_button_label(run) if cluster.can_write else "",
+                can_rewind=bool(repeat_label),
+                repeat_label="" if has_cleaned_up(run) else repeat_label,
             )
         )
     return views
@@ -172,6 +192,8 @@ def _describe_status(run: RunRecord, seconds: float | None) -> str:
 
     `seconds` is the time until the run's timer fires, or None if that is unknown.
     """
+    if has_cleaned_up(run):
+        return f"Cancelled with its cleanup. {REWIND_ADVICE}."
     error = truncate_line(run.error.partition("\n")[0], 300)
     if step := failing_step(run):
         error += f" (in step “{truncate_line(step)}”)"

@@ -55,7 +55,6 @@ from raft.shared.fsm.commands import (
 )
 from raft.shared.fsm.machine import SharedFullError
 from raft.shared.fsm.run_commands import (
-    CANCELLED_MESSAGE,
     MAX_RESULTS,
     MAX_RUN_BYTES,
     MAX_STEPS,
@@ -64,7 +63,7 @@ from raft.shared.fsm.run_commands import (
     RUN_IDS_PREFIX,
     message_signal,
 )
-from raft.shared.fsm.run_store import READY, RUNNING, STATES, WAITING, RunRecord
+from raft.shared.fsm.run_store import CANCELLED_MESSAGE, READY, RUNNING, STATES, WAITING, RunRecord
 from raft.types import check_name
 
 _log = get_logger(__name__)
@@ -528,7 +527,8 @@ class Run[T]:
         Returns False if the run is executing, sleeping, waiting for an answer, or done.
 
         The run keeps its answers and messages. A rewound parent gets its earlier children back,
-        unless you delete them with `free_id=True`.
+        unless you delete them with `free_id=True`. A run that was cancelled with `cleanup` only
+        resumes its cleanup, unless you rewind it to before its step `cancel requested`.
         """
         command: RetryRun | RewindRun = RetryRun(self.number, steps_to_keep=None)
         if after is not None:

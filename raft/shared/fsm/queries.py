@@ -343,10 +343,12 @@ class RunQueries:
         run = self._store.runs.get(number)
         return None if run is None else copy_run_fields(with_turn_described(self._store, run))
 
-    def list_runs(self, function: str, state: str, limit: int) -> list[list[Any]]:
+    def list_runs(
+        self, function: str, state: str, limit: int, is_cancelled: bool | None = None
+    ) -> list[list[Any]]:
         """Return up to `limit` runs, latest state change first, without arguments or results.
 
-        An empty `function` or `state` matches all runs.
+        An empty `function` or `state` matches all runs, and so does None for `is_cancelled`.
         """
         limit, known = min(limit, _MAX_LISTED_RUNS), self._store.runs
         matches = [
@@ -354,12 +356,19 @@ class RunQueries:
             for name, index in self._store.by_function.items()
             for run_state, heap in index.by_state.items()
             if function in ("", name) and state in ("", run_state)
-            for number in islice(reversed(heap.ranks), limit)
+            for number in islice(
+                (i for i in reversed(heap.ranks) if is_cancelled in (None, i in index.cancelled)),
+                limit,
+            )
         ]
         return [
             _without_payloads(with_turn_described(self._store, run))
             for run in heapq.nlargest(limit, matches, lambda run: run.version)
         ]
+
+    def count_cancelled(self) -> dict[str, int]:
+        """Return, by function, how many of the failed runs were cancelled."""
+        return {name: len(index.cancelled) for name, index in self._store.by_function.items()}
 
     def list_schedules(self) -> list[dict[str, Any]]:
         return self._runs.schedules.describe()
@@ -436,6 +445,7 @@ RUN_QUERIES: dict[str, Callable[..., Any]] = {
     "results": RunQueries.results,
     "run": RunQueries.get_run,
     "runs": RunQueries.list_runs,
+    "cancelled": RunQueries.count_cancelled,
     "v4": RunQueries.is_v4_enabled,
     "late": RunQueries.has_stopped_waiting,
     "schedules": RunQueries.list_schedules,

@@ -47,7 +47,6 @@ CANCEL_STEP = "cancel requested"
 
 No function has a step of this name. Its result lists the signals that the run had at that time.
 """
-CANCELLED_MESSAGE = "the run was cancelled"
 
 # Finished runs retained per function, counted separately for done and failed. Once version 4 is
 # enabled, the limit no longer applies to failed runs.

@@ -10,6 +10,7 @@ from raft.encoding.values import dump_value, load_value
 
 READY, RUNNING, WAITING, DONE, FAILED = STATES = "ready", "running", "waiting", "done", "failed"
 FINAL_STATES = DONE, FAILED
+CANCELLED_MESSAGE = "the run was cancelled"
 TURN_SIGNAL = "its turn"  # what a run awaits while another run has its key
 
 PUBLIC_FIELD_COUNT = 23
@@ -67,6 +68,11 @@ class RunRecord(NamedTuple):
     def has_ended(self) -> bool:
         """True if the run is done or failed, and no worker is still executing its code."""
         return self.state in FINAL_STATES and not self.worker
+
+    @property
+    def is_cancelled(self) -> bool:
+        """True if the run has failed because it was cancelled."""
+        return self.state == FAILED and self.error == CANCELLED_MESSAGE
 
     def estimated_size(self) -> int:
         """Return the run's estimated memory use in bytes."""
@@ -156,6 +162,7 @@ class FunctionIndex:
     def __init__(self) -> None:
         self.by_state = {state: IndexedHeap() for state in STATES}
         self.cancelling: set[int] = set()  # cancelled runs whose last step is still executing
+        self.cancelled: set[int] = set()  # the failed runs that were cancelled
         self.events: Counter[str] = Counter()  # for metrics; local to this server
         self.lines: dict[str, KeyLine] = {}
         self.queued = IndexedHeap()  # the queued runs of all keys, longest wait first
@@ -218,6 +225,8 @@ class RunStore:
         index.by_state[run.state].put(
             run.number, -run.priority if run.state == READY else run.version
         )
+        if run.is_cancelled:
+            index.cancelled.add(run.number)
         if run.due:
             self.timers.put(run.number, run.due)
         if run.worker:
@@ -252,6 +261,7 @@ class RunStore:
 
     def _remove_from_indexes(self, run: RunRecord) -> None:
         self.by_function[run.function].by_state[run.state].discard(run.number)
+        self.by_function[run.function].cancelled.discard(run.number)
         self.timers.discard(run.number)
         if run.worker:
             self.by_function[run.function].cancelling.discard(run.number)

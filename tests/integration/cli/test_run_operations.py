@@ -313,6 +313,37 @@ def test_an_operator_cancels_a_run_with_cleanup(shared, raft, visitor, way):
     assert released == ["seat"]
 
 
+def test_a_run_that_has_cleaned_up_is_repeated_only_from_a_step(shared, raft, visitor):
+    @shared.durable
+    def book():
+        try:
+            wait_for("paid")
+        finally:
+            step(str, "release the seat")
+
+    with shared.work(1):
+        run = suspended(book.start())
+        run.cancel()
+        outdated = page_of(visitor, run)
+        until(run.repeat, WAIT_TIMEOUT)
+        suspended(run).cancel(cleanup=True)
+        until(lambda: run.look().state == "failed", WAIT_TIMEOUT)
+        page = page_of(visitor, run)
+
+        assert buttons(page) == ["Delete run!", "Discard and repeat!"]
+        assert "Cancelled with its cleanup. To run it again, discard" in page
+        assert re.match(
+            "This attempt had no effect: .* cleanup", press(visitor, outdated, "Repeat")
+        )
+        assert "would end again at once. Use --after" in raft("run", run.number, "--repeat")[2]
+
+        assert "Resumed the cleanup" in press(visitor, page, "Discard and repeat", after="1")
+        until(lambda: run.look().state == "failed", WAIT_TIMEOUT)
+        assert "Resumed run" in press(visitor, page, "Discard and repeat", after="0")
+        assert suspended(run).answer("paid")
+        assert run.result(WAIT_TIMEOUT) is None
+
+
 def test_the_page_names_the_zone_of_a_time(shared, visitor):
     run = shared.durable(lambda: 1, name="sell").start()
     zone = re.escape(run.look().started.astimezone().tzname())

@@ -188,7 +188,9 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
         run = runs["wait"]
     waiting = visitor.get(f"/runs/{run.number}").text
 
-    assert re.match(r"Cancelled run .* Failed \d+ s ago", press(visitor, waiting, "Cancel run"))
+    assert re.match(
+        r"Cancelled run order 18\. .* Cancelled \d+ s ago", press(visitor, waiting, "Cancel run")
+    )
     assert "This attempt had no effect: run" in press(visitor, waiting, "Cancel run")
 
     failed = visitor.get(f"/runs/{run.number}").text
@@ -196,7 +198,7 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
     assert "This attempt had no effect: there is no run 17" in press(
         visitor, failed, "Repeat", id="17"
     )
-    assert f"Resumed run {run.number}." in press(visitor, failed, "Repeat")
+    assert "Resumed run order 18." in press(visitor, failed, "Repeat")
     assert (run.look().state, len(run.look().steps)) == ("ready", 1)
 
     run.cancel()
@@ -205,6 +207,40 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
     assert (run.look().state, run.look().steps) == ("ready", [])
     done = str(runs["finish"].number)
     assert "This attempt had no effect: run" in press(visitor, failed, "Repeat", id=done)
+
+
+@pytest.mark.slow
+def test_a_search_lists_every_run_with_the_id(visitor: FlaskClient, shared: Shared) -> None:
+    sell, mail = (shared.durable(lambda: 1, name=name) for name in ("sell", "mail"))
+    first, _ = (each.using(id="order 17").start() for each in (sell, mail))
+    mail.using(id=first.number).start()
+
+    text = read(visitor, "/runs", find="order 17")
+
+    assert "2 runs have the id or number “order 17”" in text
+    assert re.findall(r"order 17 (\w+) ready", text) == ["mail", "sell"]
+    assert "2 runs have" in read(visitor, "/runs", find=first.number)
+    assert "sell : order 17" in read(visitor, "/runs", find="order 17", function="sell")
+    first.cancel()
+    first.delete()
+    assert "mail : order 17" in read(visitor, "/runs", find="order 17")
+
+
+@pytest.mark.slow
+def test_cancelled_runs_are_counted_apart_from_failed_ones(visitor, shared) -> None:
+    with shop(shared) as runs:
+        runs["sleep"].cancel()
+
+    assert re.search(
+        r" 1 run has failed\..* Failed Cancelled .* sell 0 0 2 1 1 1 ", read(visitor, "/")
+    )
+    for state, order in ("failed", "20"), ("cancelled", "19"):
+        text = read(visitor, "/runs", state=state)
+        assert "failed 1 cancelled 1" in text
+        assert re.findall(r"order (\d+) sell (\w+)", text) == [(order, state)]
+
+    runs["sleep"].repeat()
+    assert "failed 1 cancelled 0" in read(visitor, "/runs")
 
 
 @pytest.mark.slow

@@ -18,8 +18,7 @@ from raft.shared.durable.replay.records import add_mark, pack_failure
 from raft.shared.durable.replay.retries import FailedTry
 from raft.shared.durable.results import describe_failure, pack_error
 from raft.shared.fsm.commands import RecordStep, ReportRun
-from raft.shared.fsm.run_commands import CANCELLED_MESSAGE
-from raft.shared.fsm.run_store import DONE, FAILED, READY, WAITING, RunRecord
+from raft.shared.fsm.run_store import CANCELLED_MESSAGE, DONE, FAILED, READY, WAITING, RunRecord
 
 FAILED_RUN_RETENTION = 30 * 86400.0  # seconds for which a failed run is retained
 _MAX_MISMATCH_DELAY = 60.0  # maximum seconds until a run is offered again after a replay mismatch

@@ -74,14 +74,13 @@ from raft.shared.durable.values.sorted_sets import with_sorted_sets
 from raft.shared.fsm.commands import ReportRun
 from raft.shared.fsm.run_commands import (
     CANCEL_STEP,
-    CANCELLED_MESSAGE,
     MAX_RUN_BYTES,
     MAX_STEPS,
     MESSAGE_SIGNAL_PREFIX,
     MIN_OWNERSHIP_NS,
     message_signal,
 )
-from raft.shared.fsm.run_store import RunRecord
+from raft.shared.fsm.run_store import CANCELLED_MESSAGE, RunRecord
 from raft.util.effects import WRITE_OBSERVER
 
 _log = get_logger(__name__)
