@@ -52,6 +52,8 @@ class PageStatus:
 
     stats: dict[str, str]
     leader: str
+    leader_seconds: int | None
+    """How long the leader has led, by its own account. None if this host cannot ask it."""
     health_summary: str
     """A summary of the cluster's health, shown as the page's heading."""
     severity: str
@@ -146,6 +148,9 @@ class ClusterMonitor:
         return PageStatus(
             stats=stats,
             leader=view.leader,
+            leader_seconds=int(leaders["leader_seconds"])
+            if leaders.get("leader_seconds")
+            else None,
             health_summary=summary,
             severity=severity,
             findings=view.brief_findings(findings),

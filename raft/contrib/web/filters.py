@@ -1,12 +1,25 @@
 """Jinja filters that format numbers, times and application values for the admin web page."""
 
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
 from raft.shared.inspection import format_zoned_time
-from raft.types import escape_unprintable, one_line
+from raft.types import _CONTROL_CHARACTER, one_line
 from raft.util.durations import format_duration
+
+_ESCAPE_SEQUENCE = re.compile(r"\\(?:\\|u([0-9a-f]{4})|U([0-9a-f]{8}))")
+
+
+def _escape_controls(text: str) -> str:
+    """Escape control characters. Unlike `one_line`, keep the joiners of Persian and of emoji."""
+    return _CONTROL_CHARACTER.sub(lambda found: one_line(found[0]), text)
+
+
+def _unescape(found: re.Match[str]) -> str:
+    digits = found[1] or found[2]
+    return chr(int(digits, 16)) if digits else found[0]
 
 
 def format_count(number: int, noun: str) -> str:
@@ -17,7 +30,9 @@ def format_count(number: int, noun: str) -> str:
 def truncate_line(text: object, max_length: int = 200) -> str:
     """Return `text` as a single printable line, truncated with an ellipsis if it is too long."""
     full_text = str(text)
-    return one_line(full_text if len(full_text) <= max_length else f"{full_text[:max_length]}…")
+    return _escape_controls(
+        full_text if len(full_text) <= max_length else f"{full_text[:max_length]}…"
+    )
 
 
 def _format_precise_duration(seconds: float) -> str:
@@ -34,7 +49,7 @@ def _format_timestamp(at: datetime | float) -> str:
 
 def _safe_repr(value: object, max_length: int = 2000) -> str:
     try:
-        return truncate_line(repr(value), max_length)
+        return truncate_line(_ESCAPE_SEQUENCE.sub(_unescape, repr(value)), max_length)
     except Exception:  # noqa: BLE001 - repr() can fail for a custom class or a huge integer
         return f"<{type(value).__name__}>"
 
@@ -46,7 +61,7 @@ FILTERS: dict[str, Callable[..., Any]] = {
     "fine_duration": _format_precise_duration,
     "moment": _format_timestamp,
     "number": lambda number: f"{int(number):,}",
-    "printable": escape_unprintable,
+    "printable": lambda text: "\n".join(map(_escape_controls, text.split("\n"))),
     "value": _safe_repr,
     "zoned": format_zoned_time,
 }

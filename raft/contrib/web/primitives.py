@@ -16,7 +16,6 @@ from raft.shared.inspection import (
     list_jobs,
     list_schedules,
 )
-from raft.types import sanitize_for_log
 
 CANCELLED = "cancelled"
 PAGE_STATES = (*STATES, CANCELLED)
@@ -64,7 +63,7 @@ def overview_context(connection: LocalReader, now: float) -> dict[str, Any]:
         "lock_count": sum(count for part, count in keys.items() if part.startswith(LOCK_PREFIXES)),
         "queues": _build_queue_views(connection, _largest_by_key_count(queues)),
         "queue_count": len(queues),
-        "jobs": {sanitize_for_log(name): job for name, job in jobs.items()},
+        "jobs": jobs,
         "job_count": keys.get(JOBS_NAMESPACE, 0),
         "bytes": sizes["bytes"],
         "largest": _largest_by_key_count(others),

@@ -99,6 +99,8 @@ def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: 
         page = log_in(visitor)
         assert f'aria-label="Demote: {other.id}"' in page
         assert page.count("up to date") == 2
+        leader.node._core.state.leader_since -= 3 * 3600  # as if the follower had restarted since
+        assert f"{leader.id} has been leader for 3 h," in visitor.get("/").text
 
         assert f"{other.id} is now a non-voter." in press(visitor, "demote", id=other.id)
 
@@ -116,6 +118,7 @@ def test_a_host_that_cannot_ask_the_leader_offers_no_change(
 
     assert "it is unknown here whether the cluster takes writes.</h1>" in page
     assert "This host cannot query the leader" in page
+    assert "has been leader for at least " in page
     assert re.findall('action="/do/(.*?)"', page) == ["snapshot"]
 
 
@@ -524,9 +527,13 @@ def test_the_page_fits_every_window(
             if folder and name != "narrowest":
                 Path(folder, f"{name}.png").write_bytes(open_page.picture())
         home = open_page.run("location.href")
+        controls = "[...document.querySelectorAll('a, button, select, label')]"
+        lowest = f"Math.min(...{controls}.map(each => each.getBoundingClientRect().height))"
+        assert open_page.run(lowest) >= 44
         for view in (f"runs/{runs['fail'].number}", "runs?function=sell"):
             open_page.open(home + view)
             assert open_page.run("document.documentElement.scrollWidth") <= width
+            assert open_page.run(lowest) >= 44
 
         # A keyboard stays at its run when the list gets another row.
         open_page.run("document.querySelector('td a').focus()")

@@ -346,6 +346,19 @@ def test_pages_escape_application_data(visitor: FlaskClient, shared: Shared) -> 
 
 
 @pytest.mark.slow
+def test_joiners_are_shown_as_they_are_and_controls_as_escapes(visitor, shared) -> None:
+    name = "علی\u200cمحمدی 👩\u200d💻"
+    run = shared.durable(lambda *_: 1, name="sell").using(id=name).start(name, "\u202e \\u200c")
+
+    text = read(visitor, run)
+
+    assert f"sell : {name} " in text
+    assert f"Argument 1 '{name}' Argument 2 '\\u202e \\\\u200c'" in text
+    cancelled = press(visitor, visitor.get(f"/runs/{run.number}").text, "Cancel run")
+    assert cancelled.startswith(f"Cancelled run {name}.")
+
+
+@pytest.mark.slow
 def test_a_stranger_sees_and_changes_nothing_of_an_application(
     client: RaftClient, runs: Runs
 ) -> None:
