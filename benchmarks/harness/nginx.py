@@ -26,9 +26,16 @@ def is_listening(address: str) -> bool:
 
 def start_nginx(processes: Processes, web_servers: Sequence[str]) -> str:
     """Start nginx in front of three web servers, and return its address once it listens."""
-    address, folder, upstreams = free_address(), processes.folder, iter(web_servers)
+    address, upstreams = free_address(), iter(web_servers)
     site = printed_configuration().replace("listen 80;", f"listen {address};")
     site = re.sub(r"10\.0\.0\.\d:8000", lambda _: next(upstreams), site)
+    run_nginx(processes, site, address)
+    return address
+
+
+def run_nginx(processes: Processes, site: str, address: str) -> None:
+    """Start nginx with `site` in its `http` block, and wait until it listens at `address`."""
+    folder = processes.folder
     kinds = "client_body", "proxy", "fastcgi", "uwsgi", "scgi"
     paths = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
     settings = folder / "nginx.conf"
@@ -38,4 +45,3 @@ def start_nginx(processes: Processes, web_servers: Sequence[str]) -> str:
     )
     process = processes.spawn("nginx", [NGINX or "nginx", "-e", "stderr", "-c", str(settings)])
     wait_until_ready(process, lambda: is_listening(address), "nginx")
-    return address

@@ -5,16 +5,39 @@ import json
 import os
 import shutil
 import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 from typing import Any
 
-from raft.testing.cluster import wait_for
+from flask import Flask
+from werkzeug.serving import make_server
+
+from raft import Config
+from raft.testing.cluster import SCALE, wait_for
 
 PROGRAM = shutil.which("chromium") or shutil.which("google-chrome")
 _OPTIONS = ["--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking"]
 # Chromium takes requests from descriptor 3 and answers at 4, each with a zero byte after it.
 _SHELL = 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'
+
+
+def wait_longer(config: Config) -> None:
+    """Let no election come of a browser that takes all processors for a while."""
+    config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = 1.0 * SCALE
+
+
+@contextmanager
+def served(page: Flask) -> Iterator[str]:
+    server = make_server("127.0.0.1", 0, page)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    try:
+        yield f"http://127.0.0.1:{server.port}/"
+    finally:
+        server.shutdown()
+        server.server_close()
 
 
 class Browser:

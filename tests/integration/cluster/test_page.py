@@ -9,39 +9,32 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from flask import Flask
 from flask.testing import FlaskClient
-from werkzeug.serving import make_server
 from werkzeug.wrappers import Response
 
 from examples.ports import free_address
-from raft import Config, InvalidConfigError
+from raft import InvalidConfigError
 from raft.client import RaftClient
 from raft.contrib.web import MAX_REQUEST_BYTES, make_page
 from raft.contrib.web.actions import ACTIONS
 from raft.endpoint import Endpoint
 from raft.shared import RunFailedError, Shared, SharedMachine, receive, step
-from raft.testing.cluster import SCALE, Cluster
+from raft.testing.cluster import Cluster
 from raft.testing.fsm import RecordingFSM
 from raft.transport.listening import split_address
 from raft.util.system import raise_open_file_limit
-from tests.integration.cluster.browser import PROGRAM, Browser
+from tests.integration.cluster.browser import PROGRAM, Browser, served, wait_longer
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count
 from tests.integration.cluster.page_forms import form, words
 from tests.integration.cluster.page_login import HOST, NASTY, TOKEN, log_in, press
 from tests.integration.cluster.shop import sell, shop
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_time]
-
-
-def wait_longer(config: Config) -> None:
-    """Let no election come of a browser that takes all processors for a while."""
-    config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = 1.0 * SCALE
 
 
 @pytest.fixture
@@ -373,17 +366,6 @@ def test_the_page_is_never_open_to_all(client: RaftClient) -> None:
 
 
 # ---- in a browser ----
-
-
-@contextmanager
-def served(page: Flask) -> Iterator[str]:
-    server = make_server("127.0.0.1", 0, page)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    try:
-        yield f"http://127.0.0.1:{server.port}/"
-    finally:
-        server.shutdown()
-        server.server_close()
 
 
 @pytest.fixture
