@@ -117,7 +117,13 @@ class Host:
     def deploy(self, script: str) -> None:
         """Run the manual's script with this host's paths, and act as its systemd."""
         folder = self._processes.folder
+        variables = "".join(f"{i}={shlex.quote(value)}\n" for i, value in self._variables.items())
+        (folder / "raft.env").write_text(variables)
+        (folder / "unit").write_text(f"ExecStart={' '.join(_RAFT)} serve\n")
         paths = {
+            "/etc/shop/raft.env": str(folder / "raft.env"),
+            "/etc/systemd/system/shop-raft.service": str(folder / "unit"),
+            "/var/tmp": str(folder),
             "/srv/shop/.venv/bin/raft": shlex.join(_RAFT),
             "/srv/shop-node": self._code,
             "/srv/shop": str(folder / "shop"),

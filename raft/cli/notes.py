@@ -70,7 +70,8 @@ unless the command says what it lacks. A pipe or a SQLite file needs room for a 
 """
 
 REHEARSE = """
-The copy needs room in TMPDIR. With --from, no node needs to run.
+The copy needs room in TMPDIR. With --from, no node needs to run. The exit status is 1 if the code
+fails, and 3 if the node's state cannot be copied. A hand-written state machine is only loaded.
 """
 
 RECOVER = """

@@ -11,7 +11,7 @@ from pathlib import Path
 import raftsqlite
 from raft.cli import arguments as types
 from raft.cli import databases
-from raft.cli.admin import CommandResult, UsageError
+from raft.cli.admin import EXIT_NO_LEADER, CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
 from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.streams import RestoreReader
@@ -29,6 +29,10 @@ from raft.types import SnapshotMeta
 _BLOCK_BYTES = 1 << 20
 
 
+class _NoStateError(Exception):
+    """The node's state could not be copied, which says nothing about the code."""
+
+
 def add_rehearse_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `raft rehearse`."""
     text = "MODULE:NAME of the new code, as for `raft serve` (default: $RAFT_APP)"
@@ -40,15 +44,27 @@ def add_rehearse_arguments(parser: argparse.ArgumentParser) -> None:
 
 def rehearse(options: argparse.Namespace) -> CommandResult:
     """Try the new migrations of a SQLiteFSM or a dataclass on a temporary copy of the data."""
+    try:
+        return _rehearse(options)
+    except _NoStateError as error:
+        text = f"nothing was rehearsed, because the node's state cannot be copied: {error}"
+        return CommandResult(text, {"error": text}, EXIT_NO_LEADER)
+
+
+def _rehearse(options: argparse.Namespace) -> CommandResult:
     is_plain = bool(options.backup) and databases.is_database(options.backup)
     if is_plain != (options.migrations is not None):
         raise UsageError("--migrations N goes with --from and a plain SQLite file, which needs it")
     with tempfile.TemporaryDirectory(prefix="raft-rehearse-") as name:
         folder = Path(name)
         fsm = _load_machine(options.node or application_name(), folder)
-        *_, machine = fsm_layers(fsm)
-        if not isinstance(machine, raftsqlite.SQLiteFSM):
+        machine = None if fsm is None else list(fsm_layers(fsm))[-1]
+        if fsm is not None and isinstance(machine, StateMachine):
             return _rehearse_dataclass(fsm, options)
+        if not isinstance(machine, raftsqlite.SQLiteFSM):
+            # A hand-written `restore` might write to the files of the running node.
+            text = "nothing to rehearse: the code loads, but is not a SQLiteFSM or a dataclass"
+            return CommandResult(text, {"migrations": []})
         # The application's own machine may have the folder of the real node.
         copy = raftsqlite.SQLiteFSM(folder, machine._apply, migrations=machine._migrations)
         with show_progress(options) as line, closing(copy):
@@ -69,29 +85,28 @@ def rehearse(options: argparse.Namespace) -> CommandResult:
     return CommandResult("\nwarning: ".join([text, *warnings]), data, has_warning=bool(warnings))
 
 
-def _load_machine(name: str, folder: Path) -> FSM:
+def _load_machine(name: str, folder: Path) -> FSM | None:
     if not name:
         raise UsageError(
             "name the application, as in `raft rehearse shop:machine`, or set RAFT_APP"
         )
-    found = Application(name, lambda: folder).load_machine(of_any_node=True)
-    kinds = StateMachine, raftsqlite.SQLiteFSM
-    if found is None or not isinstance(list(fsm_layers(found))[-1], kinds):
-        raise RaftError(
-            f"{name} has no migrations, because its state machine is not a SQLiteFSM or a dataclass"
-        )
-    return found
+    return Application(name, lambda: folder).load_machine(of_any_node=True)
 
 
 @contextmanager
 def _open_state(
     options: argparse.Namespace, line: StatusLine
 ) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
-    with (
-        nullcontext() if options.backup else options.connect() as client,
-        databases.open_state(client, options.backup, line) as (meta, snapshot, _),
-    ):
-        yield meta, snapshot
+    try:
+        with (
+            nullcontext() if options.backup else options.connect() as client,
+            databases.open_state(client, options.backup, line) as (meta, snapshot, _),
+        ):
+            yield meta, snapshot
+    except (RaftError, OSError) as error:
+        if options.backup:
+            raise
+        raise _NoStateError(error) from error
 
 
 def _rehearse_dataclass(fsm: FSM, options: argparse.Namespace) -> CommandResult:

@@ -4,6 +4,7 @@ The repositories are real. Shell functions stand in for systemd, and record thei
 `processes/test_cluster_life.py` runs the deployment script with real nodes.
 """
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -18,6 +19,7 @@ sudo() { echo "$2" >>/srv/calls; }
 sync() { :; }
 timeout() { echo ping >>/srv/calls; }
 """
+SYSTEM_FOLDER = re.compile("/(srv|var/tmp|etc/shop|etc/systemd/system)/")
 RESTART = ["stop", "start", "ping"]
 
 
@@ -33,7 +35,7 @@ class Site:
 
     def shell(self, commands: str, *arguments: str) -> str:
         return subprocess.run(
-            ["sh", "-ec", commands.replace("/srv/", f"{self.folder}/"), "sh", *arguments],
+            ["sh", "-ec", SYSTEM_FOLDER.sub(f"{self.folder}/", commands), "sh", *arguments],
             cwd=self.folder / "shop",
             env=ENVIRONMENT,
             capture_output=True,
@@ -87,6 +89,50 @@ def test_no_node_stops_before_an_outvoted_one(site):
 
     (site.folder / "status").write_text("n3 (outvoted)\nn3 is outvoted, and stands by")
     assert site.run(DEPLOY) == RESTART
+
+
+REHEARSE = """
+[ "$1" != status ] || exec cat /srv/status
+echo "$1:$RAFT_APP:$(cat .env):$(cat shop.py)" >>/srv/calls
+exit "$(cat shop.py)"
+"""
+
+
+@pytest.fixture
+def running(site):
+    """A site whose node runs. A rehearsal exits with the status that `shop.py` contains."""
+    site.shell(
+        f"install -D /dev/stdin /srv/shop/.venv/bin/raft <<'END'{REHEARSE}END\n"
+        "echo .venv >.gitignore; echo secret >/srv/env; ln -s ../env /srv/shop-node/.env\n"
+        "echo RAFT_APP=app >/srv/raft.env; echo applied 7 of 7 committed entries >/srv/status\n"
+        "echo ExecStart=/srv/shop/.venv/bin/raft serve >/srv/shop-raft.service"
+    )
+    return site
+
+
+def test_code_that_fails_its_rehearsal_leaves_the_node_running(running):
+    running.commit("echo 01 >shop.py")
+
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        running.run(DEPLOY)
+
+    assert "stop shop-raft first" in failure.value.stderr
+    assert (running.calls(), running.deployed()) == (["rehearse:app:secret:01"], running.first)
+    assert not list(running.folder.glob("deploy-node.*"))
+
+
+@pytest.mark.parametrize("status", [0, 3])
+def test_a_rehearsal_without_a_complaint_about_the_code_lets_the_node_restart(running, status):
+    running.commit(f"echo {status} >shop.py")
+
+    assert running.run(DEPLOY) == [f"rehearse:app:secret:{status}", *RESTART]
+    assert running.shell("cat /srv/shop-node/.env") == "secret"
+
+
+def test_only_the_first_host_rehearses(running):
+    running.shell("echo 'n2 3f2c1ab09d44+py3.15 (standby)' >>/srv/status")
+
+    assert running.run(DEPLOY) == RESTART
 
 
 def test_the_files_of_an_interrupted_checkout_are_discarded(site):

@@ -79,7 +79,7 @@ class ManualHost(Host):
 
     def install(self, origin: Path, members: list[str], *, has_application: bool) -> None:
         """Install the application that `origin` has, and start the service."""
-        self.shell('git clone --quiet "$1" /srv/shop && mkdir /run/', str(origin))
+        self.shell('git clone --quiet "$1" /srv/shop && mkdir -p /run/ /var/tmp/', str(origin))
         for path, script in _STAND_INS.items():
             self._save(path, f"#!/bin/sh\n{script}\n")
 

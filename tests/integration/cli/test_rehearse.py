@@ -82,7 +82,9 @@ def test_a_backup_or_a_plain_file_needs_no_node(hosts, deploy):
         assert hosts.run("n1", f"raft rehearse new_code:good --from {source}")[0] == 0
         assert "UNIQUE" in hosts.run("n1", f"raft rehearse new_code:bad --from {source}")[1]
     assert "--migrations" in hosts.run("n1", "raft rehearse new_code:good --from app.db")[1]
-    assert "not a SQLiteFSM" in hosts.run("n1", "raft rehearse --from old.raft")[1]
+    assert "not a SQLiteFSM" in hosts.succeed("n1", "raft rehearse --from old.raft")
+    status, output = hosts.run("n1", "raft rehearse new_code:bad")
+    assert (status, "state cannot be copied" in output) == (3, True), output
 
 
 def test_doctor_names_a_failed_migration_once_on_every_host(hosts, deploy):
