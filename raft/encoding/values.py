@@ -158,7 +158,8 @@ def load_value(data: bytes, *, any_keys: bool = False) -> Any:
                 _check_keys(data)
             value = cbor2.loads(data, semantic_decoders=_TAG_DECODERS)
         except Exception as error:
-            raise ProtocolError(f"value is not CBOR: {error}") from error
+            reason = error.__cause__ or error  # cbor2's own message names only the tag
+            raise ProtocolError(f"invalid value: {reason}") from error
         if not isinstance(first_error, cbor2.CBORError):
             raise  # the data is valid, so a signal handler has raised this
         return value
@@ -204,7 +205,7 @@ def _read_item_header(data: bytes, at: int) -> tuple[int, int, int]:
 def _decode_bignum(digits: bytes, _immutable: bool) -> int:
     """Decode a CBOR bignum, rejecting one so large that converting it would stall other threads."""
     if len(digits) > _MAX_BIGNUM_BYTES:
-        raise ValueError(f"an integer is larger than {_MAX_BIGNUM_BYTES} bytes")
+        raise ValueError(f"an integer is larger than {_MAX_BIGNUM_BYTES >> 10} KiB")
     return int.from_bytes(digits, "big")
 
 

@@ -1,12 +1,14 @@
 """Test result encoding: plain data round-trips, and exceptions of known classes keep their type."""
 
+import re
 from datetime import UTC, datetime
 
 import cbor2
 import pytest
 
-from raft.encoding.results import Raised, decode_result, dump_result
+from raft.encoding.results import Raised, decode_answer, decode_result, dump_answer, dump_result
 from raft.errors import FSMError, ProtocolError
+from raft.shared.client.validation import pack
 
 
 class NotEnoughError(Exception):
@@ -46,6 +48,24 @@ def test_plain_data_comes_back(answer):
 def test_other_objects_are_refused(answer):
     with pytest.raises(ValueError, match="is not plain data"):
         dump_result(answer)
+
+
+@pytest.mark.parametrize("wrap", [Raised, lambda error: error], ids=["raised", "returned"])
+def test_an_exception_that_is_nested_too_deeply_is_named(wrap):
+    error = NotEnoughError()
+    for _ in range(1000):
+        error = NotEnoughError(error)
+
+    lost = decode_answer(dump_answer(wrap(error))).error
+
+    assert re.search("its NotEnoughError cannot be sent .* nested too deeply$", str(lost))
+
+
+def test_a_huge_integer_is_refused_with_its_limit():
+    with pytest.raises(ProtocolError, match=r"an integer is larger than 16 KiB$"):
+        decode_answer(dump_answer(1 << 200_000))
+    with pytest.raises(ValueError, match=r"an integer is larger than 16 KiB$"):
+        pack(1 << 200_000)
 
 
 @pytest.mark.parametrize("error", [ValueError("no", 7), KeyError("x"), NotEnoughError("3 left")])

@@ -104,12 +104,10 @@ def pack(value: Value, *, warn: bool = True) -> bytes:
             ) from None
         raise
     except RaftError as error:
+        reason = f"cannot store this {type(value).__name__}, because it could not be read back"
         rule = "Dict keys and set members must be strings, bytes, floats or 64-bit integers"
-        advice = find_conversion(containers)
-        raise ValueError(
-            f"cannot store this {type(value).__name__}, because it could not be read back:"
-            f" {error}. {rule}{advice and '. '}{advice}"
-        ) from None
+        hints = rule if "a key is not" in str(error) else "", find_conversion(containers)
+        raise ValueError(". ".join([f"{reason}: {error}", *filter(None, hints)])) from None
     if containers and warn and (advice := find_conversion(containers)):
         warn_of_conversion(advice)
     return data
