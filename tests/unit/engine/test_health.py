@@ -1,12 +1,19 @@
 """The leader's assessment of its cluster, the forecasts, and how findings are merged."""
 
+from dataclasses import dataclass
+
 import pytest
 
 from raft import ExactlyOnce
 from raft.engine.diagnostics.growth import forecasts
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.fsm.timings import Timings
+from raft.interfaces import fsm_layers
 from raft.messages import RPCHeader
+from raft.shared import SharedMachine
+from raft.state import StateMachine
+from raft.status.machine_status import explain_stall
+from raft.testing.fsm import RecordingFSM
 from tests.unit.engine.cores import explain, leader_with
 
 
@@ -73,3 +80,19 @@ def test_a_stall_is_blamed_only_on_a_method_that_ran_for_most_of_it():
         now = 2.1
 
     assert (timings.blame(1.5), timings.blame(60.0)) == ("digest", "")
+
+
+@dataclass
+class Counter(StateMachine):
+    count: int = 0
+
+
+@pytest.mark.parametrize("make_fsm", [Counter, SharedMachine, RecordingFSM])
+def test_only_a_hand_written_machine_gets_advice_on_writing_snapshots(make_fsm):
+    core = leader_with(n2={})
+    core.fsm_layers, core.config.heartbeat_timeout = tuple(fsm_layers(make_fsm())), 1.0
+    core.fsm.timings.seconds["snapshot"] = core.fsm.timings.stalls["snapshot"] = 0.6
+
+    texts = explain_stall(core.fsm_layers[-1], "snapshot"), str(list(forecasts(core)))
+
+    assert ["help state-machines" in text for text in texts] == [make_fsm is RecordingFSM] * 2
