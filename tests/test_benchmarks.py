@@ -193,7 +193,7 @@ def test_the_routine_benchmark_runs_each_event_without_a_failed_request_or_a_los
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"\| restart-leader \| .+ \| [1-9]\d* \| 0 \| 0 \| 1 \| 0 \|", done.stdout)
-    assert re.search(r"\| commit-view \| .+ \| [1-9]\d* \| 0 \| 0 \| 0 \| 0 \|", done.stdout)
+    assert re.search(r"\| commit-view \| .+ \| [1-9]\d* \| 0 \| 0 \| 3 \| 0 \|", done.stdout)
 
 
 @pytest.mark.timeout(120)

@@ -67,7 +67,7 @@ class DataclassSeats(StateMachine):
 
     @command
     def reserve(self, seat: str, user: str) -> str:
-        hold = Hold(f"{user} in {os.environ['RAFT_RELEASE']}", self.now)
+        hold = Hold(f"{user} in {os.environ.get('RAFT_RELEASE', '')}", self.now)
         return self.holds.setdefault(seat, hold).user
 
     @query
