@@ -228,9 +228,10 @@ class Schema:
 
     def field_values(self, record: object) -> dict[str, Any]:
         """Return the fields of a dataclass. Raise `TypeError` if its attributes differ."""
-        names, own = self.fields[type(record)], getattr(record, "__dict__", {})
+        own: dict[str, Any] = getattr(record, "__dict__", {})
         if tuple(own) == self._plain_fields.get(type(record)):
             return own  # the usual case. The caller must not change it
+        names = self.fields[type(record)]
         if own and (extra := own.keys() - names - {"__orig_class__"}):
             raise TypeError(describe_undeclared(type(record), min(extra)))
         try:
