@@ -96,13 +96,14 @@ class Finder:
         self._marks = Marks(code)
         self._values = dict(self._named_values())
         self._own = self._own_variables()
-        self._machine = machine
-        self._checked: set[int] = set()  # the writes whose target is checked when it is loaded
+        self._shared = {machine, *self._item_variables()}  # these never hold a private object
+        # The steps of each write whose target is checked when it is loaded, and the first of them.
+        self._checked: dict[int, Step] = {}
 
     def find(self) -> Marks:
         """Return the marks."""
         for index, step in enumerate(self._steps):
-            if step.name in _VARIABLES and step.value != self._machine:
+            if step.name in _VARIABLES and step.value not in self._shared:
                 self._mark_target(index)
             if index in self._values:
                 value = self._values[index]
@@ -119,6 +120,7 @@ class Finder:
             elif step.name in ("LOAD_BUILD_CLASS", "LOAD_NAME"):
                 self._marks.add(step.offset, WRITE)
         self._drop_repeated_marks()
+        self._marks.can_catch = any(step.name == "PUSH_EXC_INFO" for step in self._steps)
         return self._marks
 
     def _drop_repeated_marks(self) -> None:
@@ -147,8 +149,7 @@ class Finder:
 
     def _own_variables(self) -> set[str]:
         """Return the variables that never hold a part of the state, as in `errors = []`."""
-        parameters = inspect.getargs(self._code)
-        own = set(self._code.co_varnames) - {*parameters.args, parameters.varargs, parameters.varkw}
+        own = self._assigned_variables()
         fresh = {
             call
             for index, value in self._values.items()
@@ -162,7 +163,37 @@ class Finder:
                 is_new = index - 1 in fresh or is_update or self._stores_literal(index)
                 if step.is_jump_target or not is_new:
                     own.discard(step.value)
-        return own - set(self._code.co_cellvars)
+        return own
+
+    def _assigned_variables(self) -> set[str]:
+        """Return the variables that get all their values from a STORE_FAST."""
+        parameters = inspect.getargs(self._code)
+        others = *parameters.args, parameters.varargs, parameters.varkw, *self._code.co_cellvars
+        return set(self._code.co_varnames).difference(others)
+
+    def _item_variables(self) -> set[str]:
+        """Return the variables that only hold items, as in `order = self.orders[number]`.
+
+        The container has a second reference to such an object, so checking it would waste time.
+        """
+        steps = self._steps
+        items: set[int] = set()  # the steps of `a[key]`, `a.get(key)` and `for b in a.values()`
+        is_new = False  # the container may be a temporary one, as in `json.loads(text)["order"]`
+        for index, step in enumerate(steps):
+            if (step.name, step.value) == ("BINARY_OP", "[]"):
+                if not is_new and type(steps[index - 1].value) is not slice:
+                    items.add(index)
+            elif (step.name, step.value) == ("LOAD_ATTR", "get") and not is_new:
+                items.update(call for call in self._calls_of(index) if steps[call].value == 1)
+            elif step.name == "FOR_ITER" and steps[max(0, index - 3)].value == "values":
+                items.add(index)
+            if step.name.startswith(("CALL", "BUILD", "STORE", "POP")):
+                is_new = step.name.startswith(("CALL", "BUILD"))
+        return self._assigned_variables() - {
+            step.value
+            for index, step in enumerate(steps)
+            if step.name == "STORE_FAST" and (step.is_jump_target or index - 1 not in items)
+        }
 
     def _stores_literal(self, index: int) -> bool:
         """Return True for the store in `errors = [0]`, or for either in `errors, seen = [], {}`."""
@@ -265,7 +296,8 @@ class Finder:
         if offset not in self._marks.targets:
             self._marks.add(offset, TARGET)
             self._marks.targets[offset] = target._replace(is_own=is_own, copies=copies)
-            self._checked.update(writes)
+            for each in writes:
+                self._checked[each] = self._steps[writes[0]]
 
     def _is_new_object(self, variable: str) -> bool:
         """Return True for the `self` of a constructor."""
@@ -287,7 +319,8 @@ class Finder:
         if step.name == "STORE_SUBSCR" and self._container_of_item(index) in self._own:
             return
         if index in self._checked:
-            self._marks.add(following.offset, AFTER_WRITE)
+            if self._checked[index].value not in _CONTAINER_OPERATORS:  # those have their own mark
+                self._marks.add(following.offset, AFTER_WRITE)
         elif following.is_jump_target:
             self._marks.add(step.offset, BEFORE_WRITE)
             self._marks.add(following.offset, AFTER_WRITE)

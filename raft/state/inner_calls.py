@@ -21,26 +21,36 @@ class InnerCalls:
     suspects: set[int] | None = None  # the numbers of the calls that have raised without a proof
     _count = 0
 
-    def run(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
-        """Call an inner command. `args` begins with its machine."""
+    def run[R](
+        self,
+        function: Callable[..., R],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        may_be_caught: bool,
+    ) -> R:
+        """Call an inner command. `args` begins with its machine.
+
+        A call that is not caught ends the outer command, so it needs no observation of its own. If
+        it is caught after all, as by `hasattr`, it is a suspect.
+        """
         self._count = number = self._count + 1
-        outer = monitor.switch_to(inner := monitor.Observation())
-        outer.reports_left = -1  # muted code would hide the writes of the next inner command
-        if outer.muted:
-            Proof.unmute(outer)
-        version = Proof.version
+        if may_be_caught:
+            outer = monitor.switch_to(inner := monitor.Observation())
+            outer.may_mute = False  # muted code would hide the writes of the next inner command
+            if outer.muted:
+                Proof.unmute(outer)
+            version = Proof.version
         try:
             return function(*args, **kwargs)
         except BaseException as error:
             self.suspects = suspects = self.suspects or set()
             suspects.add(number)  # first, because the proof may hit the recursion limit
-            if self.proof.is_refusal(error, function, inner, version):
+            if may_be_caught and self.proof.is_refusal(error, function, inner, version):
                 suspects.remove(number)
             raise
         finally:
-            monitor.return_to(outer, inner)
+            if may_be_caught:
+                monitor.return_to(outer, inner)
 
 
 class CheckedCalls(InnerCalls):
@@ -52,9 +62,13 @@ class CheckedCalls(InnerCalls):
         # An argument may be stored later, like a record that the caller has popped and puts back.
         self._changed_arguments: list[tuple[object, tuple[str, BaseException]]] = []
 
-    def run(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
+    def run[R](
+        self,
+        function: Callable[..., R],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        may_be_caught: bool,
+    ) -> R:
         """Call an inner command, and record what it has changed if it raises."""
         self._count += 1
         if self._count not in self._checked or self._failures:

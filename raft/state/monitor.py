@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import suppress
 from operator import attrgetter
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MethodDescriptorType
 from typing import Any
 
 from raft.state.targets import MUTABLE, Target, is_private
@@ -25,11 +25,14 @@ IN_PLACE = 16  # as in `total += amount`, which writes only if the variable hold
 TARGET = 32  # it begins to evaluate the target of a write, which may be private (`targets.py`)
 GETTER = 64  # it calls a function with only the names of harmless attributes
 _CALLS = CALL | GETTER
+_NOT_CALLS = ~_CALLS
 
 _UNRESERVED_TOOL_IDS = 4, 3
 _TOOL_IDS = *_UNRESERVED_TOOL_IDS, 5, 2, 1, 0
 _TOOL_NAME = "raft"
-_MAX_REPEATED_REPORTS = 200  # these take longer than muting a loop, and switching it on again
+# Once muted code is switched on again, each of its instructions reports once. So it is muted only
+# after a number of needless reports that grows with its size: this many for each byte.
+_REPEATS_PER_BYTE = 0.1
 _MAX_TARGET_CHECKS = 200  # in one command. Later writes count, so that a long loop is muted
 _EVENTS = sys.monitoring.events.INSTRUCTION | sys.monitoring.events.CALL
 _DISABLE = sys.monitoring.DISABLE
@@ -45,8 +48,9 @@ class Observation:
     is_write_begun = False
     container: Any = ()  # of the latest call that may have resized one
     size = 0  # of that container before the call
-    reports_left = -1  # after the first write, until code is muted. Negative if it never is
-    muted: tuple[CodeType, ...] = ()
+    may_mute = False  # if so, its owner must call `unmute`
+    repeats = 0  # the reports after the first write
+    muted: Mapping[int, CodeType] = frozendict()  # by their ids
     arguments: Mapping[str, Any] = frozendict()  # of the command, unless it shares them
     private: dict[int, Any] | None = None  # objects outside the state, by their ids
     target_checks = 0
@@ -74,6 +78,8 @@ class Marks(dict[int, int]):
 
     def __init__(self, code: CodeType) -> None:
         self.code = code  # keeps its id from being reused
+        self.max_repeats = int(len(code.co_code) * _REPEATS_PER_BYTE)
+        self.can_catch = False  # it has a `try` or a `with`
         self.variables: dict[int, str] = {}  # of the IN_PLACE instructions
         self.targets: dict[int, Target] = {}  # of the TARGET instructions
 
@@ -97,17 +103,17 @@ def observe() -> Observation:
 def observe_command(arguments: Mapping[str, Any]) -> Observation:
     """Like `observe`, but mute a long loop that writes. The caller must pass it to `unmute`."""
     _thread.current = observation = Observation()
-    observation.reports_left, observation.arguments = _MAX_REPEATED_REPORTS, arguments
+    observation.may_mute, observation.arguments = True, arguments
     return observation
 
 
 def unmute(observation: Observation) -> None:
     """Switch the reports that an observation has muted on again. The caller must hold a lock."""
     if _tool is not None and sys.monitoring.get_tool(_tool) == _TOOL_NAME:
-        for code in observation.muted:
+        for code in observation.muted.values():
             sys.monitoring.set_local_events(_tool, code, 0)
             sys.monitoring.set_local_events(_tool, code, _EVENTS)
-    observation.muted = ()
+    observation.muted = frozendict()
     _muters.discard(observation)
 
 
@@ -122,6 +128,16 @@ def return_to(outer: Observation, inner: Observation) -> None:
     if inner.is_write_seen or len(inner.container) != inner.size or _thread.current is not inner:
         outer.is_write_seen = True
     _thread.current = outer
+
+
+def find_catcher(frame: FrameType) -> CodeType:
+    """Return the nearest code on a stack that may catch an exception. Unwatched code may."""
+    while True:
+        code = frame.f_code
+        marks = _marks.get(id(code))
+        if marks is None or marks.can_catch or frame.f_back is None:
+            return code
+        frame = frame.f_back
 
 
 def watch(codes: list[Marks]) -> bool:
@@ -143,6 +159,7 @@ def watch(codes: list[Marks]) -> bool:
         probe.update(dict.fromkeys(range(0, len(probe.code.co_code), 2), WRITE))
         for marks in probe, *codes:
             known = _marks.setdefault(id(marks.code), Marks(marks.code))
+            known.can_catch = marks.can_catch
             for offset, target in marks.targets.items():
                 if known.targets.setdefault(offset, target) != target:  # a name has another value
                     known.targets[offset] = target._replace(is_own=False)
@@ -187,22 +204,22 @@ def _probe() -> None:
 
 
 def _on_instruction(code: CodeType, offset: int) -> object:
-    bits = _marks[id(code)].get(offset, 0)
-    if not bits & ~_CALLS:
+    marks = _marks[id(code)]
+    if offset not in marks or not (bits := marks[offset] & _NOT_CALLS):
         return _DISABLE
     observation = _thread.current
     if observation.is_write_seen:
-        return _on_repeated_report(observation, code)
+        return _on_repeated_report(observation, marks)
     if bits & WRITE or (bits & AFTER_WRITE and observation.is_write_begun):
         observation.is_write_seen = True
         return None
     if bits & IN_PLACE:
-        value = sys._getframe(1).f_locals.get(_marks[id(code)].variables[offset], [])
+        value = sys._getframe(1).f_locals.get(marks.variables[offset], [])
         observation.is_write_seen = isinstance(value, MUTABLE)
     if bits & BEFORE_WRITE:
         observation.is_write_begun = True
     if bits & TARGET:
-        _check_target(observation, _marks[id(code)].targets[offset], sys._getframe(1).f_locals)
+        _check_target(observation, marks.targets[offset], sys._getframe(1).f_locals)
     return None
 
 
@@ -217,23 +234,23 @@ def _check_target(observation: Observation, target: Target, variables: Mapping[s
         observation.is_write_begun |= target.is_store
 
 
-def _on_repeated_report(observation: Observation, code: CodeType) -> object:
-    if observation.reports_left == 0:
-        _muters.add(observation)
-        observation.muted += (code,)
-        return _DISABLE
-    if observation.reports_left > 0:
-        observation.reports_left -= 1
+def _on_repeated_report(observation: Observation, marks: Marks) -> object:
+    if observation.may_mute:
+        observation.repeats += 1
+        if observation.repeats > marks.max_repeats:
+            _muters.add(observation)
+            observation.muted = {**observation.muted, id(marks.code): marks.code}
+            return _DISABLE
     return None
 
 
 def _on_call(code: CodeType, offset: int, function: Any, first: Any) -> object:
-    bits = _marks[id(code)].get(offset, 0)
-    if not bits & _CALLS:
+    marks = _marks[id(code)]
+    if offset not in marks or not (bits := marks[offset] & _CALLS):
         return _DISABLE
     observation = _thread.current
     if observation.is_write_seen:
-        return _on_repeated_report(observation, code)
+        return _on_repeated_report(observation, marks)
     kind = type(function)
     if kind is FunctionType and id(function.__code__) in _marks:
         return None  # it reports its own writes

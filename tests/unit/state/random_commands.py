@@ -93,6 +93,13 @@ class Machine(StateMachine):
         items.sort()
         if n > 3: self.names[1] = n
         check(n)
+
+    @command
+    def look_up(self):
+        if self.total % 2: self.items.append(1)
+        raise AttributeError
+
+    is_known = property(lambda self: self.look_up())
 """
 SIMPLE = """
 pass
@@ -219,6 +226,13 @@ row = replace(self.first); row.tags.append(n)
 row = self.first; row.n += n
 row = self.first; row.tags.append(n)
 row = self.rows.pop(n); row.n = n
+row = self.rows[n]; row.n += n
+row = self.rows.get(n); row.tags += [n]
+row = self.rows.get(n, Row()); row.n //= n
+alias = self.items[:]; alias[0] += n
+[row.tags.append(n) for row in self.rows.values()]
+[self.risky(i, [2, 1]) for i in (1, n)]
+hasattr(self, "is_known")
 row = Row() if n % 2 else self.first; row.n = n
 row = Row(); (row := self.first).n = n
 row = self.first; row.n += (row := Row(1)).n

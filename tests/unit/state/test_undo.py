@@ -113,6 +113,12 @@ REFUSALS = [
     "order = Order(); order.lines.append('x'); order.lines += ['y']; 1 / 0",
     "order = Order()\norder.add_line('x')\n1 / 0",
     "lease = replace(self.leases[0])\nlease.owner = 'eve'\n1 / 0",
+    "row = json.loads('[{}]')[0]\nrow['a'] = 1\n1 / 0",
+    "end = 2\nleft = self.leases[:end]\nleft[0] = None\n1 / 0",
+    "left = self.leases[:]\nleft[0] = None\n1 / 0",
+    "order = self.cents.get('nobody', Order())\norder.total += 1\n1 / 0",
+    "order = self.cents.get('nobody') or Order()\norder.total += 1\n1 / 0",
+    "for order in (Order() for _ in 'ab'): order.total += 1\n1 / 0",
     "wanted = Counter()\nfor i in self.leases:\n    wanted[i.owner] += len(i.owner)\n1 / 0",
     "wanted = Counter()\nfor name in self.cents: wanted[name] += 1\n1 / 0",
     "wanted = defaultdict(int)\nwanted['ada'] += 1\n1 / 0",
@@ -173,9 +179,9 @@ def work(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("reports", [0, 200], ids=["muted at once", "usual"])
-def test_random_commands_leave_no_change_after_an_exception(reports, work, monkeypatch):
-    monkeypatch.setattr(monitor, "_MAX_REPEATED_REPORTS", reports)
+@pytest.mark.parametrize("repeats", [0, 0.1], ids=["muted at once", "usual"])
+def test_random_commands_leave_no_change_after_an_exception(repeats, work, monkeypatch):
+    monkeypatch.setattr(monitor, "_REPEATS_PER_BYTE", repeats)
     raised = sum(check_machine(seed)["raised"] for seed in range(amount(8, full=200)))
 
     assert 0.1 < work.count("restore") / raised < 0.9  # the others were proved to need no undo
@@ -208,6 +214,28 @@ def test_a_refusal_that_has_changed_its_arguments_does_not_visit_the_state(work)
     assert "restore" not in work
 
 
+@pytest.mark.parametrize(
+    "body",
+    [
+        "lease = self.leases[0]\nlease.owner += 'x'",
+        "lease = self.notes[0].get(0)\nlease.owner = 'eve'",
+        "for lease in self.notes[0].values(): lease.owner += 'x'",
+        "self.take()",
+    ],
+)
+def test_a_write_to_an_item_or_to_the_machine_needs_no_check_of_its_target(body, monkeypatch):
+    checks = []
+    monkeypatch.setattr(monitor, "_check_target", lambda *i: checks.append(i))
+    app = define(body)
+    bank = app.Bank(leases=[app.Lease("ada")], free=["x"], notes=[{0: app.Lease("bob")}])
+    before = bank.digest()
+
+    apply(bank, "run")
+
+    assert bank.digest() != before
+    assert checks == []
+
+
 def test_a_long_loop_is_muted_only_until_its_command_ends(work, monkeypatch):
     reports, report = [], monitor._on_repeated_report
     monkeypatch.setattr(monitor, "_on_repeated_report", lambda *i: reports.append(i) or report(*i))
@@ -215,7 +243,7 @@ def test_a_long_loop_is_muted_only_until_its_command_ends(work, monkeypatch):
 
     apply(bank, "run")
     fail(bank, "transfer", "nobody", "ada")
-    assert len(reports) < 300
+    assert len(reports) < 50
     assert "restore" not in work
 
     fail(bank, "run")
@@ -448,6 +476,41 @@ def test_an_inner_refusal_after_many_writes_does_not_visit_the_state(work):
     apply(bank, "run")
 
     assert (bank.cents["bob"], work) == (-1000, ["checkpoint"])
+
+
+def test_an_inner_command_that_nothing_catches_gets_no_observation_of_its_own(monkeypatch):
+    ended = []
+    monkeypatch.setattr(monitor, "return_to", lambda *i: ended.append(i))
+    bank = define("[self.transfer('ada', 'bob') for _ in 'ab']").Bank()
+
+    apply(bank, "run")
+
+    assert (bank.cents["bob"], ended) == (4, [])
+
+
+def test_an_inner_refusal_that_is_caught_further_up_does_not_visit_the_state(work):
+    members = "    def pay(self): self.transfer('typo', 'ada')"
+    body = "import contextlib\nwith contextlib.suppress(KeyError): self.pay()\nself.fee = FEE"
+    bank = define(body, members).Bank()
+
+    apply(bank, "run")
+
+    assert (bank.fee.cents, work) == (1, ["checkpoint"])
+
+
+def test_a_command_fails_if_a_built_in_function_catches_an_error_that_follows_a_change():
+    members = """
+    @command
+    def find(self) -> None:
+        self.notes.append(1)
+        raise AttributeError
+
+    found = property(lambda self: self.find())
+"""
+    bank = define("hasattr(self, 'found')", members).Bank()
+
+    assert type(fail(bank, "run")) is RuntimeError
+    assert bank.notes == []
 
 
 def test_an_inner_error_that_is_not_caught_reaches_the_caller():
