@@ -31,6 +31,13 @@ def _lossy_call(self, command, timeout, call=RaftClient.call):
 
 RaftClient.call = _lossy_call
 """
+ADD_1000_CALLS_TO_EACH_WRITE = """
+def _slow_call(self, command, timeout, call=RaftClient.call):
+    list(map(lambda _: None, range(1000)))
+    return call(self, command, timeout)
+
+RaftClient.call = _slow_call
+"""
 DROP_ALL_WRITES = "RaftClient.call = lambda *_: None"
 
 
@@ -194,6 +201,23 @@ def test_the_routine_benchmark_runs_each_event_without_a_failed_request_or_a_los
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"\| restart-leader \| .+ \| [1-9]\d* \| 0 \| 0 \| 1 \| 0 \|", done.stdout)
     assert re.search(r"\| commit-view \| .+ \| [1-9]\d* \| 0 \| 0 \| 3 \| 0 \|", done.stdout)
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(sys.platform == "win32", reason="the benchmark uses socket files")
+def test_the_bytecode_benchmark_finds_the_work_that_a_checkout_adds_to_the_caller(tmp_path):
+    shutil.copytree(ROOT / "raft", tmp_path / "slow" / "raft")
+    with open(tmp_path / "slow" / "raft" / "client.py", "a") as file:
+        file.write(ADD_1000_CALLS_TO_EACH_WRITE)
+
+    done = bench("bytecodes", "--checkout", tmp_path / "slow", "--rounds=1", "--writes=8")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = re.findall(r"\| caller \| [\d,]+ \| ([\d,]+) \|", done.stdout)
+    usual, slow = (int(each.replace(",", "")) for each in rows)
+    assert slow - usual == pytest.approx(1000, abs=50)
+    assert len(re.findall(r"\| leader \| [1-9][\d,]+ \| [1-9]", done.stdout)) == 2
+    assert re.search(r"\| raft slow \| .* \| [\d.]+ \([\d.]+ to [\d.]+\) \|", done.stdout)
 
 
 @pytest.mark.timeout(120)

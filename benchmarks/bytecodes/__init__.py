@@ -1,0 +1,1 @@
+"""The bytecodes and the processor time of a lone write through a follower."""
