@@ -201,6 +201,21 @@ def test_only_the_open_release_recovers_its_commands_and_then_any_may_start():
     assert server.fsm.commands() == [b"a"]
 
 
+def test_a_recovery_that_cannot_read_another_releases_state_asks_for_that_code(server):
+    node = server.start(release="new")
+    node.snapshot().exception(1)
+    server.stop_without_sealing()
+    machine = Machine()
+    machine.restore = raiser(ValueError("a migration is missing"))
+
+    with pytest.raises(OtherReleaseError, match=r"belongs to release new.*missing.*Recover with"):
+        server.recover(machine, release="old")
+
+    server.recover(release="new")
+    assert server.run(release="new") == ""
+    assert server.fsm.commands() == [b"a"]
+
+
 def test_a_recovery_does_not_let_its_code_convert_sealed_state(server):
     server.recover(Converting(), release="new")
     server.run(release="old")
