@@ -100,8 +100,8 @@ class AsyncStarter[**P, T](ChainingAdvice):
         keys: Iterable[str | int] | None = None,
     ) -> list[AsyncRun[T]]:
         """Start a run for each tuple of arguments. See `Function.start_many`."""
-        packed = self._starter._pack_calls(calls, ids, keys)
-        runs = await _call(self._connection, partial(self._starter._start_all, packed))
+        packed, compared = self._starter._pack_calls(calls, ids, keys)
+        runs = await _call(self._connection, partial(self._starter._start_all, packed, compared))
         return [AsyncRun(run) for run in runs]
 
 

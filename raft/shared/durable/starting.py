@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from raft.encoding.results import Raised, decode_result
@@ -131,11 +131,11 @@ class Starter[**P, T](ChainingAdvice):
             OperationIDError: an id was already used with other arguments.
             OutcomeUnknownError: some of the runs may have started.
         """
-        return self._start_all(self._pack_calls(calls, ids, keys))
+        return self._start_all(*self._pack_calls(calls, ids, keys))
 
-    def _start_all(self, packed: list[Call]) -> list[Run[T]]:
+    def _start_all(self, packed: list[Call], compared: StepCall) -> list[Run[T]]:
         if isinstance(context := current_context.get(), Attempt):
-            numbers = self._start_children(context, packed)
+            numbers = self._start_children(context, packed, compared)
         else:
             numbers = self._send_many(packed, 0)
         return [self._handle(number, call.id) for number, call in zip(numbers, packed, strict=True)]
@@ -146,7 +146,8 @@ class Starter[**P, T](ChainingAdvice):
             run._is_unrecorded = threading.current_thread() is not threading.main_thread()
         return run
 
-    def _pack_calls(self, calls: object, ids: object, keys: object) -> list[Call]:
+    def _pack_calls(self, calls: object, ids: object, keys: object) -> tuple[list[Call], StepCall]:
+        """Return the encoded calls, and the part of them that a replay must repeat."""
         if self._id:
             raise InvalidConfigError(
                 "using(id=...) names one run: pass start_many(calls, ids=[...]) an id for each call"
@@ -157,16 +158,25 @@ class Starter[**P, T](ChainingAdvice):
             raise InvalidConfigError(_REPLACE_ADVICE)
         function = self._function
         function._check_not_replaced()
-        pack = partial(function._pack_arguments, named={}, extra=self._extra)
-        packed = pack_calls(function.name, calls, ids, keys, pack)
-        return [call._replace(key=self._key) for call in packed] if self._key else packed
+        rows: list[tuple[Any, ...]] = []
 
-    def _start_children(self, attempt: Attempt, calls: list[Call]) -> list[int]:
+        def pack(args: tuple[Any, ...]) -> tuple[bytes, bytes]:
+            rows.append(args)
+            return function._pack_arguments(args, {}, self._extra)
+
+        packed = pack_calls(function.name, calls, ids, keys, pack)
+        if self._key:
+            packed = [call._replace(key=self._key) for call in packed]
+        if ids is not None:  # an id finds its run even if the arguments differ in a replay
+            return packed, (None, (), {"ids": sorted(call.id for call in packed)})
+        # Each parameter is compared as the list of its values, so that the calls may gain one.
+        return packed, (function._function, list(map(list, zip_longest(*rows))), None)
+
+    def _start_children(self, attempt: Attempt, calls: list[Call], compared: StepCall) -> list[int]:
         if (starts := task_starts.get()) is not None and starts.is_active:
             # A task's retry may have other calls, so each child is identified by its arguments.
             return [self._start_child(attempt, call) for call in calls]
         digest = digest_value(sorted(digest_value([call.id, call.identity()]) for call in calls))
-        # An id finds its run even if the arguments differ in a replay, as with a timestamp.
         names = [digest_value([call.id, b"" if call.id else call.identity()]) for call in calls]
         numbers: dict[int, int] = {}  # of the runs, by the position of their call
         while pending := {at: name for at, name in enumerate(names) if at not in numbers}:
@@ -175,7 +185,8 @@ class Starter[**P, T](ChainingAdvice):
             work = partial(
                 _send_with_step_key, partial(self._send_children, group, attempt.run.number)
             )
-            started = attempt.step(f"start_many {self._function.name}", work, (digest,))
+            name = f"start_many {self._function.name}"
+            started = attempt.step(name, work, (digest,), compared=None if numbers else compared)
             if len(started) != len(group):
                 raise attempt.refuse(
                     StepError(
@@ -263,7 +274,7 @@ def _match_calls(pending: dict[int, bytes], started: list[tuple[int, bytes]]) ->
     """Give each started run to its own call, even if a replay has the calls in another order.
 
     `pending` has the names of the calls without a run, by position. A run whose call does not
-    recur, as with a timestamp, goes to the first of the remaining calls.
+    recur, as when a dataclass has gained a field, goes to the first of the remaining calls.
     """
     positions: dict[bytes, list[int]] = {}
     for position, name in reversed(pending.items()):

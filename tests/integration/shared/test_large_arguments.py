@@ -130,7 +130,8 @@ def send(*_, **__) -> date:
     "wrap",
     [list, tuple, Batch, lambda rows: dict(enumerate(rows)), lambda rows: [Client(), rows]],
 )
-def test_a_replay_reads_only_the_ends_of_a_long_argument(wrap):
+def test_a_replay_reads_only_the_ends_of_later_long_arguments(wrap, monkeypatch):
+    monkeypatch.setattr(execution, "_FULLY_READ_CALLS", 1)
     reads = []
 
     class Counted(Decimal):
@@ -147,7 +148,8 @@ def test_a_replay_reads_only_the_ends_of_a_long_argument(wrap):
 
     info = (driver := Driver()).execute(function)
 
-    assert (info.state, len(reads), driver.findings) == ("done", 3, [])
+    # Each new step takes a digest and a fingerprint, and each of three replays reads one call.
+    assert (info.state, len(reads), driver.findings) == ("done", 3 * 2 + 3, [])
 
 
 def test_calls_that_differ_only_in_the_middle_of_a_list_are_told_apart():

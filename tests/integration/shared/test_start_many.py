@@ -18,7 +18,7 @@ from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.run_store import RunRecord
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
-from tests.integration.shared.replay_driver import Driver
+from tests.integration.shared.replay_driver import Driver, record_no_fingerprints
 from tests.integration.shared.tables import MachineV4
 from tests.integration.shared.versions import TIMEOUT, active_version
 
@@ -202,7 +202,8 @@ def test_a_retried_task_with_other_calls_starts_only_the_new_ones(driver):
     assert sorted(run.look().args for run in driver.shared.runs("double")) == [[1], [2], [3]]
 
 
-def test_a_replay_with_another_number_of_calls_stops(driver):
+def test_a_replay_with_another_number_of_calls_stops_without_fingerprints(driver, monkeypatch):
+    record_no_fingerprints(monkeypatch)
     counts = [2, 3]
 
     def parent():

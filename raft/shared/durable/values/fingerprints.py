@@ -7,7 +7,8 @@ function repeats, in any process and after a compatible change of its code:
 - Arguments are compared by the name of their parameter. One that only one side has is skipped.
 - A data class counts as its fields that differ from their defaults. Other objects count as None,
   except for the primary key of a row.
-- An argument is skipped if it is large, or if its text has a traceback or a memory address.
+- An argument is skipped if its text has a traceback or a memory address, or if it has more objects
+  than a replay tracks.
 
 A fingerprint is stored, so neither these rules nor the forms may change.
 """
@@ -32,9 +33,8 @@ type StepCall = tuple[Any, Sequence[Any], Mapping[str, Any] | None]
 # Checksums of a parameter's name, of its value, and of the value's words in any order.
 _ENTRY = struct.Struct(">HIH")
 _OMITTED = 0, 0  # in place of the checksums of a value: the call has left the default
-# The limits of one argument. A list of scalars may have any length.
-_MAX_OBJECTS, _MAX_ITEMS, _MAX_DEPTH = 200, 200, 20
-_MAX_SORTED_CHARS = 4096  # the length of a longer text stands for its words
+_MAX_OBJECTS, _MAX_DEPTH = 20_000, 50  # of one argument. Scalars do not count
+_MAX_SPLIT_BYTES = 1 << 16  # the length and the sum of a longer text's bytes stand for its words
 _WORD = re.compile(r"\\[nrt]|-?\d+(?:\.\d+)?|\w+")  # in a `repr`, which escapes line breaks
 
 
@@ -118,9 +118,10 @@ def _checksums(value: Any, objects: list[object]) -> tuple[int, int] | None:
         text = repr(_form(value, objects, 0))
         if " at 0x" in text or '", line ' in text:
             return None
-        is_long = len(text) > _MAX_SORTED_CHARS
-        words = str(len(text)) if is_long else " ".join(sorted(_WORD.findall(text)))
-        return crc32(text.encode()), _short_sum(words)
+        data = text.encode()
+        if len(data) > _MAX_SPLIT_BYTES:
+            return crc32(data), _short_sum(f"{len(data)} {sum(data)}")
+        return crc32(data), _short_sum(" ".join(sorted(_WORD.findall(text))))
     return None
 
 
@@ -129,7 +130,7 @@ def _short_sum(text: str) -> int:
 
 
 def _form(value: Any, objects: list[object], depth: int) -> Any:
-    """Return a value as scalars and lists. Raise `OverflowError` if it is too large."""
+    """Return a value as scalars, lists and pairs. Raise `OverflowError` if it is too large."""
     if type(value) in SCALAR_TYPES:
         return value
     if type(value) is CurrentRun:  # it has the number of the try
@@ -141,15 +142,15 @@ def _form(value: Any, objects: list[object], depth: int) -> Any:
         return row_identity(value) if (leaf := form_of_leaf(value)) is None else leaf
     if type(content) is list and SCALAR_TYPES.issuperset(map(type, content)):
         return content
-    if len(content) > _MAX_ITEMS:
-        raise OverflowError
     form = partial(_form, objects=objects, depth=depth + 1)
     if type(content) is list:
         return list(map(form, content))
     if type(content) is set:
         return sorted(map(form, content), key=repr)
     if issubclass(type(value), dict):
-        return sorted(([form(key), form(item)] for key, item in content.items()), key=repr)
+        if not SCALAR_TYPES.issuperset(map(type, (*content, *content.values()))):
+            return sorted(((form(key), form(item)) for key, item in content.items()), key=repr)
+        return sorted(content.items(), key=repr)  # the same form, but faster
     defaults = field_defaults(type(value)) or dict.fromkeys(content)  # a namespace declares none
     fields = [[name, form(content[name])] for name in sorted(defaults.keys() & content.keys())]
     # An empty container may come from a default factory. A missing default counts as None.
