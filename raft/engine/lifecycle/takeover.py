@@ -5,6 +5,10 @@ them all, a leader with other code takes the state over, and seals the release i
 
 The user may permit the remaining commands (`release_choice.py`). Only the leader applies them, and
 the others get its state, because each server would begin at another snapshot.
+
+A state on disk outlasts a crash between that replay and its seal, so the stable store notes the
+fork first. The mark of an unfinished restore would not do: it discards the state, which may be the
+only copy of what the old code has applied since the snapshot.
 """
 
 from collections.abc import Iterable, Iterator
@@ -14,11 +18,18 @@ from typing import NamedTuple
 
 from raft.engine.core import Core
 from raft.engine.fsm.effects import covered_index
-from raft.engine.fsm.releases import SEALED, OtherReleaseError, ReleaseTracker, parse_release_entry
+from raft.engine.fsm.releases import (
+    FORKED_KEY,
+    SEALED,
+    OtherReleaseError,
+    ReleaseTracker,
+    is_forked_seal,
+    parse_release_entry,
+)
 from raft.engine.fsm.thread import Caller
 from raft.engine.fsm.versions import is_application_command
 from raft.engine.log.corruption import read_former_log_end
-from raft.engine.state import mark_restore_started
+from raft.engine.state import mark_restore_started, read_value
 from raft.types import NO_INDEX, Log, SnapshotMeta
 
 _BATCH_ENTRIES, _BATCH_BYTES = 1024, 1 << 20
@@ -57,6 +68,36 @@ def must_restore(core: Core) -> bool:
     return core.fsm.persistent is not None and not keeps_files
 
 
+def recall_fork(core: Core) -> None:
+    """Treat a state that has outlasted a takeover as forked, unless it has reached a seal since."""
+    log, applied = core.raft_log, core.features.applied_on_disk()
+    if not (applied or core.config.no_snapshot_restore_on_start):
+        return
+    index = read_value(core.stable, FORKED_KEY, int, NO_INDEX)
+    if index > log.snapshot_boundary().index + 1:  # no snapshot is taken of an unsealed fork
+        passed = takewhile(lambda each: each.index <= applied, log.scan_store(index))
+        if not any(map(parse_release_entry, passed)):
+            core.features.release.recall_fork(index)
+
+
+def _may_fork_on_disk(core: Core, label: str, logs: Iterable[Log], applied: int) -> bool:
+    """Return True if a takeover of entries that begin under `label` may leave a fork on disk."""
+    release = core.features.release
+    is_on_disk = core.fsm.persistent is not None or core.config.no_snapshot_restore_on_start
+    if not is_on_disk or release.is_forked:
+        return is_on_disk
+    for log in logs if applied < core.raft_log.last_index() else ():
+        label, _ = parse_release_entry(log) or (label, "")
+        is_permitted = label == release.replayed and release.is_other(label)
+        if log.index > applied and (is_permitted or is_forked_seal(log)):
+            return True
+    return False
+
+
+def _store_fork(core: Core) -> None:
+    core.stable.set(FORKED_KEY, b"%d" % (core.raft_log.last_index() + 1))
+
+
 def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) -> None:
     """Let a sole voter pass other releases. Raise `OtherReleaseError` if a command is at stake."""
     release = core.features.release
@@ -80,6 +121,8 @@ def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) 
             return
     if stake:
         raise stake.error
+    if _may_fork_on_disk(core, label, scan(), NO_INDEX if is_replaced else applied):
+        _store_fork(core)
     release.takes_over_upto = log.last_index() + 1
     if newest is None or not (standby or is_replaced):
         return
@@ -113,10 +156,10 @@ def take_over_as_leader(core: Core) -> None:
     if standby is None or not standby.label:
         return
     boundary = log.snapshot_boundary().index
-    entries = _read_entries(core, max(standby.index, boundary + 1))
+    entries = partial(_read_entries, core, max(standby.index, boundary + 1))
     is_replaced = must_restore(core)
     applied = NO_INDEX if is_replaced else core.features.applied_on_disk()
-    if find_stake(release, standby.label, entries, applied):
+    if find_stake(release, standby.label, entries(), applied):
         return
     has_state = not boundary or standby.index > boundary + 1  # it has stopped at an entry
     has_state &= not standby.has_lost_state
@@ -127,6 +170,8 @@ def take_over_as_leader(core: Core) -> None:
         has_state, last = False, newest.last
         core.write("restore begins", lambda: mark_restore_started(core.stable, last))
     if has_state or newest is not None:
+        if _may_fork_on_disk(core, standby.label, entries(), applied):
+            core.write("fork begins", partial(_store_fork, core))
         core.logger.info("taking over from a crashed release release=%s", standby.label)
         release.takes_over_upto = log.last_index() + 1
         core.fsm.resume(None if has_state else newest)

@@ -6,9 +6,12 @@ from functools import partial
 import pytest
 
 from raft.engine.fsm.effects import covered_index
+from raft.engine.fsm.releases import ReleaseTracker
 from raft.engine.roles import follower
 from raft.engine.roles.leadership import effect_log
+from raft.engine.roles.leadership.deployments import Deployments
 from raft.engine.roles.leadership.effect_log import EffectLog
+from raft.engine.roles.leadership.peers import Peers
 from tests.faults.simulation.campaign.scenario import TIMEOUT
 from tests.faults.simulation.shops import (
     DEARER,
@@ -226,6 +229,92 @@ def test_a_host_that_was_down_during_a_permitted_replay_takes_its_state(simulate
         shop.install(absent, DEARER)
 
     simulate(story)
+
+
+def crash_before_the_seal_of_a_replay(shop, monkeypatch, hosts):
+    """Let `hosts` lose their databases, and return the one that has then applied the log again."""
+    for host in hosts:
+        shop.lose_database(host)
+    with monkeypatch.context() as patched:
+        patched.setattr(Deployments, "_decide", lambda *_: None)
+        permission = property(lambda _: OLD.name, lambda *_: None)  # a sole voter's start needs it
+        patched.setattr(ReleaseTracker, "replayed", permission, raising=False)
+        for host in hosts:
+            shop.install(host, DEARER)
+        releases = {host: host.node._core.features.release for host in hosts}
+        (author,) = shop.wait_for(lambda: [i for i in hosts if releases[i].is_forked], "a replay")
+        shop.scheduler.sleep(TIMEOUT)
+        for host in hosts:
+            host.crash()
+    assert shop.rows(author)[-1][1] == 7
+    return author
+
+
+@pytest.mark.parametrize(("code", "price"), [(OLD, 5), (DEARER, 7)], ids=["old", "new"])
+def test_a_replay_that_a_crash_keeps_from_its_seal_leaves_one_state(
+    simulate, monkeypatch, code, price
+):
+    def story(shop):
+        *present, absent = shop.hosts
+        shop.buy(absent, "cake")
+        absent.crash()
+        author = crash_before_the_seal_of_a_replay(shop, monkeypatch, present)
+        shop.ledger.clear()
+
+        for host in [i for i in shop.hosts if i is not author] if code is OLD else present:
+            shop.install(host, code)
+        shop.buy(shop.cluster.live_servers()[0])
+        shop.install(author if code is OLD else absent, code)
+
+        shop.check_end()
+        assert shop.rows(absent)[1][1] == price
+
+    simulate(story)
+
+
+def test_a_crash_does_not_hide_that_a_takeover_has_passed_a_forked_seal(simulate, monkeypatch):
+    def story(shop):
+        *present, absent = shop.hosts
+        shop.buy(absent, "cake")
+        absent.crash()
+        author = crash_before_the_seal_of_a_replay(shop, monkeypatch, present)
+        with monkeypatch.context() as patched:
+            patched.setattr(Peers, "send_snapshot", lambda *_: True)
+            for host in present:
+                host.start()
+            shop.wait_for(lambda: "sealed" in shop.states(), "the seal")
+            author.crash()
+            patched.setattr(Deployments, "_decide", lambda *_: None)
+            shop.install(absent, DEARER)
+            shop.wait_for(lambda: shop.states()[-1] == "sealed", "a takeover")
+            absent.crash()
+
+        absent.start()
+        shop.buy(absent)
+        author.start()
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_replay_survives_a_crash_before_its_seal_and_is_copied_once(simulate, monkeypatch, count):
+    def story(shop):
+        shop.buy(shop.hosts[0], "cake")
+        crash_before_the_seal_of_a_replay(shop, monkeypatch, shop.hosts)
+        shop.ledger.clear()
+        shop.cluster.revive()  # without the permission
+        shop.buy(shop.hosts[0])
+        shop.check_end()
+        shop.snapshots = 0
+
+        for host in shop.hosts:
+            shop.install(host, DEARER)
+            assert not host.node._core.features.release.is_forked
+            shop.buy(host)
+
+        assert shop.snapshots == 0
+
+    simulate(story, count=count)
 
 
 @pytest.mark.parametrize("count", [1, 3])
