@@ -276,6 +276,28 @@ def test_servers_agree_if_a_partition_follows_the_seal_of_a_replay(
     world.run(story)
 
 
+def test_a_leader_passes_its_replay_on_before_it_opens_the_release_in_a_later_term(monkeypatch):
+    world = Tills(monkeypatch, Till, 3)
+    first = world.hosts[0]
+
+    def story():
+        world.sell()
+        world.install("new", *world.hosts, replayed="old")
+        with monkeypatch.context() as patch:
+            patch.setattr(Peers, "send_snapshot", lambda *_: True)
+            world.wait_for(lambda: first.node._core.features.release.label == SEALED, "a seal")
+            world.scheduler.sleep(1.0)
+            world.install("new", first)
+            world.wait_for(lambda: world.cluster.leader() is first, "its next term")
+            world.scheduler.sleep(2.0)
+            assert first.node._core.features.release.label == SEALED
+
+        world.sell()
+        assert world.states() == {(23, 0)}
+
+    world.run(story)
+
+
 def test_a_replay_replaces_the_state_of_a_server_that_has_opened_the_new_release(monkeypatch):
     monkeypatch.setattr(Deployments, "_has_stalled", lambda *_: True)
     world = Tills(monkeypatch, Till, 3)
