@@ -11,7 +11,6 @@ from contextvars import ContextVar
 
 from raft.engine.fsm.validation import is_queryable
 from raft.interfaces import FSM
-from raft.persistent import PersistentFSM
 from raft.runtime import THREADS, Runtime
 from raft.status.machine_status import WithStatus
 
@@ -39,5 +38,5 @@ def largest_followed_snapshot(application: FSM, runtime: Runtime) -> float:
     """Return the size in bytes up to which the object follows the leader's snapshots, or 0."""
     if not is_queryable(application):
         return math.inf
-    is_plain_object = not isinstance(application, WithStatus | PersistentFSM)
+    is_plain_object = not isinstance(application, WithStatus)
     return MAX_OPTIONAL_BYTES if is_plain_object and shares_process(runtime) else 0

@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from raft.engine.fsm.releases import SEALED
+from raft.engine.lifecycle import object_readers
 from raft.engine.roles import follower
 from raft.engine.roles.leadership.deployments import Deployments
 from raft.engine.roles.leadership.peers import Peers
@@ -193,6 +194,26 @@ def test_a_state_on_disk_is_valid_again_once_the_new_release_is_open(monkeypatch
 
         world.sell()
         assert world.states() == {(23, 0)}
+
+    world.run(story)
+
+
+def test_a_state_on_disk_with_a_query_follows_the_leader_and_survives_a_rollback(monkeypatch):
+    monkeypatch.setattr(object_readers, "shares_process", lambda _: True)
+    world = Tills(monkeypatch, TillOnDisk, 3)
+    canary = world.hosts[-1]
+
+    def story():
+        canary.crash()
+        world.sell()
+        world.install("new", canary)
+
+        world.wait_for(canary.node.is_ready, "a ready host")
+
+        assert world.states() == {(4, 4), (4, 0)}
+        world.install("old", canary)
+        world.sell()
+        assert world.states() == {(5, 5)}
 
     world.run(story)
 
