@@ -109,7 +109,7 @@ def test_a_deployment_does_not_spread_a_state_whose_difference_no_result_shows(s
 
 @pytest.mark.parametrize("leader", [0, 2])
 def test_a_server_is_outvoted_if_the_periodic_comparison_finds_another_digest(leader):
-    world = Counters(0, result=lambda *_: None, hashed="digest")
+    world = Counters(0, release="0123456789ab+py3.15", result=lambda *_: None, hashed="digest")
 
     def run():
         world.begin(world.hosts[leader])
@@ -117,6 +117,23 @@ def test_a_server_is_outvoted_if_the_periodic_comparison_finds_another_digest(le
         world.hosts[leader].call(lambda node: node.compare_replicas(5), 10)
         world.cluster.wait_for(lambda: world.standing_by() == {"n3"}, 10, "a verdict")
         world.assert_served()
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("release", ["constant", "py3.15"], ids=["own name", "VersionedFSM"])
+def test_an_edit_that_only_changes_the_digest_under_the_same_name_outvotes_nobody(release):
+    world = Counters(0, release=release, result=lambda *_: None, hashed="digest")
+    n1, _, n3 = world.hosts
+
+    def run():
+        usual = world.cluster.machines[0].digest
+        world.cluster.machines[0].digest = lambda fsm: usual(fsm) + b", 0" * (fsm.host == "n3")
+        world.begin(n1)
+        _, (_, differing, _) = n1.call(lambda node: node.compare_replicas(5), 10)
+        assert differing == (n3.id,)
+        world.scheduler.sleep(5)
+        assert not world.standing_by()
 
     world.scheduler.run(run)
 
