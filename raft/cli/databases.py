@@ -19,7 +19,7 @@ from raft.cli.admin import CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
 from raft.client import RaftClient
 from raft.encoding.sql_control import IMPORT_ID
-from raft.engine.fsm.versions import Versions, read_versions, version_header
+from raft.engine.versions.tracker import Versions, read_versions, version_header
 from raft.errors import RaftError, SnapshotError
 from raft.ipc.backup_client import open_remote_state
 from raft.messages import SnapshotReader

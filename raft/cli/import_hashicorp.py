@@ -13,9 +13,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raft.consensus.configurations import configuration_of
+from raft.consensus.state import LEGACY_TERM_KEY, LEGACY_VOTE_TERM_KEY, HardState
 from raft.engine.lifecycle.startup import usable_snapshots
-from raft.engine.membership.configurations import configuration_of
-from raft.engine.state import LEGACY_TERM_KEY, LEGACY_VOTE_TERM_KEY, HardState
 from raft.errors import ProtocolError, StoreError
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore

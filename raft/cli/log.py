@@ -16,9 +16,9 @@ from raft.client import RaftClient
 from raft.encoding.entries import unpack_entries
 from raft.encoding.shared_format import SHARED_NAME, shared_version_of
 from raft.encoding.values import load_value
-from raft.engine.fsm.marks import NOT_APPLIED, RAISED
-from raft.engine.fsm.releases import SEALED, parse_release_entry
-from raft.engine.fsm.versions import parse_version_entry
+from raft.engine.determinism.marks import NOT_APPLIED, RAISED
+from raft.engine.releases.labels import SEALED, parse_release_entry
+from raft.engine.versions.tracker import parse_version_entry
 from raft.errors import LogNotFoundError, ProtocolError, RaftError
 from raft.sessions import opens_session
 from raft.shared.fsm.machine import _STOP_NAMESPACE

@@ -9,9 +9,9 @@ from raft.bootstrap import describe_other_owner, recover_stores
 from raft.cli.admin import CommandResult
 from raft.cli.offline import describe
 from raft.config import validate_config
-from raft.engine.disk_loss.incarnations import read_commit_floor
+from raft.consensus.bootstrap import check_offline_bootstrap
+from raft.consensus.disk_loss.incarnations import read_commit_floor
 from raft.engine.fsm.validation import check_fsm
-from raft.engine.lifecycle.bootstrap import check_offline_bootstrap
 from raft.engine.lifecycle.interception import NodeArguments, Stores
 from raft.errors import CantRecoverError, RaftError
 from raft.folder import open_log_store

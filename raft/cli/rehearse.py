@@ -15,8 +15,8 @@ from raft.cli.admin import EXIT_NO_LEADER, CommandResult, UsageError
 from raft.cli.progress import StatusLine, show_progress
 from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.streams import RestoreReader
-from raft.engine.fsm.versions import VersionTracker
-from raft.engine.lifecycle import rehearsal
+from raft.engine.releases import rehearsal
+from raft.engine.versions.tracker import VersionTracker
 from raft.errors import RaftError
 from raft.interfaces import FSM, fsm_layers
 from raft.logs import get_logger

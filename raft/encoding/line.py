@@ -1,4 +1,4 @@
-"""The field `line` of a `ForwardRequest` and its response (`engine/forwarding/tickets.py`)."""
+"""The field `line` of a `ForwardRequest` and its response (`engine/overload/tickets.py`)."""
 
 import struct
 from collections.abc import Sequence

@@ -1,1 +1,1 @@
-"""The Raft engine. `core` holds a node's components; each subpackage implements one area."""
+"""What this library adds to `raft.consensus` inside a node. Each subpackage is one mechanism."""

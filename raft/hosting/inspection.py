@@ -5,12 +5,12 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
+from raft.consensus.configurations import configuration_of
+from raft.consensus.state import HardState, load_cluster_id
+from raft.consensus.storage.corruption import read_former_log_end, read_replacing_snapshot
 from raft.engine.fsm.faults import halted_at
 from raft.engine.lifecycle.interception import Stores
 from raft.engine.lifecycle.startup import usable_snapshots
-from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
-from raft.engine.membership.configurations import configuration_of
-from raft.engine.state import HardState, load_cluster_id
 from raft.errors import SnapshotError, StoreError, StoreLockedError
 from raft.folder import open_log_store
 from raft.interfaces import (

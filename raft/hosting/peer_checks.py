@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raft.engine.lifecycle.bootstrap import FIRST_INDEX, choose_cluster_id
+from raft.consensus.bootstrap import FIRST_INDEX, choose_cluster_id
 from raft.engine.lifecycle.interception import NodeArguments
 from raft.errors import CantBootstrapError, CantRecoverError
 from raft.interfaces import (

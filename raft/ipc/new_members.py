@@ -6,7 +6,7 @@ that is usually a typing mistake, so the command line and the web page ask the s
 
 import threading
 
-from raft.engine.roles.leadership.held_changes import CATCH_UP_SILENCE_TIMEOUTS
+from raft.consensus.held_changes import CATCH_UP_SILENCE_TIMEOUTS
 from raft.errors import (
     ClusterMismatchError,
     InvalidConfigurationError,

@@ -10,13 +10,13 @@ from typing import Protocol
 from raft.config import Config
 from raft.encoding.entries import pack_entries
 from raft.encoding.sql_control import Action, parse_control_entry
+from raft.engine.determinism.result_checks import ACCEPT
 from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.peer_answers import PeerAnswers
 from raft.engine.forwarding.read_index import FollowerReads
-from raft.engine.fsm.result_checks import ACCEPT
 from raft.engine.fsm.runner import FsmRunner
-from raft.engine.fsm.versions import VersionTracker
+from raft.engine.versions.tracker import VersionTracker
 from raft.errors import LogNotFoundError, NotAppliedError, NotLeaderError, OutcomeUnknownError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
 from raft.messages import RPC, RPCHeader, SnapshotReader

@@ -1,4 +1,4 @@
-"""The folder `<base>/before-switch`, whose backups `engine/snapshotting/kept_states.py` chooses."""
+"""The folder `<base>/before-switch`, whose backups `engine/releases/kept_states.py` chooses."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 from raft._snapshot_file import write_view
 from raft.encoding.results import Raised
+from raft.engine.determinism.state_hash import MemorySink
 from raft.engine.fsm.faults import is_machine_fault
-from raft.engine.fsm.state_hash import MemorySink
 from raft.engine.fsm.streams import RestoreReader
 from raft.errors import SnapshotError, StateMismatchError
 from raft.interfaces import (

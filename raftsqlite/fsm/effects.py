@@ -2,7 +2,7 @@
 
 One version of SQLite turns equal databases into equal ones if it gets the same statements, the same
 parameters, and the same values from the Python functions that the statements call. So other code
-may apply a command whose effect it reproduces (`raft/engine/fsm/effects.py`).
+may apply a command whose effect it reproduces (`raft/engine/releases/effects.py`).
 
 The log stores these hashes. If the encoding changes, change `BASIS` too.
 """

@@ -134,7 +134,7 @@ def _record_readmission(folder: Path) -> None:
         def wants_vote(core: Any) -> bool:
             return core.local_id == "n3" and core.membership.latest.has_vote("n3")
 
-        stack.enter_context(patch("raft.engine.receivers.append_entries.wants_vote", wants_vote))
+        stack.enter_context(patch("raft.consensus.append_entries.wants_vote", wants_vote))
         nodes.append(stack.enter_context(start("n3")))
         wait_until(lambda: all(_voters(each) == ["n1", "n2"] for each in nodes), "the demotion")
 

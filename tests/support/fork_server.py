@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-_PACKAGES = ("cli", "engine", "hosting", "service", "shared", "state")
+_PACKAGES = ("cli", "consensus", "engine", "hosting", "service", "shared", "state")
 _MAX_REQUEST_BYTES = 1 << 20
 _DECLINED = b"0"
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from raft.engine.current_leadership import HeartbeatReport
+from raft.consensus.current_leadership import HeartbeatReport
 from raft.messages import RPCHeader
 from raft.types import Peer
 

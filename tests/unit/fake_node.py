@@ -9,11 +9,11 @@ from dataclasses import replace
 from types import SimpleNamespace as Fake
 
 from raft.config import Config
+from raft.consensus.current_leadership import HeartbeatReport
+from raft.consensus.disk_loss.own_vote import intended_voters
 from raft.encoding import sql_control
-from raft.engine.current_leadership import HeartbeatReport
-from raft.engine.disk_loss.own_vote import intended_voters
-from raft.engine.fsm.releases import ReleaseTracker, Report
-from raft.engine.fsm.versions import Versions
+from raft.engine.releases.labels import ReleaseTracker, Report
+from raft.engine.versions.tracker import Versions
 from raft.messages import RPCHeader
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import entries, header, servers

@@ -1,7 +1,7 @@
 """A whole `Raft` node that is its own cluster. It runs in virtual time, on stores in memory."""
 
 from raft import Config, Raft, recover_cluster
-from raft.engine.lifecycle.bootstrap import write_initial_state
+from raft.consensus.bootstrap import write_initial_state
 from raft.persistent import PersistentFSM
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.fsm import RecordingFSM

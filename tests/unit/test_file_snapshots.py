@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.engine.snapshotting.writer import copy_snapshot
+from raft.consensus.storage.snapshot_writer import copy_snapshot
 from raft.errors import SnapshotCorruptError, SnapshotError
 from raft.runtime import ThreadRuntime
 from raft.snapshots import FileSnapshotStore

@@ -13,7 +13,7 @@ from raft import AnswerLostError, ExactlyOnce, Log
 from raft.encoding.guard import UnreadableError
 from raft.encoding.results import Raised, decode_answer, decode_result, dump_answer
 from raft.encoding.values import digest_value, dump_value, find_unsupported_type, load_value
-from raft.engine.fsm import marks
+from raft.engine.determinism import marks
 from raft.sessions import Operation, encode_open_session
 from raftsqlite.fsm.results import pack_value
 

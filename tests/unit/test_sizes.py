@@ -17,7 +17,7 @@ from raft.encoding.guard import OversizedError
 from raft.encoding.results import Raised, decode_answer, dump_answer
 from raft.encoding.values import dump_value
 from raft.endpoint import Endpoint
-from raft.engine.fsm import marks
+from raft.engine.determinism import marks
 from raft.sessions import Operation, encode_open_session
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster

@@ -12,9 +12,9 @@ import cbor2
 import pytest
 
 from raft import SnapshotError
-from raft.engine.fsm.state_hash import MemorySink, StateHasher
-from raft.engine.fsm.versions import _VersionedSnapshot
-from raft.engine.snapshotting.writer import persist
+from raft.consensus.storage.snapshot_writer import persist
+from raft.engine.determinism.state_hash import MemorySink, StateHasher
+from raft.engine.versions.tracker import _VersionedSnapshot
 from raft.sessions import SnapshotWithRows
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.determinism import persisted, restore_bytes

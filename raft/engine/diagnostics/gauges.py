@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raft.engine.core import Core
+from raft.consensus.core import Core
 from raft.engine.diagnostics.explain import find_problems, is_ready
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.stats import seconds_until_tls_expiry

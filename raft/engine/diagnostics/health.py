@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from raft.consensus.core import Core
+from raft.consensus.current_leadership import Leadership
 from raft.encoding.health import Health, ServerStatus
-from raft.engine.core import Core
-from raft.engine.current_leadership import Leadership
-from raft.engine.diagnostics.divergence import find_diverged
+from raft.engine.determinism.digest_comparison import find_diverged
 from raft.engine.diagnostics.explain import is_ready
 from raft.engine.diagnostics.peer_reports import Link, PeerReports
 from raft.status.findings import Finding, Kind

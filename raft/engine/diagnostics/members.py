@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from raft.consensus.core import Core
+from raft.consensus.state import PublishedState
 from raft.encoding.refusals import Cause
-from raft.engine.core import Core
 from raft.engine.diagnostics.peer_reports import PeerReports
-from raft.engine.state import PublishedState
 from raft.messages import RPCHeader
 from raft.status.findings import Finding, Kind
 from raft.types import Peer, ServerAddress, ServerID, ServerSuffrage

@@ -9,7 +9,7 @@ import math
 import os
 from collections.abc import Callable
 
-from raft.engine.core import Core
+from raft.consensus.core import Core
 from raft.engine.diagnostics.explain import describe_current_entry, publish_status
 from raft.engine.diagnostics.slow_hosts import DelayMeter
 from raft.errors import RaftError, describe_error

@@ -1,8 +1,8 @@
 """The facts that the leader draws from its peers' responses to heartbeats."""
 
+from raft.consensus.core import Core
+from raft.consensus.current_leadership import HeartbeatReport
 from raft.encoding.health import MAX_CLOCK_SKEW, ServerStatus
-from raft.engine.core import Core
-from raft.engine.current_leadership import HeartbeatReport
 from raft.types import Peer, ServerID
 from raft.util.network_errors import SILENCE
 

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from raft.consensus.core import Core
 from raft.encoding.health import MAX_CLOCK_SKEW, MAX_LAG_ENTRIES
-from raft.engine.core import Core
-from raft.engine.diagnostics.divergence import REPAIR_ADVICE, find_diverged
+from raft.engine.determinism.digest_comparison import REPAIR_ADVICE, find_diverged
 from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.diagnostics.slow_hosts import slow_hosts

@@ -8,10 +8,10 @@ a forecast, because a small host may be intended. It moves neither leadership no
 import math
 from collections.abc import Callable, Iterator
 
+from raft.consensus.core import Core
 from raft.encoding.health import SLOW_HOST, HostDelays
-from raft.engine.core import Core
 from raft.engine.diagnostics.peer_reports import PeerReports
-from raft.engine.fsm.releases import Report
+from raft.engine.releases.labels import Report
 from raft.status.findings import Finding, Kind
 from raft.util.system import processor_seconds
 

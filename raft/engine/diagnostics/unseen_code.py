@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from raft.engine.core import Core
-from raft.engine.lifecycle.code_name import CodeName
+from raft.consensus.core import Core
+from raft.engine.releases.code_name import CodeName
 from raft.interfaces import WithForwarding
 from raft.runtime import THREADS
 from raft.status.findings import Finding, Kind

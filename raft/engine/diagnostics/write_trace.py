@@ -7,7 +7,7 @@ instrumentation.
 from collections.abc import Callable
 from contextlib import suppress
 
-from raft.engine.core import Core
+from raft.consensus.core import Core
 from raft.errors import ResultTimeoutError
 from raft.futures import IndexFuture
 from raft.runtime import Deadline

@@ -2,8 +2,8 @@
 
 A *chain* holds the commands of `RaftClient.apply` that have no deadline. Each request with commands
 of a chain begins with its oldest unanswered one, and continues without a gap. The leader appends a
-prefix of those (`admission.py`), and a prefix of its log commits. So no command can precede the
-ones before it in the log, however often requests are lost, refused or repeated.
+prefix of those (`overload/admission.py`), and a prefix of its log commits. So no command can
+precede the ones before it in the log, however often requests are lost, refused or repeated.
 
 If a command fails without reaching the state machine, the rest of its chain fails too. Its client
 may be about to send it to another node, and the others must not pass it meanwhile.
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raft._deadlines import STALL_TIMEOUT
-from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
+from raft.engine.forwarding.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.runtime import Runtime
 
 

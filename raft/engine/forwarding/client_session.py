@@ -6,8 +6,8 @@ See `raft.sessions`. Only the forwarder thread uses the session, unless a method
 from collections import deque
 from collections.abc import Callable
 
-from raft.engine.context import NodeContext
-from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
+from raft.consensus.context import NodeContext
+from raft.engine.forwarding.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.futures import ApplyFuture
 from raft.sessions import Operation, encode_open_session, join_extensions
 

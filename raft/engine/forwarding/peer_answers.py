@@ -25,15 +25,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raft.engine.context import NodeContext
+from raft.consensus.context import NodeContext
+from raft.consensus.state import NodeState
+from raft.engine.forwarding.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.engine.forwarding.relay import BATCH_BYTES, MAX_ITEMS, RESULT, deliver_answer
-from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.engine.fsm.results import is_library_query
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.state_machine import Applier
-from raft.engine.state import NodeState
 from raft.errors import NotAppliedError, NoThreadError, RaftError, RPCTimeoutError
 from raft.futures import AnyFuture, Future, IndexFuture
 from raft.messages import RPC, RelayRequest, RelayResponse

@@ -7,9 +7,9 @@ machine may be read as soon as it has applied that index.
 from collections import deque
 from collections.abc import Callable
 
-from raft.engine.context import NodeContext
+from raft.consensus.context import NodeContext
+from raft.consensus.inbox_messages import ReadConfirmed
 from raft.engine.forwarding.leader_client import LeaderClient
-from raft.engine.inbox_messages import ReadConfirmed
 from raft.errors import NotLeaderError, RaftError, ShutdownNotAppliedError, describe_error
 from raft.futures import IndexFuture
 from raft.runtime import Deadline

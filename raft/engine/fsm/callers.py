@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from raft.engine.fsm.forwarded_calls import ForwardedCalls
-from raft.engine.inbox_messages import Apply
+from raft.consensus.inbox_messages import Apply
+from raft.engine.forwarding.forwarded_calls import ForwardedCalls
 from raft.futures import Future
 from raft.types import Log
 

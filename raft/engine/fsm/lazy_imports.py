@@ -3,7 +3,7 @@
 An exception in `apply` is the result of that command. So a host that lacks a lazily imported
 package would stay ready, and skip writes that the other hosts apply. Halting on `ImportError`
 instead would let one misspelled import stop every server. An import inside a function may be
-optional, so its failure only changes the name of the release (`code_name.py`).
+optional, so its failure only changes the name of the release (`releases/code_name.py`).
 
 The search begins at the machine's modules, and follows their imports and global names through the
 project. Installed libraries are left alone, because they may import optional packages lazily.

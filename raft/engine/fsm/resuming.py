@@ -13,8 +13,8 @@ Three rules keep that state and the log in step:
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
+from raft.consensus.storage.raft_log import RaftLog
 from raft.engine.fsm.faults import is_machine_fault, safe_repr
-from raft.engine.log.raft_log import RaftLog
 from raft.errors import FSMFailedError, StateMismatchError
 from raft.interfaces import FSM, SnapshotStore, fsm_layers
 from raft.logs import get_logger

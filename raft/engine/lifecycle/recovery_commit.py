@@ -9,24 +9,24 @@ import hashlib
 from typing import NamedTuple
 
 from raft.codec import dumps, encode_configuration, loads
-from raft.engine.disk_loss.incarnations import (
+from raft.consensus.disk_loss.incarnations import (
     clear_commit_floor,
     clear_rollback_flag,
     forget_incarnations,
 )
-from raft.engine.log.corruption import (
-    CORRUPTION_KEY,
-    read_former_log_end,
-    record_replacing_snapshot,
-)
-from raft.engine.log.raft_log import RaftLog
-from raft.engine.state import (
+from raft.consensus.state import (
     CLUSTER_ID_KEY,
     RECOVERY_KEY,
     load_cluster_id,
     read_value,
     save_committed_configuration,
 )
+from raft.consensus.storage.corruption import (
+    CORRUPTION_KEY,
+    read_former_log_end,
+    record_replacing_snapshot,
+)
+from raft.consensus.storage.raft_log import RaftLog
 from raft.errors import SnapshotError
 from raft.interfaces import LogStore, SnapshotStore, StableStore
 from raft.logs import get_logger

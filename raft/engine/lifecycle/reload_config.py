@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from raft.engine.core import Core
+from raft.consensus.core import Core
 from raft.engine.diagnostics.stats import describe_peers
 from raft.errors import RaftError, describe_error
 from raft.interfaces import WithSettings

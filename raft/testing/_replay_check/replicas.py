@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from raft.engine.fsm.state_hash import when_computed
+from raft.engine.determinism.state_hash import when_computed
 from raft.engine.fsm.validation import is_comparable
 from raft.interfaces import FSM
 from raft.persistent import PersistentFSM

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from raft.engine.state import CLUSTER_ID_KEY
+from raft.consensus.state import CLUSTER_ID_KEY
 from raft.node import Raft
 from raft.testing.invariants import Invariants
 from raft.testing.simulation.disk import SimDisk

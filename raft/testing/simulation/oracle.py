@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import BinaryIO, NamedTuple
 
-from raft.engine.fsm.versions import read_versions
+from raft.engine.versions.tracker import read_versions
 from raft.errors import RaftError
 from raft.interfaces import FSMSnapshot
 from raft.sessions import ExactlyOnce

@@ -6,9 +6,8 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from raft.config import Config
-from raft.engine.fsm import runner
-from raft.engine.log import size_index
-from raft.engine.snapshotting import compaction, snapshotter
+from raft.consensus.storage import compaction, size_index
+from raft.engine.fsm import runner, snapshotter
 
 MIB = 256
 

@@ -82,7 +82,7 @@ import sys
 from raft import RaftClient
 import raft
 
-assert "raft.engine" not in sys.modules
+assert "raft.engine" not in sys.modules and "raft.consensus" not in sys.modules
 assert set(raft.__all__) <= set(dir(raft)) and "import_module" not in dir(raft)
 assert raft.node.Raft is raft.Raft and raft.bootstrap.recover_cluster is raft.recover_cluster
 assert raft.shared.Shared and not hasattr(raft, "missing") and not hasattr(raft, "__main__")
@@ -99,7 +99,8 @@ import sys
 from raft.cli.main import main
 
 assert main() == 0
-assert not (found := [name for name in sys.modules if name.startswith("raft.engine")]), found
+node = "raft.consensus", "raft.engine"
+assert not (found := [name for name in sys.modules if name.startswith(node)]), found
 """
 
 

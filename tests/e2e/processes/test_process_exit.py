@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from raft import FileSnapshotStore
-from raft.engine.fsm.releases import SEALED, read_label
+from raft.engine.releases.labels import SEALED, read_label
 from tests.support.hosts import ROOT, Process
 
 pytestmark = pytest.mark.fresh

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from raft.engine.state import CLUSTER_ID_KEY, HardState
+from raft.consensus.state import CLUSTER_ID_KEY, HardState
 from raft.errors import RaftError
 from raft.testing.contracts import entries
 from raftsqlite import SQLiteStore

@@ -29,7 +29,7 @@ import raft.stores.segments
 import raftsqlite.fsm.wal
 import raftsqlite.schema
 import raftsqlite.store
-from raft.engine.state import CLUSTER_ID_KEY, HARD_STATE_KEY, HardState
+from raft.consensus.state import CLUSTER_ID_KEY, HARD_STATE_KEY, HardState
 from raft.errors import KeyNotFoundError
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, SegmentLog

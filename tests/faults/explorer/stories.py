@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from raft.engine.disk_loss.incarnations import IncarnationVerdict
+from raft.consensus.disk_loss.incarnations import IncarnationVerdict
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimServer
 from raft.testing.simulation.machine import MarkedFSM, Program, pack_state

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from raft.engine.disk_loss.incarnations import CommitFloor
+from raft.consensus.disk_loss.incarnations import CommitFloor
 from tests.faults.explorer import run
 from tests.faults.explorer.exploration import Case, Fault, Run
 from tests.faults.explorer.stories import STORIES

@@ -8,11 +8,11 @@ import logging
 import random
 
 from raft.codec import decode_message
-from raft.engine.core import StoppingError
-from raft.engine.receivers.append_entries import receive_heartbeat
-from raft.engine.receivers.install_snapshot import SnapshotReceiver
-from raft.engine.roles.follower import run_follower
-from raft.engine.state import HardState
+from raft.consensus.append_entries import receive_heartbeat
+from raft.consensus.core import StoppingError
+from raft.consensus.follower import run_follower
+from raft.consensus.install_snapshot import SnapshotReceiver
+from raft.consensus.state import HardState
 from raft.errors import UnsettledSnapshotError
 from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Response, RPCHeader
 from raft.node import _ROLE_LOOPS

@@ -22,7 +22,7 @@ from tests.faults.mutants.mutants import Mutant, mutants_of
 from tests.faults.mutants.switches import Switches
 from tests.patching import AT_ONCE, ROOT, Workshop, WrongCheckError, try_all
 
-FOLDERS = ("raft/engine",)
+FOLDERS = ("raft/consensus", "raft/engine")
 FILES = ("raft/encoding/entries.py", "raft/sessions.py")
 TESTS = (
     "tests/unit/engine",

@@ -8,9 +8,9 @@ import sys
 import threading
 from collections import defaultdict
 
+from raft.consensus.replication.commitment import Commitment
+from raft.consensus.storage.raft_log import RaftLog
 from raft.engine.fsm.runner import FsmRunner
-from raft.engine.log.raft_log import RaftLog
-from raft.engine.replication.commitment import Commitment
 from raft.runtime import ThreadRuntime
 from raft.transport.stream import SocketStream
 

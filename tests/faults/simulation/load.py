@@ -23,7 +23,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raft.config import Config
-from raft.engine.fsm.versions import LIBRARY_PREFIX
+from raft.engine.versions.tracker import LIBRARY_PREFIX
 from raft.errors import NotAppliedError, OutcomeUnknownError, RaftError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer

@@ -8,13 +8,13 @@ EVENTS = 3  # of each kind in the young cluster
 
 # What grows only up to a limit gets one that the young cluster reaches.
 SMALL_LIMITS = {
-    "raft.engine.disk_loss.commit_history.MAX_TERM_RANGES": 4,
-    "raft.engine.disk_loss.incarnations._EPOCHS_KEPT": 4,
-    "raft.engine.fsm.result_record.WINDOW": 64,
-    "raft.engine.lifecycle.code_record._KEPT_RELEASES": 2,
-    "raft.engine.membership.configurations._MAX_REMOVED_ADDRESSES": 4,
-    "raft.engine.snapshotting.kept_states._KEPT_SWITCHES": 1,
-    "raft.engine.state._MAX_HISTORY_EVENTS": 4,
+    "raft.consensus.disk_loss.commit_history.MAX_TERM_RANGES": 4,
+    "raft.consensus.disk_loss.incarnations._EPOCHS_KEPT": 4,
+    "raft.engine.determinism.result_record.WINDOW": 64,
+    "raft.engine.releases.code_record._KEPT_RELEASES": 2,
+    "raft.consensus.configurations._MAX_REMOVED_ADDRESSES": 4,
+    "raft.engine.releases.kept_states._KEPT_SWITCHES": 1,
+    "raft.consensus.state._MAX_HISTORY_EVENTS": 4,
 }
 
 

@@ -7,9 +7,9 @@ from itertools import repeat
 
 import pytest
 
-from raft.engine.fsm.startup_replay import MAX_SNAPSHOT_SECONDS
-from raft.engine.receivers.install_snapshot import SnapshotReceiver
-from raft.engine.roles.leadership.catch_up import CatchUpSnapshots
+from raft.consensus.install_snapshot import SnapshotReceiver
+from raft.engine.autopilot.catch_up import CatchUpSnapshots
+from raft.engine.autopilot.startup_replay import MAX_SNAPSHOT_SECONDS
 from tests.faults.simulation.programs.world import (
     FOLLOWER,
     LEADER,

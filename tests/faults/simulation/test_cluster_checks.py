@@ -112,7 +112,7 @@ def test_a_node_that_fails_ends_the_run(monkeypatch):
     def break_it(self, _):
         raise RaftInternalError("broken on purpose")
 
-    monkeypatch.setattr("raft.engine.roles.leader.Leader.on_commit", break_it)
+    monkeypatch.setattr("raft.consensus.leader.Leader.on_commit", break_it)
 
     with pytest.raises(NodeFailedError, match="broken on purpose"):
         in_led_cluster(lambda cluster, leader: cluster.scheduler.sleep(5.0), 3)

@@ -4,10 +4,10 @@ from itertools import product
 
 import pytest
 
-from raft.engine.fsm.effects import Effects
 from raft.engine.fsm.runner import FsmRunner
-from raft.engine.fsm.window import Window
-from raft.engine.roles.leadership.deployments import Deployments
+from raft.engine.overload.window import Window
+from raft.engine.releases.deployments import Deployments
+from raft.engine.releases.effects import Effects
 from tests.faults.simulation.campaign.releases import fewer_heartbeats
 from tests.faults.simulation.campaign.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined import release_checks, run
@@ -50,7 +50,7 @@ def test_a_release_that_only_a_minority_runs_fails_the_run(monkeypatch):
     monkeypatch.setattr(Deployments, "_majority_release", newest_release)
     monkeypatch.setattr(Deployments, "_end_seal_if_due", open_newest)
     # During the usual delay, the deployment would give that release its majority after all.
-    monkeypatch.setattr("raft.engine.roles.leadership.deployments._SWITCH_DELAY", 0.0)
+    monkeypatch.setattr("raft.engine.releases.deployments._SWITCH_DELAY", 0.0)
 
     with pytest.raises(SeedFailedError, match="minority: entry"):
         deploy_until_a_seed_fails("minority: entry")
@@ -126,7 +126,7 @@ def test_a_failed_seed_prints_the_command_that_repeats_it(monkeypatch, capsys):
 def test_a_status_with_an_unbounded_error_text_fails_the_run(monkeypatch):
     monkeypatch.setattr("raft.status.findings.sendable_text", ascii)
     monkeypatch.setattr("raft.encoding.health._MAX_STATUS_BYTES", 2**30)
-    monkeypatch.setattr("raft.engine.snapshotting.writer.safe_repr", repr, raising=False)
+    monkeypatch.setattr("raft.consensus.storage.snapshot_writer.safe_repr", repr, raising=False)
 
     with pytest.raises(SeedFailedError, match="wire: "):
         deploy_until_a_seed_fails()

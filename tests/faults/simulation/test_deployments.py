@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.roles.leadership.peers import Peers
+from raft.consensus.replication.peers import Peers
 from tests.faults.simulation.campaign.releases import STAGES, ReleaseTrials
 from tests.faults.simulation.campaign.scenario import SeedFailedError, run_seed
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.lifecycle import object_readers
+from raft.engine.releases import object_readers
 from raft.errors import AnswerLostError, NotAppliedError
 from tests.faults.simulation.counters import Counters
 

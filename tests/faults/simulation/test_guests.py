@@ -5,13 +5,13 @@ from functools import partial
 
 import pytest
 
-from raft.engine.fsm.effects import covered_index
-from raft.engine.fsm.releases import ReleaseTracker
-from raft.engine.roles import follower
-from raft.engine.roles.leadership import effect_log
-from raft.engine.roles.leadership.deployments import Deployments
-from raft.engine.roles.leadership.effect_log import EffectLog
-from raft.engine.roles.leadership.peers import Peers
+from raft.consensus import follower
+from raft.consensus.replication.peers import Peers
+from raft.engine.releases import effect_log
+from raft.engine.releases.deployments import Deployments
+from raft.engine.releases.effect_log import EffectLog
+from raft.engine.releases.effects import covered_index
+from raft.engine.releases.labels import ReleaseTracker
 from tests.faults.simulation.campaign.scenario import TIMEOUT
 from tests.faults.simulation.shops import (
     DEARER,

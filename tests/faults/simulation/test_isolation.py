@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from raft.engine.log import size_index
+from raft.consensus.storage import size_index
 from raft.errors import DiskFullError, SnapshotError
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIN_FREE_BYTES, Volume

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raft.engine.disk_loss.incarnations import Incarnations, IncarnationVerdict
-from raft.engine.lease_promise import LeasePromise
-from raft.engine.receivers import sender_check
-from raft.engine.roles.leadership.read_lease import ReadLease
+from raft.consensus import sender_check
+from raft.consensus.disk_loss.incarnations import Incarnations, IncarnationVerdict
+from raft.consensus.lease_promise import LeasePromise
+from raft.consensus.read_lease import ReadLease
 from tests.faults.simulation.campaign.faults import DiskFaults, ServerFaults
 from tests.faults.simulation.campaign.leader_faults import LeaderFaults
 from tests.faults.simulation.campaign.membership_faults import MembershipFaults

@@ -5,8 +5,8 @@ from itertools import product
 
 import pytest
 
-from raft.engine.roles.leadership import result_comparison
-from raft.engine.roles.leadership.refreshes import Refreshes
+from raft.engine.determinism import result_comparison
+from raft.engine.releases.refreshes import Refreshes
 from tests.faults.simulation.counters import Counters
 
 HARMLESS = {
@@ -156,7 +156,7 @@ def test_a_stop_reports_that_the_last_two_hosts_of_a_release_differ(caplog):
 
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_a_stop_reports_that_the_state_is_too_large_to_compare(caplog, monkeypatch, is_slow):
-    monkeypatch.setattr("raft.engine.fsm.state_hash._MAX_STATE_BYTES", 1)
+    monkeypatch.setattr("raft.engine.determinism.state_hash._MAX_STATE_BYTES", 1)
     monkeypatch.setattr(result_comparison, "_LARGE_BYTES", 0)
     world = Counters(0)
     n1, n2, _ = world.hosts

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.releases import SEALED
+from raft.engine.releases.labels import SEALED
 from tests.faults.simulation.switch import SEEDS, Switch
 
 pytestmark = pytest.mark.quick

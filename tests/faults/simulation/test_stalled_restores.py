@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from raft.engine.roles.leadership.user_restore import UserRestores
+from raft.consensus.restore.user_restore import UserRestores
 from raft.errors import LeadershipLostError, RaftError
 from raft.testing.simulation.machine import pack_state
 from raft.types import Configuration, SnapshotMeta
@@ -99,7 +99,7 @@ def test_a_switch_does_not_wait_for_a_host_that_vanishes_in_its_restore(world, f
 
 
 def test_a_switch_that_was_given_up_backs_off_across_elections(world, monkeypatch):
-    monkeypatch.setattr("raft.engine.roles.leadership.deployments.MAX_STALL_TIMEOUTS", 5)
+    monkeypatch.setattr("raft.engine.releases.deployments.MAX_STALL_TIMEOUTS", 5)
 
     def story():
         old = world.hosts[2]
@@ -231,7 +231,7 @@ def test_a_leader_that_is_lost_during_its_load_is_replaced(world, fate, limit):
 
 
 def test_the_error_names_the_stall_if_followers_ignore_the_announcement(world, monkeypatch):
-    monkeypatch.setattr("raft.engine.replication.heartbeat.RESTORING", b"")
+    monkeypatch.setattr("raft.consensus.replication.heartbeat.RESTORING", b"")
 
     def story():
         leader, *_ = world.elect()

@@ -5,7 +5,7 @@ from itertools import repeat
 
 import pytest
 
-from raft.engine.roles.leadership.transfer import LeadershipTransfers
+from raft.consensus.transfer import LeadershipTransfers
 from raft.errors import LeadershipTransferError
 from raft.types import RaftState
 from tests.faults.simulation.combined.slow_hosts import Bottleneck
@@ -45,7 +45,7 @@ def test_a_handover_chooses_the_voter_that_has_answered_fastest(kind, place):
 
 @pytest.fixture
 def _without_catch_up_snapshots(monkeypatch):
-    monkeypatch.setattr("raft.engine.roles.leadership.catch_up.MAX_SNAPSHOT_SECONDS", 0.0)
+    monkeypatch.setattr("raft.engine.autopilot.catch_up.MAX_SNAPSHOT_SECONDS", 0.0)
 
 
 def restart_with_replay(world, seconds, places):

@@ -5,7 +5,7 @@ n1 and n2 get the new release, so n3 leads the switch. `pytest -s` prints the pa
 
 import pytest
 
-from raft.engine.fsm.releases import SEALED
+from raft.engine.releases.labels import SEALED
 from raft.types import RaftState
 from tests.faults.simulation.switch import SEEDS, Switch
 

@@ -6,11 +6,11 @@ from itertools import count
 
 import pytest
 
-from raft.engine.fsm.releases import SEALED
-from raft.engine.lifecycle import object_readers
-from raft.engine.roles import follower
-from raft.engine.roles.leadership.deployments import Deployments
-from raft.engine.roles.leadership.peers import Peers
+from raft.consensus import follower
+from raft.consensus.replication.peers import Peers
+from raft.engine.releases import object_readers
+from raft.engine.releases.deployments import Deployments
+from raft.engine.releases.labels import SEALED
 from raft.errors import NothingNewToSnapshotError
 from raft.persistent import PersistentFSM
 from raft.testing.simulation.cluster import SimCluster

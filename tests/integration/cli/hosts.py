@@ -238,7 +238,7 @@ def hosts(tmp_path_factory, monkeypatch, capsys):
         monkeypatch.setattr(f"raft.{name}", math.inf)
     monkeypatch.setattr("raft.engine.diagnostics.slow_hosts._MAX_SAMPLE", HostDelays(0.0, 0.0))
     # Whether a restart replays a command must not depend on how long the test was idle.
-    monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", 0)
+    monkeypatch.setattr("raft.engine.fsm.snapshotter._CHEAP_SECONDS", 0)
     hosts = Hosts(root, monkeypatch, capsys)
     yield hosts
     hosts.stop(*hosts.nodes)

@@ -28,10 +28,10 @@ import pytest
 from examples.ports import free_address
 from raft import ExactlyOnce, Raft, RaftClient, RaftError
 from raft.backup import open_backup
+from raft.consensus.disk_loss.incarnations import COMMIT_FLOOR_KEY
+from raft.consensus.state import encode_entry_id
 from raft.encoding.health import HostDelays
 from raft.engine.diagnostics.slow_hosts import DelayMeter
-from raft.engine.disk_loss.incarnations import COMMIT_FLOOR_KEY
-from raft.engine.state import encode_entry_id
 from raft.errors import LogCorruptError, PeerUnreachableError
 from raft.hosting import peer_checks
 from raft.shared import Shared, SharedMachine
@@ -49,10 +49,11 @@ ROOT = Path(__file__).parents[3]
 # The sources of the messages that the three commands print.
 SOURCES = """
     cli/admin.py:status cli/admin.py:NO_SOCKET_MESSAGE cli/doctor.py cli/offline.py cli/recover.py
-    engine/diagnostics/*.py engine/disk_loss/lost_writes.py engine/lifecycle/recovery*.py
-    engine/roles/leadership/consent.py engine/roles/leadership/upgrades.py bootstrap.py folder.py
-    engine/roles/leadership/sql_coordinator.py engine/roles/leadership/result_comparison.py
-    engine/fsm/replay_check.py hosting/inspection.py hosting/peer_checks.py
+    engine/diagnostics/*.py consensus/disk_loss/lost_writes.py engine/lifecycle/recovery*.py
+    engine/versions/consent.py engine/versions/upgrades.py bootstrap.py folder.py
+    engine/versions/sql_coordinator.py engine/determinism/result_comparison.py
+    engine/determinism/digest_comparison.py engine/determinism/recovery_check.py
+    engine/determinism/replay_check.py hosting/inspection.py hosting/peer_checks.py
     service/folder_check.py service/operations.py:diagnose_socket
     service/peer_probe.py shared/inspection.py
     util/network_errors.py
@@ -586,7 +587,7 @@ def test_a_leader_that_commits_nothing_points_to_the_disks_of_the_others(hosts, 
 
 @follows(peer_problems="remove add", _ignored_vote="doctor")
 def test_a_wiped_voter_that_does_not_ask_for_its_vote_is_rebuilt(hosts, monkeypatch):
-    monkeypatch.setattr("raft.engine.receivers.append_entries.wants_vote", lambda _: False)
+    monkeypatch.setattr("raft.consensus.append_entries.wants_vote", lambda _: False)
     hosts.form()
     wait_until_known(hosts, "n3")
     hosts.stop("n3")
@@ -1147,7 +1148,7 @@ def test_a_transfer_retries_a_migration_after_the_data_was_corrected(hosts, monk
     def needs_two_rows(db):
         assert db["rows"].count >= 2
 
-    monkeypatch.setattr("raft.engine.roles.leadership.sql_coordinator._RETRY_FACTOR", 10**6)
+    monkeypatch.setattr("raft.engine.versions.sql_coordinator._RETRY_FACTOR", 10**6)
     deploy()
     hosts.form()
     hosts.stop("n1", "n2", "n3")

@@ -103,7 +103,7 @@ def test_a_migration_runs_once_at_a_switch_and_on_an_old_backup(hosts):
 
 
 def test_the_servers_are_compared_after_a_migration(hosts, monkeypatch):
-    monkeypatch.setattr("raft.engine.diagnostics.divergence._MIGRATION_POLL", 0.05)
+    monkeypatch.setattr("raft.engine.determinism.digest_comparison._MIGRATION_POLL", 0.05)
     begin(hosts, "a", 3)
 
     deploy(hosts, IN_CENTS, "b", ["n1"])
@@ -208,7 +208,7 @@ def test_an_earlier_backup_reaches_back_to_the_switch_through_restarts_and_idle_
     def stat(name):
         return int(hosts.nodes["n1"].stats()[name])
 
-    monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", math.inf)
+    monkeypatch.setattr("raft.engine.fsm.snapshotter._CHEAP_SECONDS", math.inf)
     hosts.config = replace(hosts.config, trailing_logs=0)
     begin(hosts)
     deploy(hosts, DEARER)

@@ -13,7 +13,7 @@ import pytest
 
 from examples.ports import free_address
 from raft import ExactlyOnce
-from raft.engine.roles.leadership.peers import Peers
+from raft.consensus.replication.peers import Peers
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import wait_for
 from raftsqlite import SQLiteFSM, execute_sql, sql_machine

@@ -17,8 +17,8 @@ from raft import (
     ResultTimeoutError,
     TransportShutdownError,
 )
+from raft.consensus.leader import Leader
 from raft.endpoint import Endpoint, _Connection
-from raft.engine.roles.leader import Leader
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.integration.cluster.busy_host import ROWS, Host, refuse_early
 from tests.integration.cluster.helpers import WAIT_TIMEOUT

@@ -15,7 +15,7 @@ from raft import (
     Server,
     bootstrap_cluster,
 )
-from raft.engine.state import HardState
+from raft.consensus.state import HardState
 from raft.messages import AppendEntriesRequest
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore

@@ -158,7 +158,7 @@ def test_a_comparison_waits_for_a_slow_digest_but_not_for_a_server_that_is_down(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     patience = 0.2 * SCALE
-    monkeypatch.setattr("raft.engine.diagnostics.divergence._DOWN_TIMEOUT", patience)
+    monkeypatch.setattr("raft.engine.determinism.digest_comparison._DOWN_TIMEOUT", patience)
     address = f"unix://{tmp_path}/raft.sock"
     with (
         Cluster(3, make_fsm=DigestFSM) as cluster,

@@ -18,8 +18,8 @@ from raft import Config, Log, Raft, RaftState
 from raft.cli.admin import EXIT_FAILED, EXIT_NO_LEADER, EXIT_OK, EXIT_UNHEALTHY
 from raft.cli.doctor import NodeReport, compare
 from raft.cli.main import main
+from raft.consensus.membership_changes import MembershipChanges
 from raft.endpoint import Endpoint
-from raft.engine.roles.leadership.membership_changes import MembershipChanges
 from raft.errors import SnapshotError
 from raft.folder import open_node
 from raft.stores import InmemStore

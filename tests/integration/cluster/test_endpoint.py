@@ -705,7 +705,7 @@ def test_clients_do_not_wait_for_room_among_the_node_s_own_callers(
     """One thread serves them all: it must not wait for anything."""
     with Endpoint(cluster.leader().node, address), RaftClient(address) as client:
         client.call(b"a", WAIT_TIMEOUT)
-        monkeypatch.setattr("raft.engine.inbox.Inbox._is_full", lambda _: True)
+        monkeypatch.setattr("raft.consensus.inbox.Inbox._is_full", lambda _: True)
 
         assert client.query(b"a", WAIT_TIMEOUT) == 1
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.receivers.install_snapshot import SnapshotReceiver
+from raft.consensus.install_snapshot import SnapshotReceiver
 from tests.integration.cli.hosts import WAIT_TIMEOUT
 from tests.integration.stopped_hosts import hosts_after
 

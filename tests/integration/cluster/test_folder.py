@@ -20,7 +20,7 @@ from raft import (
     StoreLockedError,
     TransportError,
 )
-from raft.engine.state import HardState
+from raft.consensus.state import HardState
 from raft.folder import open_node
 from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM

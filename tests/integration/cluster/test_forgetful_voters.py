@@ -6,9 +6,9 @@ from itertools import permutations
 import pytest
 
 from raft import InmemSink, Observation, Observer, RaftState, VoterReplacedObservation
+from raft.consensus import append_entries
+from raft.consensus.disk_loss.commit_history import CommitHistory
 from raft.engine.diagnostics.explain import is_ready
-from raft.engine.disk_loss.commit_history import CommitHistory
-from raft.engine.receivers import append_entries
 from raft.errors import RemoteError
 from raft.logs import flush
 from raft.testing.cluster import SCALE, Cluster

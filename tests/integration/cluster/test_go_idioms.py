@@ -19,7 +19,7 @@ from raft import (
     has_existing_state,
     recover_cluster,
 )
-from raft.engine.disk_loss.incarnations import INCARNATION_KEY
+from raft.consensus.disk_loss.incarnations import INCARNATION_KEY
 from raft.errors import PeerUnreachableError
 from raft.runtime import THREADS
 from raft.snapshots import InmemSnapshotStore

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from raft import RaftState
-from raft.engine.state import HardState
+from raft.consensus.state import HardState
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member
 from raft.testing.script import configuration_entry, entries, servers

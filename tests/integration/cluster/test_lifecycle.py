@@ -23,7 +23,7 @@ from raft import (
     get_configuration,
     recover_cluster,
 )
-from raft.engine.state import RECOVERY_KEY
+from raft.consensus.state import RECOVERY_KEY
 from raft.node import Raft
 from raft.runtime import THREADS, Runtime, Task, ThreadRuntime
 from raft.snapshots import FileSnapshotStore, InmemSnapshotStore

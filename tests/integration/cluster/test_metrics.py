@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 
 from raft import Configuration, EnqueueTimeoutError, InmemSink, NotLeaderError, Raft, Server
-from raft.engine import inbox
+from raft.consensus import inbox
+from raft.consensus.role_lock import RoleLock
 from raft.engine.diagnostics.gauges import Gauges
 from raft.engine.lifecycle import threads
-from raft.engine.role_lock import RoleLock
 from raft.metrics import METRICS, Kind
 from raft.runtime import THREADS, ThreadRuntime
 from raft.snapshots import InmemSnapshotStore

@@ -195,7 +195,7 @@ def test_a_stop_under_that_lock_does_not_wait_for_the_seal_of_a_release(
             with self.lock:
                 return b""
 
-    monkeypatch.setattr("raft.engine.lifecycle.clean_stop._LOCK_SECONDS", 0.01)
+    monkeypatch.setattr("raft.engine.releases.clean_stop._LOCK_SECONDS", 0.01)
     node = open_dev_node(tmp_path, fsm := Guarded(), Config(release="a"))
     node.call(b"x", WAIT_TIMEOUT)
     wait_for(lambda: node.stats()["last_snapshot_index"] != "0")

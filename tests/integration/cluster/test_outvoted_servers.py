@@ -15,7 +15,7 @@ from raft import (
     recover_cluster,
 )
 from raft.backup import save_backup
-from raft.engine.roles.leadership.refreshes import Refreshes
+from raft.engine.releases.refreshes import Refreshes
 from raft.shared import Shared, SharedMachine
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import Cluster, wait_for

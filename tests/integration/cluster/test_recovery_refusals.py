@@ -61,7 +61,7 @@ def test_a_mistake_is_refused_and_the_corrected_call_keeps_every_write(folder, m
 
 def test_a_second_recovery_does_not_drop_what_the_first_has_saved_elsewhere(folder, monkeypatch):
     # Neither an idle second nor a clean stop may put the last command into a snapshot.
-    monkeypatch.setattr("raft.engine.snapshotting.snapshotter._CHEAP_SECONDS", 0)
+    monkeypatch.setattr("raft.engine.fsm.snapshotter._CHEAP_SECONDS", 0)
     with start(folder) as node:
         node.call(b"shipped", WAIT_TIMEOUT)
         node.snapshot().result()

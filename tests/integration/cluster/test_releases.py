@@ -21,7 +21,7 @@ from raft import (
     validate_config,
 )
 from raft.backup import take_and_open_snapshot
-from raft.engine.fsm.releases import LABEL_PREFIX
+from raft.engine.releases.labels import LABEL_PREFIX
 from raft.errors import RemoteError
 from raft.futures import Future
 from raft.messages import RelayRequest, RPCHeader

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raft import Config
-from raft.engine.roles.follower import Follower
+from raft.consensus.follower import Follower
 from raft.interfaces import CommitTrackingLogStore, MonotonicLogStore
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, LogCache

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from raft import ExactlyOnce
-from raft.engine.fsm.result_checks import CHECK
+from raft.engine.determinism.result_checks import CHECK
 from raft.engine.fsm.runner import FsmRunner
 from raft.ipc.node_internals import accept_results
 from raft.metrics import InmemSink

@@ -12,10 +12,10 @@ from raft import LogType, RaftError
 from raft.cli.databases import open_as_snapshot
 from raft.cli.main import main
 from raft.cli.progress import StatusLine
+from raft.consensus.core import Core
 from raft.encoding.sql_control import Action, parse_control_entry
 from raft.endpoint import Endpoint
-from raft.engine.core import Core
-from raft.engine.fsm.versions import parse_version_entry
+from raft.engine.versions.tracker import parse_version_entry
 from raft.ipc.node_internals import abort_sql
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.fsm.releases import RELEASE_KEY
-from raft.engine.log import size_index
+from raft.consensus.storage import size_index
+from raft.engine.releases.labels import RELEASE_KEY
 from raft.errors import NotAppliedError
 from raft.persistent import PersistentFSM
 from raft.snapshots import FileSnapshotStore

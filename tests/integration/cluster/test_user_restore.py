@@ -17,7 +17,7 @@ from raft import (
     SnapshotMeta,
     StorageFailedError,
 )
-from raft.engine.roles.leadership import user_restore
+from raft.consensus.restore import user_restore
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member

@@ -19,7 +19,9 @@ def hosts(monkeypatch):
         hosts = [Shared(member.node, timeout=TIMEOUT) for member in members]
         for each in hosts:
             each.dict("flags").set("ready", True)
-        monkeypatch.setattr("raft.engine.replication.replicator.random_timeout", lambda *_: 3600.0)
+        monkeypatch.setattr(
+            "raft.consensus.replication.replicator.random_timeout", lambda *_: 3600.0
+        )
         yield hosts
         for each in hosts:
             each.close()

@@ -58,7 +58,7 @@ class Site:
 
 @pytest.fixture
 def site(hosts, monkeypatch):  # noqa: F811 - requests the imported fixture
-    monkeypatch.setattr("raft.engine.roles.leadership.timers._PEER_UNREACHABLE_TIMEOUT", SILENCE)
+    monkeypatch.setattr("raft.engine.fsm.timers._PEER_UNREACHABLE_TIMEOUT", SILENCE)
     monkeypatch.setattr("raft.shared.fsm.run_commands.MIN_OWNERSHIP_NS", int(SILENCE * 1e9))
     hosts.make_fsm = lambda: SharedMachine(Ledger())
     hosts.form()

@@ -5,10 +5,10 @@ import threading
 
 import pytest
 
+from raft.consensus.restore import user_restore
+from raft.consensus.storage.snapshot_writer import copy_snapshot
 from raft.encoding.results import dump_result
-from raft.engine.roles.leadership import user_restore
-from raft.engine.roles.leadership.upgrades import Upgrades
-from raft.engine.snapshotting.writer import copy_snapshot
+from raft.engine.versions.upgrades import Upgrades
 from raft.errors import InvalidConfigError, OperationIDError, OutcomeUnknownError
 from raft.shared import Shared, SharedFullError, SharedMachine, receive, sleep, step
 from raft.shared.durable.context import current_context

@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 from types import ModuleType
 
-from raft.engine.lifecycle.code_name import CodeName, name_code, set_factory
+from raft.engine.releases.code_name import CodeName, name_code, set_factory
 
 _numbers = count()
 

@@ -19,8 +19,8 @@ import pytest
 import raft
 import raftsqlite
 from raft.engine.diagnostics.explain import find_problems
-from raft.engine.lifecycle import loaded_code
-from raft.engine.lifecycle.code_name import is_derived_name, name_code
+from raft.engine.releases import loaded_code
+from raft.engine.releases.code_name import is_derived_name, name_code
 from raft.service.application import Application
 from raft.shared import SharedMachine
 from raft.transport.hashicorp import HashicorpTransport
@@ -50,7 +50,7 @@ def main(is_busy):
     """,
 } | installed("pack", "2.12.4")
 REPORT = """
-from raft.engine.lifecycle.code_name import name_code
+from raft.engine.releases.code_name import name_code
 if __name__ == "__main__":
     print(tuple(name_code(Store()))[::2])
 """
@@ -437,7 +437,7 @@ def test_an_import_in_a_function_may_fail(tmp_path):
 
 
 def test_an_import_that_avoids_a_cycle_does_not_run_early(tmp_path):
-    start = "from raft.engine.lifecycle.code_name import name_code\nname_code(Store())\nB = 4"
+    start = "from raft.engine.releases.code_name import name_code\nname_code(Store())\nB = 4"
     rules = "import kv\nkv.runs.append(1)\nA = kv.B"
 
     with project(

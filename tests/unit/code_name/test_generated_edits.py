@@ -12,7 +12,7 @@ from itertools import pairwise
 
 import pytest
 
-from raft.engine.lifecycle.code_name import name_code
+from raft.engine.releases.code_name import name_code
 from tests.amounts import amount
 from tests.unit.code_name.projects import machine, project
 

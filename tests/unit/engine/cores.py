@@ -1,8 +1,8 @@
 """Builds a `Core` in a given state, for tests of the diagnostics."""
 
+from raft.consensus.core import Core
+from raft.consensus.current_leadership import HeartbeatReport
 from raft.encoding.health import ServerStatus
-from raft.engine.core import Core
-from raft.engine.current_leadership import HeartbeatReport
 from raft.engine.diagnostics.explain import find_problems, local_findings
 from raft.engine.diagnostics.peers import join_findings
 from raft.messages import RPCHeader

@@ -3,7 +3,7 @@
 import io
 import json
 
-from raft.engine.roles.follower import Follower
+from raft.consensus.follower import Follower
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest, TermRange
 from raft.testing.determinism import persisted
 from raft.testing.fsm import RecordedSnapshot

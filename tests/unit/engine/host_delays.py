@@ -1,7 +1,7 @@
 """The reports of quick and slow hosts."""
 
+from raft.consensus.current_leadership import HeartbeatReport
 from raft.encoding.health import HostDelays, ServerStatus
-from raft.engine.current_leadership import HeartbeatReport
 
 QUICK = 0.0002, 0.002, 0.0005
 

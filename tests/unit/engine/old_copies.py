@@ -1,6 +1,6 @@
 """Helpers for tests of a server that starts on an old copy of its disk."""
 
-from raft.engine.disk_loss.incarnations import EPOCHS_KEY
+from raft.consensus.disk_loss.incarnations import EPOCHS_KEY
 from raft.messages import AppendEntriesRequest, Note
 from raft.testing.script import ScriptedNode, entries, header
 

@@ -2,7 +2,7 @@
 
 from raft import recover_cluster
 from raft.config import Config
-from raft.engine.state import CLUSTER_ID_KEY, HardState
+from raft.consensus.state import CLUSTER_ID_KEY, HardState
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.fsm import RecordedSnapshot, RecordingFSM
 from raft.testing.manual import ManualRuntime

@@ -3,10 +3,10 @@
 import pytest
 
 from raft.codec import dumps
-from raft.engine.disk_loss.admission import Admission
-from raft.engine.disk_loss.incarnations import IncarnationVerdict
-from raft.engine.disk_loss.rollback_check import mark_rolled_back
-from raft.engine.roles.candidate import Candidate
+from raft.consensus.candidate import Candidate
+from raft.consensus.disk_loss.incarnations import IncarnationVerdict
+from raft.consensus.disk_loss.readmission_proof import Admission
+from raft.consensus.disk_loss.rollback_check import mark_rolled_back
 from raft.messages import (
     AppendEntriesRequest,
     Note,

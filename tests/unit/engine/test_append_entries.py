@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.receivers.append_entries import receive_heartbeat
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import CLUSTER_ID_KEY, HardState
-from raft.engine.store_recovery import recover_disk
+from raft.consensus.append_entries import receive_heartbeat
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.state import CLUSTER_ID_KEY, HardState
+from raft.consensus.storage.store_recovery import recover_disk
 from raft.errors import (
     ClusterMismatchError,
     CommittedConflictError,

@@ -4,8 +4,8 @@ from collections import deque
 
 import pytest
 
-from raft.engine.backpressure import ApplyWindow
-from raft.engine.inbox_messages import Apply
+from raft.consensus.backpressure import ApplyWindow
+from raft.consensus.inbox_messages import Apply
 from raft.errors import NotLeaderError
 from raft.runtime import Deadline
 from raft.types import LogType

@@ -4,15 +4,15 @@ import os
 
 import pytest
 
-from raft.engine.batching import (
+from raft.consensus.batching import (
     _BASE_WAIT,
     _MAX_WAIT,
     _WAIT_PER_CALLER,
     RequestBatcher,
     make_request_batcher,
 )
-from raft.engine.inbox import Inbox
-from raft.engine.inbox_messages import Apply, CommitAdvanced, TransferLeadership, VerifyLeader
+from raft.consensus.inbox import Inbox
+from raft.consensus.inbox_messages import Apply, CommitAdvanced, TransferLeadership, VerifyLeader
 from raft.futures import Future, IndexFuture
 from raft.runtime import THREADS, Deadline
 from raft.testing.manual import ManualRuntime

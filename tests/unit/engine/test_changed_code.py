@@ -4,9 +4,9 @@ import pytest
 
 from raft import ExactlyOnce
 from raft.engine.diagnostics.growth import forecasts
-from raft.engine.fsm.releases import RELEASE_KEY, UnreadableStateError
-from raft.engine.lifecycle.code_record import CodeRecord
-from raft.engine.lifecycle.rehearsal import needs_rehearsal
+from raft.engine.releases.code_record import CodeRecord
+from raft.engine.releases.labels import RELEASE_KEY, UnreadableStateError
+from raft.engine.releases.rehearsal import needs_rehearsal
 from raft.errors import InvalidConfigError
 from tests.unit.sole_server import SoleServer
 from tests.unit.state.versions import load

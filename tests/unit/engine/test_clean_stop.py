@@ -2,9 +2,9 @@
 
 import pytest
 
-from raft.engine.fsm.releases import SEALED, Report
-from raft.engine.inbox_messages import ReportChanged
-from raft.engine.lifecycle.clean_stop import ask_to_stop, save_state
+from raft.consensus.inbox_messages import ReportChanged
+from raft.engine.releases.clean_stop import ask_to_stop, save_state
+from raft.engine.releases.labels import SEALED, Report
 from raft.errors import PeerUnreachableError, SnapshotError
 from raft.futures import SnapshotFuture
 from raft.testing.script import servers

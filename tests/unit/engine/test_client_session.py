@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.forwarded_calls import ForwardedCall
+from raft.engine.forwarding.forwarded_calls import ForwardedCall
 from raft.errors import (
     AnswerLostError,
     ConnectionLostError,

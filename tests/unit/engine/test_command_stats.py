@@ -1,7 +1,7 @@
 """Test the statistics about an application's own commands."""
 
 from raft import ExactlyOnce, Log, LogType, Raised
-from raft.engine.fsm.command_stats import CommandStats, count_application_commands
+from raft.engine.diagnostics.command_stats import CommandStats, count_application_commands
 from raft.sessions import encode_open_session
 from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM

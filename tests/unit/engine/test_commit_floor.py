@@ -5,9 +5,9 @@ The commit floor is part of disk-loss detection.
 
 import pytest
 
+from raft.consensus.disk_loss.incarnations import COMMIT_FLOOR_KEY, CommitFloor, clear_commit_floor
+from raft.consensus.request_vote import reason_not_to_lead
 from raft.engine.diagnostics.explain import find_problems
-from raft.engine.disk_loss.incarnations import COMMIT_FLOOR_KEY, CommitFloor, clear_commit_floor
-from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.errors import StorageFailedError
 from raft.messages import AppendEntriesRequest
 from raft.testing.script import ScriptedNode, configuration_entry, entries, header, servers

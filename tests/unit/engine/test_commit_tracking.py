@@ -6,9 +6,9 @@ quorum.
 
 import pytest
 
-from raft.engine.log.raft_log import RaftLog
-from raft.engine.roles.leader import Leader
-from raft.engine.state import HardState
+from raft.consensus.leader import Leader
+from raft.consensus.state import HardState
+from raft.consensus.storage.raft_log import RaftLog
 from raft.errors import IncompatibleLogStoreError
 from raft.messages import AppendEntriesRequest
 from raft.snapshots import InmemSnapshotStore

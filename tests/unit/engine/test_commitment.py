@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft.engine.replication.commitment import Commitment, majority_index
+from raft.consensus.replication.commitment import Commitment, majority_index
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import servers
 

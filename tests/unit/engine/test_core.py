@@ -4,11 +4,11 @@ import logging
 
 import pytest
 
-from raft.engine.core import NodeLogger, StoppingError
-from raft.engine.inbox_messages import Apply, Bootstrap, ReadConfirmed, SnapshotReceived
-from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState, NodeState
-from raft.engine.store_recovery import recover_disk, wait_for_writes
+from raft.consensus.core import NodeLogger, StoppingError
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import Apply, Bootstrap, ReadConfirmed, SnapshotReceived
+from raft.consensus.state import HardState, NodeState
+from raft.consensus.storage.store_recovery import recover_disk, wait_for_writes
 from raft.errors import (
     NotLeaderError,
     RaftInternalError,

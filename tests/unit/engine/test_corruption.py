@@ -5,13 +5,13 @@ import io
 import pytest
 
 from raft.codec import dumps, pack_incarnation_records
-from raft.engine.disk_loss.incarnations import INCARNATION_RECORDS_KEY
-from raft.engine.inbox_messages import LogCorrupted, SnapshotTaken
-from raft.engine.log.corruption import CORRUPTION_KEY, LATEST_CONFIGURATION_KEY
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState, save_committed_configuration
-from raft.engine.store_recovery import recover_disk
+from raft.consensus.candidate import Candidate
+from raft.consensus.disk_loss.incarnations import INCARNATION_RECORDS_KEY
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import LogCorrupted, SnapshotTaken
+from raft.consensus.state import HardState, save_committed_configuration
+from raft.consensus.storage.corruption import CORRUPTION_KEY, LATEST_CONFIGURATION_KEY
+from raft.consensus.storage.store_recovery import recover_disk
 from raft.errors import LogCorruptError, RaftInternalError, StorageFailedError
 from raft.futures import Future
 from raft.messages import (

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.receivers.append_entries import receive_heartbeat
-from raft.engine.receivers.request_vote import reason_not_to_lead
-from raft.engine.receivers.sender_check import LEADERLESS_TRUST_TIMEOUTS
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
+from raft.consensus.append_entries import receive_heartbeat
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.request_vote import reason_not_to_lead
+from raft.consensus.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.messages import (
     RPC,
     AppendEntriesRequest,

@@ -8,14 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from raft.consensus.election_history import LostRound
+from raft.consensus.follower import Follower
 from raft.encoding.health import ServerStatus
 from raft.encoding.refusals import Refusal
 from raft.engine.diagnostics.explain import find_problems, is_ready, publish_status
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.monitor import Monitor
-from raft.engine.election_history import LostRound
-from raft.engine.fsm.releases import OtherReleaseError
-from raft.engine.roles.follower import Follower
+from raft.engine.releases.labels import OtherReleaseError
 from raft.errors import ConnectionLostError, PeerUnreachableError, ProtocolError, RPCTimeoutError
 from raft.messages import AppendEntriesRequest
 from raft.service.crash_record import CrashRecord

@@ -6,9 +6,9 @@ from itertools import pairwise
 
 import pytest
 
+from raft.consensus.inbox_messages import Apply, FSMRestoreFailed
+from raft.consensus.storage.store_recovery import wait_for_writes
 from raft.engine.fsm.restores import TrialRestore
-from raft.engine.inbox_messages import Apply, FSMRestoreFailed
-from raft.engine.store_recovery import wait_for_writes
 from raft.errors import (
     FSMFailedError,
     LeadershipLostError,

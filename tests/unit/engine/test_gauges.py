@@ -2,9 +2,9 @@
 
 import pytest
 
+from raft.consensus.state import HardState
 from raft.engine.diagnostics.gauges import Gauges
 from raft.engine.diagnostics.stats import collect_stats
-from raft.engine.state import HardState
 from raft.metrics import InmemSink
 from raft.testing.script import ScriptedNode, entries
 from raft.types import Log, Peer, RaftState, ServerSuffrage

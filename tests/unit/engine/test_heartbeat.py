@@ -4,10 +4,10 @@ from itertools import pairwise
 
 import pytest
 
-from raft.engine.inbox_messages import HeartbeatAcknowledged, NewerTermSeen, PeerIncarnationSeen
-from raft.engine.replication.heartbeat import HeartbeatSender, ReplicationContext
-from raft.engine.replication.snapshot_slots import SnapshotSlots
-from raft.engine.validation import MAX_TERM_JUMP
+from raft.consensus.inbox_messages import HeartbeatAcknowledged, NewerTermSeen, PeerIncarnationSeen
+from raft.consensus.replication.heartbeat import HeartbeatSender, ReplicationContext
+from raft.consensus.replication.snapshot_slots import SnapshotSlots
+from raft.consensus.validation import MAX_TERM_JUMP
 from raft.errors import PeerUnreachableError
 from raft.messages import AppendEntriesResponse, RPCHeader
 from raft.observer import FailedHeartbeatObservation, ResumedHeartbeatObservation

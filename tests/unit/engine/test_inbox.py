@@ -2,9 +2,9 @@
 
 import pytest
 
-from raft.engine.backpressure import ByteBudget
-from raft.engine.inbox import Inbox
-from raft.engine.inbox_messages import (
+from raft.consensus.backpressure import ByteBudget
+from raft.consensus.inbox import Inbox
+from raft.consensus.inbox_messages import (
     Apply,
     CommitAdvanced,
     NewerTermSeen,

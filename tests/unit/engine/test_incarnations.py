@@ -3,13 +3,13 @@
 import pytest
 
 from raft.codec import dumps
-from raft.engine.disk_loss.incarnations import (
+from raft.consensus.disk_loss.incarnations import (
     INCARNATION_KEY,
     INCARNATION_RECORDS_KEY,
     IncarnationVerdict,
 )
-from raft.engine.roles.leader import Leader
-from raft.engine.state import HardState
+from raft.consensus.leader import Leader
+from raft.consensus.state import HardState
 from raft.messages import AppendEntriesRequest, Note, RequestVoteRequest, RPCHeader
 from raft.observer import VoterReplacedObservation
 from raft.testing.script import ScriptedNode, configuration_entry, entries, header, servers

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.inbox_messages import SnapshotReceived
-from raft.engine.receivers.install_snapshot import SnapshotReceiver
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.snapshotting.writer import copy_snapshot
-from raft.engine.state import CLUSTER_ID_KEY, HardState, load_unfinished_restore
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import SnapshotReceived
+from raft.consensus.install_snapshot import SnapshotReceiver
+from raft.consensus.state import CLUSTER_ID_KEY, HardState, load_unfinished_restore
+from raft.consensus.storage.snapshot_writer import copy_snapshot
 from raft.errors import NoThreadError, SnapshotError, StorageFailedError
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.snapshots import FileSnapshotStore

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.fsm.releases import Opening, label_header
-from raft.engine.snapshotting.kept_states import KeptStates
+from raft.engine.releases.kept_states import KeptStates
+from raft.engine.releases.labels import Opening, label_header
 from raft.snapshots import InmemSnapshotStore
 from tests.unit.fake_node import THREE, FakeCore, FakeLog
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raft.engine.inbox_messages import ConfigReloaded
-from raft.engine.receivers.append_entries import receive_heartbeat
-from raft.engine.roles.follower import Follower
+from raft.consensus.append_entries import receive_heartbeat
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import ConfigReloaded
 from raft.messages import (
     AppendEntriesRequest,
     TimeoutNowRequest,

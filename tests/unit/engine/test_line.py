@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from raft.engine.fsm.line import Line, Waiting
+from raft.engine.overload.line import Line, Waiting
 
 NEEDED = 0.25  # seconds from the log to a result
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from raft.consensus.storage.writer import PROBE_KEY, DiskWriter
 from raft.engine.fsm.timings import Timings
-from raft.engine.log.writer import PROBE_KEY, DiskWriter
 from raft.errors import RaftInternalError, StorageFailedError
 from raft.logs import get_logger
 from raft.stores import InmemStore

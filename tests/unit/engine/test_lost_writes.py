@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from raft.codec import MAX_TERM_RANGES, decode_message, encode_message, unpack_term_ranges
-from raft.engine.disk_loss.commit_history import Conflict, find_conflict, merge
-from raft.engine.disk_loss.incarnations import INCARNATION_KEY
+from raft.consensus.disk_loss.commit_history import Conflict, find_conflict, merge
+from raft.consensus.disk_loss.incarnations import INCARNATION_KEY
 from raft.errors import CommittedConflictError, ProtocolError
 from raft.messages import InstallSnapshotRequest, TermRange
 from raft.snapshots import FileSnapshotStore

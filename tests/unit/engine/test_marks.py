@@ -8,8 +8,8 @@ from datetime import datetime
 import pytest
 
 from raft import Log, Raised
-from raft.engine.fsm.marks import OPAQUE, differ, mark_of
-from raft.engine.fsm.result_record import WINDOW, ResultRecord
+from raft.engine.determinism.marks import OPAQUE, differ, mark_of
+from raft.engine.determinism.result_record import WINDOW, ResultRecord
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.membership.configurations import Membership, next_configuration
+from raft.consensus.configurations import Membership, next_configuration
 from raft.errors import ConfigurationChangedError, InvalidConfigurationError
 from raft.testing.script import servers
 from raft.types import EMPTY_CONFIGURATION, ChangeKind, Configuration, Server, ServerSuffrage

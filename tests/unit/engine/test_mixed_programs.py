@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.versions import Versions, VersionTracker
+from raft.engine.versions.tracker import Versions, VersionTracker
 from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM
 from tests.unit.engine.cores import explain, leader_with

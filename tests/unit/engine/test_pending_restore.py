@@ -4,11 +4,11 @@ import io
 
 import pytest
 
-from raft.engine.inbox_messages import ReadConfirmed, RestoreStored
-from raft.engine.log.corruption import record_replacing_snapshot
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState, load_unfinished_restore
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import ReadConfirmed, RestoreStored
+from raft.consensus.state import HardState, load_unfinished_restore
+from raft.consensus.storage.corruption import record_replacing_snapshot
 from raft.errors import (
     LogCorruptError,
     NothingNewToSnapshotError,

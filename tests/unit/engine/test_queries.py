@@ -4,8 +4,8 @@ import pytest
 
 from raft.encoding.results import decode_answer
 from raft.engine.forwarding.relay import _RETRY
-from raft.engine.fsm.releases import ENTRY_PREFIX, is_standby_error
-from raft.engine.fsm.versions import make_release_entry
+from raft.engine.releases.labels import ENTRY_PREFIX, is_standby_error
+from raft.engine.versions.tracker import make_release_entry
 from raft.errors import NotLeaderError, ShutdownNotAppliedError
 from raft.futures import REMOTE, Future
 from raft.messages import RelayRequest

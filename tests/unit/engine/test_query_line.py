@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from raft.engine.fsm.query_line import Query, QueryLine
+from raft.engine.overload.query_line import Query, QueryLine
 from raft.futures import Future
 from raft.testing.manual import ManualRuntime
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.log.raft_log import RaftLog
+from raft.consensus.storage.raft_log import RaftLog
 from raft.errors import (
     LogCompactedError,
     LogCorruptError,

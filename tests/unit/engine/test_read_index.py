@@ -3,7 +3,7 @@
 import pytest
 
 from raft.config import Config
-from raft.engine.context import NodeContext
+from raft.consensus.context import NodeContext
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.errors import NotLeaderError, PeerUnreachableError, ShutdownNotAppliedError
 from raft.futures import IndexFuture

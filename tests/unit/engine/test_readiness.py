@@ -7,9 +7,9 @@ import pytest
 
 from raft.encoding import sql_control
 from raft.engine.diagnostics.explain import is_ready, update_advertised_health
-from raft.engine.fsm.releases import OtherReleaseError, Report, UnreadableStateError
-from raft.engine.fsm.sql_entries import MissedAbortError
-from raft.engine.fsm.versions import Versions
+from raft.engine.releases.labels import OtherReleaseError, Report, UnreadableStateError
+from raft.engine.versions.sql_entries import MissedAbortError
+from raft.engine.versions.tracker import Versions
 from raft.errors import TooOldError
 from raft.status.findings import Finding, Kind
 from raft.testing.script import ScriptedNode, header

@@ -6,9 +6,9 @@ import pytest
 
 from raft import recover_cluster
 from raft.config import Config
+from raft.consensus.state import HardState
+from raft.consensus.storage.corruption import record_replacing_snapshot
 from raft.engine.lifecycle.recovery_commit import derive_cluster_id
-from raft.engine.log.corruption import record_replacing_snapshot
-from raft.engine.state import HardState
 from raft.errors import (
     CantRecoverError,
     FSMFailedError,

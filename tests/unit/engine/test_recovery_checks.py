@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.result_checks import ACCEPT
+from raft.engine.determinism.result_checks import ACCEPT
 from raft.errors import CantRecoverError, InvalidConfigurationError
 from raft.types import Configuration, LogType, Server
 from tests.unit.sole_server import Machine, SoleServer, raiser

@@ -4,9 +4,9 @@ import pytest
 
 from raft.encoding.results import Raised, dump_answer
 from raft.engine.forwarding import relay
-from raft.engine.forwarding.standby_check import StandbyCheck
-from raft.engine.forwarding.tickets import Tickets
-from raft.engine.fsm.releases import Report
+from raft.engine.overload.tickets import Tickets
+from raft.engine.releases.labels import Report
+from raft.engine.releases.standby_check import StandbyCheck
 from raft.errors import (
     AnswerLostError,
     CommandTooLargeError,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.fsm.releases import RELEASE_KEY, OtherReleaseError, UnreadableStateError
-from raft.engine.snapshotting.kept_states import KeptStates
+from raft.engine.releases.kept_states import KeptStates
+from raft.engine.releases.labels import RELEASE_KEY, OtherReleaseError, UnreadableStateError
 from raft.errors import FSMFailedError, StoreError
 from raft.testing.script import configuration_entry, servers
 from raft.types import Log

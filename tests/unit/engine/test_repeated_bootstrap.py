@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.lifecycle.bootstrap import is_already_bootstrapped
+from raft.consensus.bootstrap import is_already_bootstrapped
 from raft.testing.script import servers
 
 

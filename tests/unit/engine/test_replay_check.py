@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft.engine.fsm.marks import mark_of
-from raft.engine.fsm.replay_check import ReplayCheck
-from raft.engine.fsm.result_checks import ResultChecks
-from raft.engine.fsm.result_record import WINDOW, ResultRecord
-from raft.engine.fsm.state_hash import StateHasher
+from raft.engine.determinism.marks import mark_of
+from raft.engine.determinism.replay_check import ReplayCheck
+from raft.engine.determinism.result_checks import ResultChecks
+from raft.engine.determinism.result_record import WINDOW, ResultRecord
+from raft.engine.determinism.state_hash import StateHasher
 from raft.engine.fsm.state_machine import Applier
 from raft.snapshots import InmemSnapshotStore
 from raft.types import Log, LogType

@@ -4,12 +4,12 @@ from collections import deque
 
 import pytest
 
-from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen, SnapshotNeeded
-from raft.engine.replication.heartbeat import ReplicationContext
-from raft.engine.replication.pipeline import InflightRequest, InflightWindow
-from raft.engine.replication.replicator import PeerReplicator
-from raft.engine.replication.snapshot_slots import SnapshotSlots
-from raft.engine.validation import MAX_TERM_JUMP
+from raft.consensus.inbox_messages import LogCorrupted, NewerTermSeen, SnapshotNeeded
+from raft.consensus.replication.heartbeat import ReplicationContext
+from raft.consensus.replication.pipeline import InflightRequest, InflightWindow
+from raft.consensus.replication.replicator import PeerReplicator
+from raft.consensus.replication.snapshot_slots import SnapshotSlots
+from raft.consensus.validation import MAX_TERM_JUMP
 from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError, RPCTimeoutError
 from raft.messages import (
     AppendEntriesRequest,

@@ -5,11 +5,11 @@ from functools import partial
 
 import pytest
 
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.request_vote import reason_not_to_lead
+from raft.consensus.state import UNKNOWN_CANDIDATE, HardState
 from raft.encoding.refusals import Cause
-from raft.engine.receivers.request_vote import reason_not_to_lead
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import UNKNOWN_CANDIDATE, HardState
 from raft.errors import NotLeaderError, RemoteError, StorageFailedError, UnsupportedProtocolError
 from raft.messages import (
     AppendEntriesRequest,

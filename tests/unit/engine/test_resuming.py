@@ -2,8 +2,8 @@
 
 import pytest
 
+from raft.consensus.state import mark_restore_started
 from raft.engine.fsm.resuming import PersistentState
-from raft.engine.state import mark_restore_started
 from raft.errors import FSMFailedError, SnapshotError, StateMismatchError
 from raft.persistent import Position
 from raft.types import Log

@@ -5,11 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from raft import Config, FileSnapshotStore, SnapshotError
-from raft.engine.log import size_index
-from raft.engine.log.size_index import LogSizeIndex
-from raft.engine.log.writer import DiskWriter
-from raft.engine.snapshotting import compaction
-from raft.engine.snapshotting.compaction import Compaction
+from raft.consensus.storage import compaction, size_index
+from raft.consensus.storage.compaction import Compaction
+from raft.consensus.storage.size_index import LogSizeIndex
+from raft.consensus.storage.writer import DiskWriter
 from raft.logs import get_logger
 from raft.stores.inmem import InmemStore
 from raft.stores.segment_log import SegmentLog

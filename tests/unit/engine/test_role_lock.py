@@ -2,10 +2,10 @@
 
 import pytest
 
-from raft.engine.inbox_messages import ConfigReloaded
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import ConfigReloaded
+from raft.consensus.state import HardState
 from raft.errors import RaftInternalError, ShutdownOutcomeUnknownError
 from raft.messages import AppendEntriesRequest
 from raft.testing.script import Asked, ScriptedNode, entries, header

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.fsm.releases import ENTRY_PREFIX, SEALED, label_header
-from raft.engine.fsm.versions import make_release_entry
+from raft.engine.releases.labels import ENTRY_PREFIX, SEALED, label_header
+from raft.engine.versions.tracker import make_release_entry
 from raft.errors import StateMismatchError
 from raft.persistent import PersistentFSM, Position
 from raft.testing.script import ScriptedNode

@@ -6,9 +6,9 @@ long time without one.
 
 import pytest
 
-from raft.engine.receivers.sender_check import LEADERLESS_TRUST_TIMEOUTS
-from raft.engine.roles.follower import Follower
-from raft.engine.roles.leader import Leader
+from raft.consensus.follower import Follower
+from raft.consensus.leader import Leader
+from raft.consensus.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.errors import RemoteError
 from raft.messages import (
     AppendEntriesRequest,

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from raft import Config
-from raft.engine.roles.leader import Leader
-from raft.engine.silences import Silences
-from raft.engine.state import HardState
+from raft.consensus.leader import Leader
+from raft.consensus.replication.silences import Silences
+from raft.consensus.state import HardState
 from raft.errors import PeerUnreachableError
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import ScriptedNode

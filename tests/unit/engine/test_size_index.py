@@ -1,6 +1,6 @@
 """Test the index that tracks how many bytes of log follow a given entry."""
 
-from raft.engine.log.size_index import MIB, LogSizeIndex
+from raft.consensus.storage.size_index import MIB, LogSizeIndex
 
 
 def test_they_say_behind_which_entry_so_many_mib_are():

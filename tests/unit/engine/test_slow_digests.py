@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft.engine.diagnostics.divergence import ReplicaComparer
+from raft.engine.determinism.digest_comparison import ReplicaComparer
 from raft.status.machine_status import WithStatus
 from raft.types import RaftState, ReplicaComparison
 

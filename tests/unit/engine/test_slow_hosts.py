@@ -6,7 +6,7 @@ import pytest
 
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.slow_hosts import DelayMeter
-from raft.engine.fsm.releases import Report
+from raft.engine.releases.labels import Report
 from raft.messages import RPCHeader
 from raft.status.findings import Kind, problem_texts
 from tests.unit.engine.cores import leader_with

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from raft.engine.inbox_messages import SnapshotTaken
-from raft.engine.snapshotting.snapshotter import Snapshotter
+from raft.consensus.inbox_messages import SnapshotTaken
+from raft.engine.fsm.snapshotter import Snapshotter
 from raft.errors import (
     NothingNewToSnapshotError,
     ShutdownNotAppliedError,
@@ -428,7 +428,7 @@ def test_a_state_on_disk_is_rewritten_only_after_a_tenth_of_its_size_in_entries(
 
 
 def test_the_retained_log_may_be_as_large_as_the_snapshot(monkeypatch):
-    monkeypatch.setattr("raft.engine.snapshotting.compaction._MIN_RETAINED_MIB", 1)
+    monkeypatch.setattr("raft.consensus.storage.compaction._MIN_RETAINED_MIB", 1)
     log = [each._replace(data=bytes(MIB), checksum=0) for each in entries(2, terms=(1,) * 4)]
     harness = SnapshotterHarness(
         fsm=LargeFSM(), log=[each.sealed() for each in log], max_append_entries=1

@@ -3,7 +3,7 @@
 import pytest
 
 from raft.encoding.sql_control import Action
-from raft.engine.fsm.sql_entries import MissedAbortError, SQLEntries
+from raft.engine.versions.sql_entries import MissedAbortError, SQLEntries
 from raft.errors import FSMHaltError
 from raft.types import Log, LogType
 from tests.unit.fake_node import Fake

@@ -6,25 +6,25 @@ import json
 import pytest
 
 from raft.codec import encode_peers
-from raft.engine.fsm.versions import VERSION_HEADER_PREFIX
-from raft.engine.inbox_messages import Bootstrap
-from raft.engine.lifecycle.bootstrap import (
+from raft.consensus.bootstrap import (
     bootstrap_running_node,
     check_bootstrap,
     choose_cluster_id,
     has_existing_state,
     write_initial_state,
 )
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import (
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import Bootstrap
+from raft.consensus.state import (
     CLUSTER_ID_KEY,
     LEGACY_TERM_KEY,
     HardState,
     load_unfinished_restore,
     mark_restore_started,
 )
-from raft.engine.store_recovery import recover_disk
+from raft.consensus.storage.store_recovery import recover_disk
+from raft.engine.versions.tracker import VERSION_HEADER_PREFIX
 from raft.errors import (
     CantBootstrapError,
     InvalidConfigurationError,

@@ -4,14 +4,13 @@ import pytest
 
 from raft import Config, Raft
 from raft.codec import encode_hard_state
-from raft.engine.disk_loss.incarnations import (
+from raft.consensus.disk_loss.incarnations import (
     COMMIT_FLOOR_KEY,
     FIRST_TERM_KEY,
     INCARNATION_KEY,
     INCARNATION_RECORDS_KEY,
 )
-from raft.engine.log.corruption import CORRUPTION_KEY, LATEST_CONFIGURATION_KEY, LOG_REPLACED_KEY
-from raft.engine.state import (
+from raft.consensus.state import (
     CLUSTER_ID_KEY,
     HARD_STATE_KEY,
     LEGACY_TERM_KEY,
@@ -19,6 +18,11 @@ from raft.engine.state import (
     UNKNOWN_CANDIDATE,
     HardState,
     NodeState,
+)
+from raft.consensus.storage.corruption import (
+    CORRUPTION_KEY,
+    LATEST_CONFIGURATION_KEY,
+    LOG_REPLACED_KEY,
 )
 from raft.errors import RaftInternalError, StoreError
 from raft.snapshots import InmemSnapshotStore

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raft.engine.roles.candidate import Candidate
-from raft.engine.state import HardState
-from raft.engine.validation import MAX_INDEX, MAX_TERM_JUMP
+from raft.consensus.candidate import Candidate
+from raft.consensus.state import HardState
+from raft.consensus.validation import MAX_INDEX, MAX_TERM_JUMP
 from raft.errors import RemoteError
 from raft.messages import (
     AppendEntriesRequest,

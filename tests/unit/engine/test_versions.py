@@ -6,9 +6,10 @@ import pytest
 
 from raft import SnapshotError, TooOldError, VersionedFSM
 from raft.codec import decode_message, encode_message
+from raft.consensus.storage.snapshot_writer import persist, write_snapshot
 from raft.encoding.values import dump_value
 from raft.engine.fsm.state_machine import Applier
-from raft.engine.fsm.versions import (
+from raft.engine.versions.tracker import (
     VERSION_HEADER_PREFIX,
     Versions,
     VersionTracker,
@@ -16,7 +17,6 @@ from raft.engine.fsm.versions import (
     parse_version_entry,
     read_versions,
 )
-from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.interfaces import WrappingFSM
 from raft.messages import RPCHeader, TimeoutNowRequest
 from raft.runtime import THREADS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.window import MIN_SIZE, Window
+from raft.engine.overload.window import MIN_SIZE, Window
 from raft.testing.manual import ManualRuntime
 
 

@@ -9,8 +9,8 @@ properties from the outside: see `tests/faults/simulation` and `raft.testing.inv
 
 import pytest
 
-from raft.engine.roles.leader import Leader
-from raft.engine.state import HardState
+from raft.consensus.leader import Leader
+from raft.consensus.state import HardState
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from raft.testing.script import ScriptedNode, entries, header, servers
 from raft.types import EntryID

@@ -24,7 +24,7 @@ from raft import (
     recover_cluster,
 )
 from raft.codec import encode_configuration
-from raft.engine.state import CLUSTER_ID_KEY, HardState
+from raft.consensus.state import CLUSTER_ID_KEY, HardState
 from raft.errors import StoreError
 from raft.snapshots import FileSnapshotStore
 from raft.testing.cluster import fast_config

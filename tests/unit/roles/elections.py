@@ -1,6 +1,6 @@
 """Scripts the voters and rivals of a candidate."""
 
-from raft.engine.state import HardState
+from raft.consensus.state import HardState
 from raft.errors import (
     PeerUnreachableError,
 )

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from raft import LogType
 from raft.encoding.sql_control import PAUSING_RULES, Report, parse_control_entry
-from raft.engine.fsm.versions import parse_version_entry
+from raft.engine.versions.tracker import parse_version_entry
 from raft.persistent import PersistentFSM
 from tests.unit.roles.mixed_versions import Versioned, program
 
@@ -57,8 +57,8 @@ def in_command(name, **fields):
 def stick_under_the_first_rules(monkeypatch):
     """Let the leader be stuck in the command at index 2, in a log that keeps the first rules."""
     report = Report(rules=PAUSING_RULES, applied=1, stuck=2)
-    monkeypatch.setattr("raft.engine.core.Core.sql_report", lambda _: report)
-    monkeypatch.setattr("raft.engine.roles.leadership.sql_coordinator.RULES_VERSION", 1)
+    monkeypatch.setattr("raft.consensus.core.Core.sql_report", lambda _: report)
+    monkeypatch.setattr("raft.engine.versions.sql_coordinator.RULES_VERSION", 1)
 
 
 def appended(led):

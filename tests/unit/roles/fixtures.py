@@ -2,14 +2,14 @@
 
 from dataclasses import replace
 
-from raft.engine.inbox_messages import (
+from raft.consensus.inbox_messages import (
     ChangeConfiguration,
     ReadBarrier,
     TransferLeadership,
     VerifyLeader,
 )
-from raft.engine.roles.leader import Leader
-from raft.engine.state import HardState
+from raft.consensus.leader import Leader
+from raft.consensus.state import HardState
 from raft.errors import PeerUnreachableError
 from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse

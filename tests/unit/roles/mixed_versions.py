@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from raft import VersionedFSM
-from raft.engine.fsm.releases import Report
-from raft.engine.fsm.versions import Versions, parse_version_entry
-from raft.engine.inbox_messages import ChangeConfiguration
-from raft.engine.roles.leader import Leader
-from raft.engine.state import HardState
+from raft.consensus.inbox_messages import ChangeConfiguration
+from raft.consensus.leader import Leader
+from raft.consensus.state import HardState
+from raft.engine.releases.labels import Report
+from raft.engine.versions.tracker import Versions, parse_version_entry
 from raft.errors import PeerUnreachableError
 from raft.futures import IndexFuture
 from raft.messages import (

@@ -6,8 +6,8 @@ from itertools import count
 import pytest
 
 from raft._deadlines import ExpiringFuture
+from raft.consensus.inbox_messages import Apply
 from raft.encoding.line import LineRequest, Progress
-from raft.engine.inbox_messages import Apply
 from raft.errors import EnqueueTimeoutError
 from raft.futures import STANDALONE
 from raft.messages import ForwardRequest

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.inbox_messages import Apply
+from raft.consensus.inbox_messages import Apply
 from raft.errors import NotAppliedError
 from raft.messages import ForwardRequest
 from raft.testing.script import header

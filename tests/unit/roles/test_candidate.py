@@ -2,10 +2,15 @@
 
 import pytest
 
-from raft.engine.inbox_messages import ConfigReloaded, FSMRestoreFailed, LogCorrupted, VoteReceived
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import (
+    ConfigReloaded,
+    FSMRestoreFailed,
+    LogCorrupted,
+    VoteReceived,
+)
+from raft.consensus.state import HardState
 from raft.errors import LogCorruptError, PeerUnreachableError, RemoteError, RPCTimeoutError
 from raft.messages import (
     AppendEntriesRequest,

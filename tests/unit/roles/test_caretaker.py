@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.fsm.releases import SEALED, OtherReleaseError
-from raft.engine.inbox_messages import FSMRestoreFailed
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import FSMRestoreFailed
+from raft.engine.releases.labels import SEALED, OtherReleaseError
 from raft.errors import LeadershipTransferInProgressError, NotLeaderError, TooOldError
 from raft.messages import (
     AppendEntriesRequest,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.roles.leader import run_leader
-from raft.engine.state import HardState
+from raft.consensus.leader import run_leader
+from raft.consensus.state import HardState
 from raft.messages import TimeoutNowRequest
 from raft.testing.script import ScriptedNode, servers
 from raft.types import ChangeKind, RaftState

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raft.engine.replication.commitment import Commitment
-from raft.engine.replication.replicator import TransferProgress
-from raft.engine.roles.follower import Follower
-from raft.engine.roles.leadership.commit_stall import CommitStallDetector
+from raft.consensus.commit_stall import CommitStallDetector
+from raft.consensus.follower import Follower
+from raft.consensus.replication.commitment import Commitment
+from raft.consensus.replication.replicator import TransferProgress
 from raft.errors import LeadershipLostError, OutcomeUnknownError
 from raft.testing.script import DEADLINE, ScriptedNode, servers
 from raft.types import RaftState

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raft.engine.fsm.versions import Versions, parse_version_entry
-from raft.engine.membership.configurations import ChangeKind
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.leader import Leader
+from raft.consensus.candidate import Candidate
+from raft.consensus.configurations import ChangeKind
+from raft.consensus.leader import Leader
+from raft.engine.versions.tracker import Versions, parse_version_entry
 from raft.messages import (
     RequestPreVoteRequest,
     RequestPreVoteResponse,

@@ -3,7 +3,7 @@
 import pytest
 
 from raft.codec import loads
-from raft.engine.inbox_messages import PeerIncarnationSeen
+from raft.consensus.inbox_messages import PeerIncarnationSeen
 from raft.testing.script import servers
 from raft.types import ChangeKind
 from tests.unit.roles.fixtures import NOOP, TERM, LeaderHarness, failing

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.inbox_messages import TransferLeadership
-from raft.engine.roles.leadership.deployments import _SWITCH_DELAY
+from raft.consensus.inbox_messages import TransferLeadership
+from raft.engine.releases.deployments import _SWITCH_DELAY
 from raft.errors import PeerUnreachableError, RPCTimeoutError
 from raft.futures import Future
 from raft.messages import AppendEntriesRequest

@@ -5,9 +5,9 @@ import math
 import pytest
 
 from raft.client import _MAX_RETRY_DELAY
-from raft.engine.current_leadership import HeartbeatReport
-from raft.engine.fsm.releases import ENTRY_PREFIX, FENCE, SEALED, Report
-from raft.engine.roles.leadership.deployments import Deployments
+from raft.consensus.current_leadership import HeartbeatReport
+from raft.engine.releases.deployments import Deployments
+from raft.engine.releases.labels import ENTRY_PREFIX, FENCE, SEALED, Report
 from raft.messages import RPCHeader
 from raft.testing.script import servers
 from raft.types import EntryID

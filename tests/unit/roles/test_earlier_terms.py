@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.inbox_messages import HeartbeatAcknowledged, LeaderCallback
+from raft.consensus.inbox_messages import HeartbeatAcknowledged, LeaderCallback
 from raft.errors import NotLeaderError
 from tests.unit.roles.fixtures import NOOP, TERM, LeaderHarness
 

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
 from raft.encoding.refusals import Cause
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
 from raft.errors import ClusterMismatchError, PeerUnreachableError, RemoteError, RPCTimeoutError
 from raft.messages import (
     RequestPreVoteRequest,

@@ -4,16 +4,16 @@ from itertools import pairwise
 
 import pytest
 
-from raft.engine.inbox_messages import (
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import (
     Bootstrap,
     ConfigReloaded,
     FSMRestoreFailed,
     NewerTermSeen,
     VoteReceived,
 )
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState
+from raft.consensus.state import HardState
 from raft.futures import Future
 from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RequestVoteRequest
 from raft.observer import LeaderObservation

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from raft.engine.roles.leadership.forward_queue import ForwardQueue
+from raft.engine.forwarding.forward_queue import ForwardQueue
 from raft.messages import ForwardRequest
 from raft.testing.script import header
 from tests.unit.fake_node import Fake

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.roles.leadership import frozen_clock
-from raft.engine.roles.leadership.timers import LeaderTimers
+from raft.engine.fsm import frozen_clock
+from raft.engine.fsm.timers import LeaderTimers
 from raft.interfaces import Wake
 from raft.testing.manual import ManualRuntime
 from tests.unit.fake_node import Fake, FakeCore

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.fsm.releases import Report
-from raft.engine.roles.leadership.handover import CaretakerHandover, HealthHandover
+from raft.engine.autopilot.handover import CaretakerHandover, HealthHandover
+from raft.engine.releases.labels import Report
 from tests.unit.fake_node import Fake, FakeCore, FakeTransfers
 
 

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
+from raft.engine.diagnostics.apply_lag import ApplyLag
 from raft.engine.diagnostics.explain import update_advertised_health
-from raft.engine.fsm.apply_lag import ApplyLag
 from raft.errors import DiskFullError, NotAppliedError, SnapshotError
 from raft.messages import TimeoutNowRequest
 from raft.testing.script import servers

@@ -91,7 +91,7 @@ def test_a_sole_voter_keeps_working_until_the_second_one_responds(timeout):
 
 @pytest.mark.parametrize("timeout", [None, 1.0])
 def test_a_held_change_fails_at_its_deadline_and_names_the_address(timeout, monkeypatch):
-    monkeypatch.setattr("raft.engine.roles.leadership.held_changes._DEFAULT_HOLD_SECONDS", 1.0)
+    monkeypatch.setattr("raft.consensus.held_changes._DEFAULT_HOLD_SECONDS", 1.0)
     leader = alone()
 
     future = leader.change(ADD, "n2", "typo:1", timeout=timeout)

@@ -1,7 +1,7 @@
 """Test how the leader tracks in-flight entries and completes their futures."""
 
-from raft.engine.inbox_messages import Apply
-from raft.engine.roles.leadership.inflight import InFlight
+from raft.consensus.inbox_messages import Apply
+from raft.consensus.inflight import InFlight
 from raft.errors import LeadershipLostError
 from raft.futures import IndexFuture
 from raft.metrics import Aggregate, InmemSink, Metrics

@@ -6,19 +6,19 @@ from weakref import ref
 
 import pytest
 
-import raft.engine.roles.leader
-from raft.engine.inbox_messages import (
+import raft.consensus.leader
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import (
     Apply,
     ChangeConfiguration,
     CommitAdvanced,
     FSMRestoreFailed,
     NewerTermSeen,
 )
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.roles.leader import Leader
-from raft.engine.state import HardState
-from raft.engine.validation import MAX_TERM_JUMP
+from raft.consensus.leader import Leader
+from raft.consensus.state import HardState
+from raft.consensus.validation import MAX_TERM_JUMP
 from raft.errors import (
     ConfigurationChangedError,
     EnqueueTimeoutError,
@@ -958,7 +958,7 @@ def test_a_batch_that_halts_the_node_completes_every_future(monkeypatch):
     def out_of_memory(*_):
         raise MemoryError
 
-    monkeypatch.setattr(raft.engine.roles.leader, "log_checksum", out_of_memory)
+    monkeypatch.setattr(raft.consensus.leader, "log_checksum", out_of_memory)
     for apply in applies:
         harness.core.inbox.submit(apply, Deadline(harness.runtime, None))
     harness.runtime.run()

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.inbox_messages import VerifyLeader
-from raft.engine.roles.leadership.lease import (
+from raft.consensus.inbox_messages import VerifyLeader
+from raft.consensus.reads import (
     MIN_CHECK_INTERVAL,
     LeaderLease,
     Verifications,

@@ -5,10 +5,10 @@ The other membership changes are tested in `test_leader.py`.
 
 import pytest
 
-import raft.engine.roles.leadership.membership_changes
+import raft.consensus.membership_changes
 from raft.codec import loads
-from raft.engine.disk_loss.incarnations import IncarnationVerdict
-from raft.engine.inbox_messages import NewerTermSeen, PeerIncarnationSeen
+from raft.consensus.disk_loss.incarnations import IncarnationVerdict
+from raft.consensus.inbox_messages import NewerTermSeen, PeerIncarnationSeen
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
@@ -238,9 +238,7 @@ def test_a_change_that_waited_and_breaks_the_node_is_answered(monkeypatch):
     def out_of_memory(_):
         raise MemoryError
 
-    monkeypatch.setattr(
-        raft.engine.roles.leadership.membership_changes, "encode_configuration", out_of_memory
-    )
+    monkeypatch.setattr(raft.consensus.membership_changes, "encode_configuration", out_of_memory)
     leader.store("n2", "n3")
 
     assert isinstance(waiting.error(0), OutcomeUnknownError)

@@ -1,9 +1,9 @@
 """Test that every type of inbox message is handled by some role."""
 
-from raft.engine.inbox_messages import ClientMessage, ControlMessage
-from raft.engine.roles.candidate import Candidate
-from raft.engine.roles.follower import Follower
-from raft.engine.roles.leader import Leader
+from raft.consensus.candidate import Candidate
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import ClientMessage, ControlMessage
+from raft.consensus.leader import Leader
 from raft.testing.script import ScriptedNode, servers
 
 

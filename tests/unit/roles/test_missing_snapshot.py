@@ -3,7 +3,7 @@
 While a snapshot is being sent, the entries that follow it must be kept.
 """
 
-from raft.engine.inbox_messages import SnapshotNeeded
+from raft.consensus.inbox_messages import SnapshotNeeded
 from raft.errors import SnapshotError
 from raft.messages import AppendEntriesResponse, InstallSnapshotRequest, TimeoutNowRequest
 from raft.testing.fsm import RecordedSnapshot

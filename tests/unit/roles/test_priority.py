@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.current_leadership import HeartbeatReport
-from raft.engine.roles.leadership.handover import PriorityHandover
+from raft.consensus.current_leadership import HeartbeatReport
+from raft.engine.autopilot.handover import PriorityHandover
 from raft.testing.script import ScriptedNode
 from raft.types import Peer, ServerSuffrage
 from tests.unit.fake_leadership import FakeLeadership

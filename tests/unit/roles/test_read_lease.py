@@ -2,9 +2,9 @@
 
 import pytest
 
-from raft.engine.inbox_messages import NewerTermSeen, PeerIncarnationSeen
-from raft.engine.roles.follower import Follower
-from raft.engine.roles.leadership.read_lease import _CLOCK_DRIFT_MARGIN
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import NewerTermSeen, PeerIncarnationSeen
+from raft.consensus.read_lease import _CLOCK_DRIFT_MARGIN
 from raft.errors import NotLeaderError
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse, TimeoutNowRequest
 from raft.testing.script import header, servers

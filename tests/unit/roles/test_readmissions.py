@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.disk_loss import own_vote
-from raft.engine.roles.leadership.readmissions import Readmissions
+from raft.consensus.disk_loss import own_vote
+from raft.consensus.disk_loss.readmissions import Readmissions
 from raft.testing.script import servers
 from raft.types import ChangeKind, Configuration, RaftState, Server, ServerSuffrage
 from tests.unit.fake_node import THREE, Fake, FakeCore

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.roles.leadership.replaced_state import snapshot_whole_log
+from raft.consensus.restore.replaced_state import snapshot_whole_log
 from raft.errors import SnapshotError
 from raft.types import EntryID
 from tests.unit.sole_server import SoleServer, raiser

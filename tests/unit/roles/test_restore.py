@@ -2,7 +2,7 @@
 
 import io
 
-from raft.engine.inbox_messages import UserRestore
+from raft.consensus.inbox_messages import UserRestore
 from raft.errors import AbortedByRestoreError, RestoreFailedError, RestoreInProgressError
 from raft.futures import IndexFuture
 from raft.messages import InstallSnapshotRequest
@@ -74,7 +74,7 @@ def test_the_replaced_state_includes_an_entry_that_commits_after_the_upload():
 
 
 def test_a_snapshot_that_hangs_delays_a_restore_for_a_limited_time(monkeypatch):
-    monkeypatch.setattr("raft.engine.roles.leadership.replaced_state._SNAPSHOT_TIMEOUT", 2 * POLL)
+    monkeypatch.setattr("raft.consensus.restore.replaced_state._SNAPSHOT_TIMEOUT", 2 * POLL)
     harness = LeaderHarness(storing=["n2"])
     monkeypatch.setattr(RecordedSnapshot, "persist", lambda *_: harness.runtime.event().wait())
     restore(harness)

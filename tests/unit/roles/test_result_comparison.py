@@ -5,13 +5,13 @@ from itertools import count
 
 import pytest
 
-from raft.engine.fsm.marks import mark_of
-from raft.engine.fsm.result_checks import ACCEPT, CHECK, VERDICT, ResultChecks
-from raft.engine.fsm.result_record import ResultRecord
-from raft.engine.fsm.state_hash import BUSY, UNAVAILABLE
+from raft.consensus.inbox_messages import Apply
+from raft.engine.determinism.marks import mark_of
+from raft.engine.determinism.result_checks import ACCEPT, CHECK, VERDICT, ResultChecks
+from raft.engine.determinism.result_comparison import ResultComparison
+from raft.engine.determinism.result_record import ResultRecord
+from raft.engine.determinism.state_hash import BUSY, UNAVAILABLE
 from raft.engine.fsm.timings import Timings
-from raft.engine.inbox_messages import Apply
-from raft.engine.roles.leadership.result_comparison import ResultComparison
 from raft.observer import ReplicaDivergedObservation
 from raft.types import LogType, SnapshotMeta
 from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore

@@ -6,8 +6,8 @@ import pytest
 
 from raft import Config
 from raft.engine.fsm.state_machine import Applier
-from raft.engine.lifecycle.legacy_sessions import FEATURE_RECORDS_KEY, load_legacy_limit
 from raft.engine.lifecycle.recovery import recover
+from raft.engine.versions.legacy_sessions import FEATURE_RECORDS_KEY, load_legacy_limit
 from raft.errors import FSMFailedError
 from raft.messages import ForwardRequest
 from raft.sessions import ExactlyOnce, Operation, encode_open_session

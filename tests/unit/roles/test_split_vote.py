@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.roles.candidate import Candidate
-from raft.engine.state import HardState
+from raft.consensus.candidate import Candidate
+from raft.consensus.state import HardState
 from raft.messages import RequestPreVoteResponse
 from raft.testing.script import ScriptedNode, entries, header
 from tests.unit.roles.elections import FIVE, REFUSED, TERM, answers, pre, rival

@@ -3,8 +3,8 @@
 import pytest
 
 from raft.encoding.sql_control import Action, Report
-from raft.engine.fsm import releases
-from raft.engine.roles.leadership.sql_aborts import SQLAborts
+from raft.engine.releases import labels
+from raft.engine.versions.sql_aborts import SQLAborts
 from raft.messages import RPCHeader
 from tests.unit.fake_node import Fake, FakeCore
 
@@ -91,7 +91,7 @@ def test_an_absent_server_that_never_got_the_command_is_not_awaited(
 def test_a_server_that_applies_nothing_is_not_awaited(fields, state):
     led = Paused(UNLIKE)
     led.others.say(
-        "n3", sql=UNLIKE._replace(**fields).encode(), release=releases.Report("new", state).encode()
+        "n3", sql=UNLIKE._replace(**fields).encode(), release=labels.Report("new", state).encode()
     )
     assert led.decide(0) == [ABORT]
 

@@ -7,10 +7,10 @@ import pytest
 
 from raft import LogType
 from raft.codec import decode_message, encode_message
+from raft.consensus.follower import Follower
+from raft.consensus.inbox_messages import Apply, NewerTermSeen, TransferLeadership
 from raft.encoding.sql_control import FAILED, Action, Report
-from raft.engine.fsm.versions import Versions, make_version_entry, parse_version_entry
-from raft.engine.inbox_messages import Apply, NewerTermSeen, TransferLeadership
-from raft.engine.roles.follower import Follower
+from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
 from raft.errors import LeadershipTransferInProgressError, NotLeaderError
 from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesResponse

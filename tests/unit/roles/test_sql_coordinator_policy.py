@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
+from raft.consensus.inbox_messages import Apply
 from raft.encoding.sql_control import FAILED, Action, Report, parse_control_entry
-from raft.engine.fsm import releases
-from raft.engine.fsm.versions import Versions, make_version_entry, parse_version_entry
-from raft.engine.inbox_messages import Apply
-from raft.engine.roles.leadership import sql_coordinator
+from raft.engine.releases import labels
+from raft.engine.versions import sql_coordinator
+from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
 from raft.messages import RPCHeader
 from raft.status.findings import Finding, Kind
 from tests.unit.fake_node import Fake, FakeCore
@@ -197,7 +197,7 @@ def test_a_database_whose_replay_creates_tables_is_not_migrated_like_a_new_one()
 
 def test_the_first_migration_does_not_wait_for_a_server_that_stands_by():
     led = Database(is_new=True)
-    led.hear("n3", release=releases.Report("new", "standby").encode())
+    led.hear("n3", release=labels.Report("new", "standby").encode())
     led.tick()
     led.rehearse("n1", "n2")
     assert led.tick() == [MIGRATE]

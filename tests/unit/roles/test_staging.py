@@ -8,7 +8,7 @@ import pytest
 from raft.cli import admin
 from raft.encoding.sql_control import Action
 from raft.engine.diagnostics.stats import _describe_versions
-from raft.engine.fsm.versions import Versions
+from raft.engine.versions.tracker import Versions
 from raft.errors import RaftError
 from raft.service.dead_servers import _longest_unreachable
 from raft.sessions import ExactlyOnce

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.roles.candidate import Candidate
+from raft.consensus.candidate import Candidate
 from raft.errors import ClusterMismatchError, PeerUnreachableError
 from raft.messages import RequestPreVoteResponse
 from raft.testing.script import ScriptedNode, header, servers

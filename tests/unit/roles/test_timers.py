@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.roles.leader import Leader
-from raft.engine.state import HardState
+from raft.consensus.leader import Leader
+from raft.consensus.state import HardState
 from raft.interfaces import TimedFSM, Wake
 from raft.sessions import ExactlyOnce
 from raft.shared import SharedMachine

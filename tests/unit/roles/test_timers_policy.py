@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.roles.leadership.timers import LeaderTimers
+from raft.engine.fsm.timers import LeaderTimers
 from raft.interfaces import FarewellFSM, TimedFSM, Wake
 from tests.unit.fake_node import FakeCore
 

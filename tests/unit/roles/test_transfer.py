@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.inbox_messages import Apply, NewerTermSeen
-from raft.engine.roles.leader import Leader
-from raft.engine.roles.leadership.transfer import most_up_to_date_voter, slowness_rank
+from raft.consensus.inbox_messages import Apply, NewerTermSeen
+from raft.consensus.leader import Leader
+from raft.consensus.transfer import most_up_to_date_voter, slowness_rank
 from raft.errors import (
     LeadershipLostError,
     LeadershipTransferError,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.fsm.versions import Versions, parse_version_entry
-from raft.engine.roles.leadership.upgrades import Upgrades
+from raft.engine.versions.tracker import Versions, parse_version_entry
+from raft.engine.versions.upgrades import Upgrades
 from raft.sessions import OPERATION_PREFIX
 from tests.unit.fake_node import Fake, FakeCore
 from tests.unit.roles.mixed_versions import program

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.inbox_messages import UserRestore
-from raft.engine.roles.leadership import user_restore
-from raft.engine.state import load_unfinished_restore
-from raft.engine.validation import MAX_INDEX
+from raft.consensus.inbox_messages import UserRestore
+from raft.consensus.restore import user_restore
+from raft.consensus.state import load_unfinished_restore
+from raft.consensus.validation import MAX_INDEX
 from raft.errors import (
     LeadershipLostError,
     RestoreInProgressError,

@@ -18,7 +18,7 @@ from types import CodeType
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from raft.encoding.values import dump_value
-from raft.engine.fsm.versions import is_library_command
+from raft.engine.versions.tracker import is_library_command
 from raft.logs import get_logger
 from raft.runtime import THREADS, reraise_if_thread_exit
 from raft.shared.client.validation import survives_encoding

@@ -25,12 +25,12 @@ BUGS = (
         "a leader sends every voter its record, even one that has since lost its disk",
         (
             Change(
-                "admission._find_own",
+                "readmission_proof._find_own",
                 "if (record.server_id, record.incarnation) == (own.id, own.incarnation):",
                 "if record.server_id == own.id:",
             ),
             Change(
-                "admission._find_own",
+                "readmission_proof._find_own",
                 "record._replace(has=NO_INDEX)",
                 "record._replace(has=NO_INDEX, incarnation=own.incarnation)",
             ),

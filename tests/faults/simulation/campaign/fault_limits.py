@@ -8,7 +8,7 @@ intact servers form a majority of every configuration that may be in effect.
 from collections.abc import Collection, Iterator
 
 from raft.codec import decode_configuration, loads
-from raft.engine.disk_loss.incarnations import INCARNATION_RECORDS_KEY
+from raft.consensus.disk_loss.incarnations import INCARNATION_RECORDS_KEY
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.disk import DiskContent
 from raft.types import EMPTY_CONFIGURATION, NO_INDEX, Configuration, LogType, ServerID

@@ -7,7 +7,7 @@ majority that was wiped and bootstrapped again must not outvote a server that st
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from raft.engine.state import CLUSTER_ID_KEY
+from raft.consensus.state import CLUSTER_ID_KEY
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from tests.faults.simulation.campaign.data_loss import TrialSetup

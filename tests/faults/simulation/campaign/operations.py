@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from raft.codec import encode_hard_state
-from raft.engine.state import HARD_STATE_KEY
+from raft.consensus.state import HARD_STATE_KEY
 from raft.errors import NotAppliedError, OutcomeUnknownError, SnapshotError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer

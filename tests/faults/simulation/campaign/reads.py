@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raft.engine.core import Core
+from raft.consensus.core import Core
 from raft.errors import PeerUnreachableError
 from raft.messages import ReadIndexRequest
 from raft.node import Raft

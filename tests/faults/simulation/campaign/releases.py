@@ -15,8 +15,8 @@ from contextlib import AbstractContextManager
 from functools import partial
 from unittest.mock import patch
 
-from raft.engine.fsm.releases import SEALED, parse_release_entry
-from raft.engine.replication import heartbeat
+from raft.consensus.replication import heartbeat
+from raft.engine.releases.labels import SEALED, parse_release_entry
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Request, TimeoutNowRequest
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import Program

@@ -9,7 +9,7 @@ import io
 from functools import partial
 
 from raft.codec import encode_message
-from raft.engine.receivers.sender_check import LEADERLESS_TRUST_TIMEOUTS
+from raft.consensus.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.messages import (
     AppendEntriesRequest,
     InstallSnapshotRequest,

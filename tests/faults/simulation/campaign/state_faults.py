@@ -5,7 +5,7 @@ A guest's switch takes no snapshot, though. Until the next one, a server that lo
 another server's, or the earlier code.
 """
 
-from raft.engine.fsm.releases import parse_release_entry
+from raft.engine.releases.labels import parse_release_entry
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.persistent_machine import StoredState

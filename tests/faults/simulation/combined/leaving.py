@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from raft.engine.fsm.releases import RELEASE_KEY
+from raft.engine.releases.labels import RELEASE_KEY
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import Program
 from tests.faults.simulation.campaign.faults import FaultGroup

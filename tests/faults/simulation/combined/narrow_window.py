@@ -6,7 +6,7 @@ from functools import partial
 from itertools import count
 from unittest.mock import patch
 
-from raft.engine.roles.leadership.admission import Admission
+from raft.engine.overload.admission import Admission
 from raft.futures import ApplyFuture
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer

@@ -6,8 +6,8 @@ then raises, and pads its snapshots from there on. Only the comparison of result
 
 from collections.abc import Callable
 
-from raft.engine.fsm.releases import OUTVOTED_KEY
-from raft.engine.fsm.result_checks import ACCEPT
+from raft.engine.determinism.result_checks import ACCEPT
+from raft.engine.releases.labels import OUTVOTED_KEY
 from raft.messages import InstallSnapshotRequest, Request
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import CommandRefusedError

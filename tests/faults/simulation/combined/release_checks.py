@@ -10,7 +10,7 @@ The checks use the entries on the disks and the programs that really ran, not th
 import math
 from collections import defaultdict
 
-from raft.engine.fsm.releases import SEALED, parse_release_entry
+from raft.engine.releases.labels import SEALED, parse_release_entry
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import code_of
 from raft.testing.simulation.runtime import SimRuntime

@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from raft._deadlines import DeadlineTimer, ExpiringFuture
-from raft.engine.fsm.line import Line
-from raft.engine.roles.leadership.admission import Admission
+from raft.engine.overload.admission import Admission
+from raft.engine.overload.line import Line
 from tests.faults.simulation.campaign.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined.scenario import CombinedScenario
 

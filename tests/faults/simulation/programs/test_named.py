@@ -11,7 +11,7 @@ from itertools import repeat
 
 import pytest
 
-from raft.engine.fsm.window import WINDOW_SECONDS
+from raft.engine.overload.window import WINDOW_SECONDS
 from tests.faults.simulation.programs.world import (
     FOLLOWER,
     LEADER,

@@ -1,0 +1,320 @@
+"""The AppendEntries receiver (§5.3; thesis Figure 3.1), and the heartbeat fast path.
+
+docs/design-rules.md describes how this module differs from hashicorp/raft: in how a follower
+advances its commit index, truncates conflicting entries, installs snapshots, handles heartbeats and
+verifies checksums.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from raft.consensus.configurations import configuration_of
+from raft.consensus.core import Core
+from raft.consensus.disk_loss.lost_writes import check_leader_history, is_in_effect, reject_leader
+from raft.consensus.disk_loss.own_vote import wants_vote
+from raft.consensus.disk_loss.rollback_check import check_for_rollback
+from raft.consensus.sender_check import is_known_voter
+from raft.engine.diagnostics.own_status import RESTORING
+from raft.errors import LogNotFoundError, RemoteError, StorageFailedError
+from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Request
+from raft.metrics import timed
+from raft.types import NO_ENTRY, NO_INDEX, PROTOCOL_VERSION, Log, LogType, RaftState
+
+
+def receive_heartbeat(core: Core, rpc: RPC) -> None:
+    """Respond to a heartbeat on the transport's thread if it only updates the last contact time.
+
+    Any other heartbeat, such as one that changes the term or leader, goes to the node's inbox.
+    """
+    request = rpc.command
+    promise, promised_until = core.lease_promise.offer()
+    if (
+        isinstance(request, AppendEntriesRequest)
+        # Other protocol versions take the normal path, which rejects them.
+        and request.header.protocol_version == PROTOCOL_VERSION
+        and not core.inbox.closed
+        and core.state.try_record_heartbeat(
+            request.term,
+            request.header.id,
+            request.header.address,
+            core.runtime.monotonic(),
+            promised_until,
+        )
+    ):
+        last = core.raft_log.last_index()
+        run = core.epochs.latest() if core.epochs.compared_term == request.term else 0
+        at = _exchange_backup_times(core, request)
+        _record_leader_status(core, request)
+        replay, wants_snapshot = core.startup_replay.report()
+        rpc.respond(
+            AppendEntriesResponse(
+                core.header,
+                request.term,
+                last,
+                True,
+                promise=promise,
+                run=run,
+                backed_up_at=at,
+                wants_vote=wants_vote(core),
+                status=core.status.for_leader(core.fsm.pending()),
+                replay=replay,
+                wants_snapshot=wants_snapshot,
+            )
+        )
+    elif _is_stalled_before_term(core, request):
+        rpc.respond(None, StorageFailedError(f"a write to the disk of {core.local_id} has stalled"))
+    else:
+        core.inbox.deliver(rpc)
+
+
+def _record_leader_status(core: Core, heartbeat: AppendEntriesRequest) -> None:
+    core.status.of_leader = heartbeat.status
+    core.silences.learn(heartbeat.silences)
+    is_restoring = heartbeat.header.release.endswith(RESTORING)
+    previous = core.status.restoring_terms[-1]
+    core.status.restoring_terms = previous, heartbeat.term if is_restoring else None
+
+
+def _is_stalled_before_term(core: Core, request: Request) -> bool:
+    """Return True if this follower cannot store a heartbeat's term, and so would never answer.
+
+    To consensus, a refusal is the same as silence. But it tells the operator where to look.
+    """
+    is_newer = isinstance(request, AppendEntriesRequest) and request.term > core.state.term
+    return is_newer and core.state.role is RaftState.FOLLOWER and core.disk.is_stalled()
+
+
+def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) -> None:
+    """Handle an AppendEntries RPC. The numbers are those of the paper's Figure 2."""
+    if request.term < core.state.term:  # 1. Reject a leader from an earlier term (§5.1).
+        rpc.respond(AppendEntriesResponse(core.header, core.state.term, core.raft_log.last_index()))
+        return
+    if (error := core.storage_error) is not None:
+        rpc.respond(None, StorageFailedError(f"the disk of {core.local_id} failed: {error}"))
+        return
+    _follow(core, rpc, request)
+    _take_records(core, request)
+
+    # 2. Reject the entries unless the log has the one before them (§5.3).
+    has_previous = _matches_previous_entry(core, request)
+    _raise_commit_floor(core, request, has_previous)
+    if not has_previous:
+        core.logger.debug("refusing entries prev_index=%d", request.prev_log_index)
+        last = core.raft_log.last_index()
+        rpc.respond(AppendEntriesResponse(core.header, request.term, last, no_retry_backoff=True))
+        return
+
+    # 3 and 4. Replace conflicting entries, and store the new ones durably.
+    commit = min(request.leader_commit, request.prev_log_index + len(request.entries))
+    _store_entries(core, _new_entries(core, request), commit)
+    if not request.is_heartbeat():
+        core.mark_configuration()
+    _store_admission(core, request)
+
+    # 5. Commit, but only entries that this request has shown to match the leader's log.
+    if commit > core.state.commit_index:
+        apply = timed(core.metrics, "raft.rpc.appendEntries.processLogs", _apply_committed)
+        apply(core, rpc, commit)
+    elif request.entries:  # the commit index can be ahead of this log, so they may be committed
+        core.fsm.commit(core.state.commit_index)
+    _clear_commit_floor(core, request, commit)
+
+    core.state.set_last_contact(core.runtime.monotonic())
+    last, at = core.raft_log.last_index(), _exchange_backup_times(core, request)
+    rpc.respond(
+        AppendEntriesResponse(core.header, request.term, last, success=True, backed_up_at=at)
+    )
+
+
+def _follow(core: Core, rpc: RPC, request: AppendEntriesRequest) -> None:
+    """Accept the sender as the leader of its term (§5.2)."""
+    if request.term > core.state.term or core.state.role is not RaftState.FOLLOWER:
+        core.become_follower(request.term)
+    if is_heartbeat := request.is_heartbeat():
+        _record_leader_status(core, request)
+    else:
+        _learn_from_leader(core, request)
+    core.follow_leader(request.header)
+    if write := core.lease_promise.update_duration():
+        core.write("promise", write)
+    if not is_heartbeat:
+        core.adopt_cluster_id(rpc)
+
+
+def _apply_committed(core: Core, rpc: RPC, commit: int) -> None:
+    """Advance the commit index. If this thread will send the response, wake the FSM after that."""
+    defer = rpc.defer if core.inbox.role_lock.is_held_inline else None
+    if defer is not None:
+        defer(core.fsm.wake)
+    core.apply_committed(commit, wake=defer is None)
+
+
+def _matches_previous_entry(core: Core, request: AppendEntriesRequest) -> bool:
+    """Return True if the log has the entry preceding the new ones (the consistency check, §5.3)."""
+    index, term = request.prev_log_index, request.prev_log_term
+    unsettled = core.pending_restore.meta
+    if unsettled is not None and index < unsettled.index:
+        # An uncommitted snapshot from `Raft.restore` has replaced the entries before it. Only
+        # another snapshot can undo that, so reject these entries even if the leader's log starts at
+        # index 1.
+        return False
+    try:
+        own_term = core.raft_log.term_at(index)
+    except LogNotFoundError:
+        # A compacted entry is committed, so it must match. An index beyond the end of the log does
+        # not match.
+        return index <= core.raft_log.snapshot_boundary().index
+    if own_term == term:
+        return True
+    _reject_committed_conflict(core, request, index)
+    return False
+
+
+def _reject_committed_conflict(core: Core, request: AppendEntriesRequest, index: int) -> None:
+    """Raise `CommittedConflictError` if the leader's conflicting entry is committed here."""
+    if is_in_effect(core, index):
+        reject_leader(core, request, index)
+
+
+def _new_entries(core: Core, request: AppendEntriesRequest) -> Sequence[Log]:
+    """Return the request's entries, starting at the first that is missing or conflicts locally.
+
+    Matching entries are left in place. If they were deleted and rewritten, a crash in between could
+    lose entries that this node has already acknowledged.
+    """
+    if request.entries and request.entries[0].index > core.raft_log.last_index():
+        return _verify_checksums(request.entries)  # the usual case, which needs no failed lookup
+    boundary = core.raft_log.snapshot_boundary().index
+    for position, log in enumerate(request.entries):
+        if log.index < boundary:
+            continue  # this entry is already covered by the snapshot
+        try:
+            own_term = core.raft_log.term_at(log.index)
+        except LogNotFoundError:
+            return _verify_checksums(request.entries[position:])
+        if own_term != log.term:
+            _reject_committed_conflict(core, request, log.index)
+            core.logger.info("truncating conflicting suffix first=%d", log.index)
+            return _verify_checksums(request.entries[position:])
+    return ()
+
+
+def _verify_checksums(logs: Sequence[Log]) -> Sequence[Log]:
+    """Verify the entries' checksums, and return the entries. Raise `RemoteError` on a mismatch.
+
+    A hashicorp/raft leader sends no checksums, so missing ones are computed here.
+    """
+    is_sealed = True
+    for log in logs:
+        if not log.checksum:
+            is_sealed = False
+        elif not log.is_intact():
+            raise RemoteError(f"entry {log.index} was corrupted in transit: checksum mismatch")
+    return logs if is_sealed else [log.sealed() for log in logs]
+
+
+def _store_entries(core: Core, logs: Sequence[Log], commit: int) -> None:
+    """Durably replace the log from the first new entry onward, and update the membership."""
+    if not logs:
+        return
+    first = logs[0].index
+    if kept := core.raft_log.salvageable_entries(logs[-1]):
+        logs = [*logs, *kept]
+    command = LogType.COMMAND  # fast path: almost all entries are commands
+    configurations = [
+        (log, configuration)
+        for log in logs
+        if log.type is not command and (configuration := configuration_of(log)) is not None
+    ]
+    members = core.membership
+    if first <= core.hard_state.log_end.index:
+        core.save_hard_state(core.hard_state, keeps_log=False)
+    write = timed(core.metrics, "raft.rpc.appendEntries.storeLogs", core.write)
+    write("entries", partial(core.raft_log.replace_suffix, first, logs, commit))
+    if core.fsm.standby():  # otherwise the FSM thread counts the entries, as it applies them
+        core.fsm.size_index.add(sum(log.size() for log in logs), logs[-1].index)
+    if first <= members.latest_index:
+        core.incarnations.truncate(max(first, members.committed_index + 1))
+    members.truncate(first)
+    for log, configuration in configurations:
+        # A configuration that was committed before it reached this node's disk may be received
+        # again. It is already in effect, so it is skipped.
+        if log.index > members.committed_index:
+            members.append(log.index, configuration)
+            core.incarnations.adopt_pins(log, core.header)
+    core.corruption.clear_if_repaired()
+    core.publish_log()
+
+
+# ---- not in the paper: lost disks, mixed versions, readiness and the age of backups ----
+
+
+def _learn_from_leader(core: Core, request: AppendEntriesRequest) -> None:
+    """Note what readiness must know before the leader is published."""
+    if request.notes:
+        core.incarnations.admission.compare(request.notes, core.header)
+    if index := max(request.leader_commit, request.prev_log_index):  # a `VoterProbe` names none
+        core.replication_lag.observe(index)
+        core.startup_replay.observe(request.leader_commit)
+
+
+def _exchange_backup_times(core: Core, request: AppendEntriesRequest) -> int:
+    """Take over a heartbeat's time of the last backup. Return this server's if that is later."""
+    core.last_backup.merge(request.backed_up_at)
+    own = core.last_backup.time()
+    return own if own > request.backed_up_at and request.is_heartbeat() else 0
+
+
+def _take_records(core: Core, request: AppendEntriesRequest) -> None:
+    """Take over the leader's incarnation records, and check its history."""
+    # Incarnation records say which data directory of each voter may count toward a quorum. Accept
+    # them only from known voters. Otherwise a non-member that is accepted as leader could
+    # permanently disqualify any server's vote.
+    if request.notes and is_known_voter(core, request.header.id):
+        check_for_rollback(core, request.notes)
+        core.epochs.compared_term = request.term
+        core.incarnations.admission.offer(request.notes, core.header)
+        leader, matched = request.header.id, _matched_index(core, request)
+        if write := core.incarnations.prepare_merge(request.notes, leader=leader, matched=matched):
+            core.write("incarnations", write)
+    check_leader_history(core, request)
+
+
+def _matched_index(core: Core, request: AppendEntriesRequest) -> int:
+    """Return an index up to which the log is known to match the leader's, before any change."""
+    committed = core.membership.committed_index
+    with suppress(LogNotFoundError):
+        if core.raft_log.term_at(request.prev_log_index) == request.prev_log_term:
+            return max(committed, request.prev_log_index)
+    return committed
+
+
+def _store_admission(core: Core, request: AppendEntriesRequest) -> None:
+    """Store the leader's admission of this data directory, once the log has come far enough."""
+    if core.incarnations.admission.offered is not None and (
+        write := core.incarnations.prepare_admission(request.prev_log_index + len(request.entries))
+    ):
+        core.write("incarnations", write)
+
+
+def _raise_commit_floor(core: Core, request: AppendEntriesRequest, has_previous: bool) -> None:
+    """Remember that the leader has committed entries which this log lacks."""
+    is_behind = request.leader_commit > request.prev_log_index + len(request.entries)
+    if (is_behind or not has_previous) and (write := core.commit_floor.observe_request(request)):
+        core.write("committed as told", write)
+
+
+def _clear_commit_floor(core: Core, request: AppendEntriesRequest, commit: int) -> None:
+    """Forget the floor once the log contains every entry that was committed before this term.
+
+    That holds as soon as the log has a committed entry of this term (§5.4.2).
+    """
+    is_caught_up = commit == request.leader_commit != NO_INDEX
+    if (
+        is_caught_up
+        and core.commit_floor.floor != NO_ENTRY
+        and core.raft_log.is_cached(commit)
+        and core.raft_log.term_at(commit) == request.term
+    ):
+        core.commit_floor.clear(core.write)

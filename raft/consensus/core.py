@@ -1,0 +1,652 @@
+"""`Core`: the components of one node, and the state transitions that the roles share.
+
+Role loops, RPC handlers and anything that only one role needs live elsewhere. The main thread owns
+`Core`, except for the components that document their own threading rules.
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from raft._deadlines import DeadlineTimer
+from raft.consensus.backpressure import ByteBudget
+from raft.consensus.configurations import Membership
+from raft.consensus.context import NodeContext
+from raft.consensus.current_leadership import Leadership
+from raft.consensus.disk_loss.commit_history import CommitHistory
+from raft.consensus.disk_loss.first_election import FirstElection
+from raft.consensus.disk_loss.incarnations import CommitFloor, Epochs, Incarnations
+from raft.consensus.election_history import ElectionHistory
+from raft.consensus.inbox import Inbox
+from raft.consensus.inbox_messages import (
+    Apply,
+    Bootstrap,
+    ClientMessage,
+    Message,
+    ReadConfirmed,
+    SnapshotReceived,
+)
+from raft.consensus.lease_promise import LeasePromise
+from raft.consensus.replication.replication_lag import ReplicationLag
+from raft.consensus.replication.silences import Silences
+from raft.consensus.state import (
+    CLUSTER_ID_KEY,
+    HardState,
+    NodeState,
+    save_committed_configuration,
+)
+from raft.consensus.storage.compaction import Compaction
+from raft.consensus.storage.corruption import CorruptionTracker
+from raft.consensus.storage.pending_restore import PendingRestore
+from raft.consensus.storage.raft_log import RaftLog
+from raft.consensus.storage.writer import DiskWriter, Write
+from raft.consensus.validation import check_term
+from raft.encoding.sql_control import Report
+from raft.engine.autopilot.startup_replay import StartupReplay
+from raft.engine.diagnostics.apply_lag import ApplyLag
+from raft.engine.diagnostics.last_backup import LastBackup
+from raft.engine.diagnostics.own_status import OwnStatus
+from raft.engine.forwarding.forwarder import Forwarder
+from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.forwarding.peer_answers import PeerAnswers
+from raft.engine.forwarding.read_index import FollowerReads
+from raft.engine.forwarding.relay import RelayServer
+from raft.engine.fsm.runner import FsmRunner
+from raft.engine.fsm.snapshotter import Snapshotter
+from raft.engine.lifecycle.settings import SettingsUpdater
+from raft.engine.overload.tickets import Receipts
+from raft.engine.releases import labels
+from raft.engine.releases.code_name import CodeName
+from raft.engine.releases.standby_check import StandbyCheck
+from raft.engine.versions.sql_entries import MissedAbortError
+from raft.engine.versions.tracker import VersionTracker
+from raft.errors import (
+    ClusterMismatchError,
+    NotLeaderError,
+    ShutdownOutcomeUnknownError,
+    StorageFailedError,
+)
+from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore, Transport
+from raft.logs import Logger
+from raft.messages import RPC, RequestVoteRequest, RPCHeader
+from raft.metrics import Saturation, timed
+from raft.observer import LatestValue, LeaderObservation
+from raft.runtime import Event, ThreadGroup, Throttle
+from raft.status.apply_marker import ApplyMarker
+from raft.status.expiry import Expiry
+from raft.status.findings import Finding
+from raft.status.release_state import ReleaseState
+from raft.types import (
+    NO_ENTRY,
+    EntryID,
+    LogType,
+    Peer,
+    RaftState,
+    ServerAddress,
+    ServerID,
+    SnapshotMeta,
+)
+
+# Advice to add to `NotLeaderError`, by entry type. Retrying on the same follower cannot help, so
+# the advice names the method that does work on a follower.
+_FOLLOWER_ADVICE = {
+    LogType.COMMAND: "`apply` works only on the leader: use `call`, which forwards the command",
+    LogType.BARRIER: "`barrier` works only on the leader: use `read_barrier` before a read",
+}
+
+
+class StoppingError(ShutdownOutcomeUnknownError):
+    """Raised on the main thread to abandon a wait for a disk write during shutdown.
+
+    The write may still complete, so the caller who requested it gets an unknown outcome.
+    """
+
+
+class ProcessPause(NamedTuple):
+    """A period in which this process did not run, for example because its VM was suspended."""
+
+    ended_at: float
+    seconds: float
+    cause: str
+
+
+class NodeLogger(Logger):
+    """A logger that prefixes every message with the node's id and current term."""
+
+    __slots__ = ("_node", "_state")
+
+    def __init__(self, logger: logging.Logger, node: ServerID, state: NodeState) -> None:
+        super().__init__(logger)
+        self._node = node.replace("%", "_")  # the prefix becomes part of a %-format string
+        self._state = state
+
+    def prefix(self) -> str:
+        return f"node={self._node} term={self._state.term} "
+
+
+@dataclass(slots=True)
+class Core(NodeContext):
+    """The components of one node, and the state transitions that any role may make.
+
+    Main thread only, unless noted otherwise. Throughout the engine, "main thread" means the thread
+    that holds the role lock (see `role_lock.py`).
+
+    Fields without a default are set once, when the node is assembled; only `header` is replaced
+    later. Each remaining field is assigned by a single module.
+    """
+
+    logger: NodeLogger
+    threads: ThreadGroup
+    inbox: Inbox
+    budget: ByteBudget  # limits the bytes of pending commands, including forwarded ones
+    state: NodeState
+    disk: DiskWriter
+    log_store: LogStore  # write only through `disk`, and read through `raft_log`
+    raft_log: RaftLog
+    stable: StableStore
+    snapshots: SnapshotStore
+    transport: Transport
+    # The application's state machine and every state machine that it wraps. Any thread may use them
+    # for their optional, thread-safe interfaces.
+    fsm_layers: tuple[FSM, ...]
+    features: VersionTracker  # the features that this server supports, and the versions in use
+    fsm: FsmRunner
+    silences: Silences  # how long no leader has heard from each member
+    apply_lag: ApplyLag  # measures how far the state machine lags behind the commit index
+    apply_marker: ApplyMarker  # names the entry that is being applied
+    replication_lag: ReplicationLag
+    startup_replay: StartupReplay
+    snapshotter: Snapshotter
+    compaction: Compaction
+    leader_client: LeaderClient  # sends requests to the current leader
+    forwarder: Forwarder  # forwards client commands to the leader
+    relay_server: RelayServer  # keeps the answers for the members that stand by
+    receipts: Receipts  # tell the members what has become of their waiting calls
+    deadline_timer: DeadlineTimer
+    peer_answers: PeerAnswers  # serves clients during a snapshot
+    follower_reads: FollowerReads  # requests a read index from the leader for local reads
+    standby_check: StandbyCheck
+    leader_ch: LatestValue
+    local_id: ServerID
+    header: RPCHeader  # identifies this server in every message that it sends
+    membership: Membership
+    main_exited: Event  # set once the main thread has left its role loop
+    pending_restore: PendingRestore  # a snapshot from `Raft.restore` that is not committed yet
+    corruption: CorruptionTracker  # tracks log entries that were lost to disk corruption
+    incarnations: Incarnations  # Records which data directory of each voter counts toward a quorum.
+    # The recent history of this data directory, used to detect a rollback to an older copy.
+    epochs: Epochs
+    # The highest commit index that leaders have reported. The local log may not reach it yet.
+    commit_floor: CommitFloor
+    commit_history: CommitHistory  # summarizes the committed entries, to detect lost writes
+    last_backup: LastBackup
+    status: OwnStatus
+    elections: ElectionHistory
+    first_election: FirstElection
+    # This server's promise not to elect another leader for a while, which lease reads rely on.
+    lease_promise: LeasePromise
+    # Limits the rate of log messages about peer requests, which can be very frequent.
+    rpc_log_throttle: Throttle
+    settings: SettingsUpdater
+    # The member addresses passed to `open_node`. The configuration in the log may have different
+    # addresses, or omit some of these servers.
+    seed_addresses: Mapping[ServerID, ServerAddress]
+    request_shutdown: Callable[[], None]  # never blocks
+    code: CodeName | None = None  # None unless the node has derived the name of its release
+    hard_state: HardState = field(default_factory=HardState)  # the term and vote as stored on disk
+    cluster_id: str | None = None  # None until the node is bootstrapped or adopts a leader's id
+    # The storage error that made the stores untrustworthy, if any. Until they are reloaded, the
+    # node makes no decision that depends on them: it does not vote, campaign or acknowledge
+    # entries.
+    storage_error: BaseException | None = None
+    last_pause: ProcessPause | None = None
+    # The index of the entry at which the state machine halted in the node's previous run.
+    halted_index: int = 0
+    leadership: Leadership | None = None  # None unless this server leads; any thread may read it
+    # The highest `raft.shared` version that was required by a command that this leader rejected.
+    required_shared_version: int = 0
+    # Why this leader is rejecting commands that need a new feature, or "" if it is not.
+    activation_blocker: str = ""
+    held_changes: tuple[str, ...] = ()  # what each held membership change of a leader waits for
+    sql_findings: tuple[Finding, ...] = ()  # the problems of `SQLiteFSM` that only a leader can see
+    release_finding: Finding | None = None  # on a leader, what a switch of releases waits for
+    result_finding: Finding | None = None  # on a leader, names the servers whose results differ
+    # Handles admin requests from peers, and never blocks. It is None until the node serves clients.
+    admin_request_handler: Callable[[RPC, bool], None] | None = None
+    # The endpoint of each client connection that has a session of this server.
+    session_holders: dict[object, object] = field(default_factory=dict)
+    failed_endpoints: dict[str, str] = field(default_factory=dict)  # the error, by address
+    # When the certificates of each TLS endpoint, and of each of its connections, expire.
+    endpoint_expiries: dict[object, list[Expiry]] = field(default_factory=dict)
+    # Why the latest reload of the TLS certificates failed, or "" if it succeeded.
+    certificate_reload_error: str = ""
+    saturation: Saturation | None = None  # measures how busy the main thread is
+
+    def is_alone(self) -> bool:
+        """Return True if no other server has a vote in the latest configuration."""
+        return not self.membership.latest.has_other_voter(self.local_id)
+
+    def is_apply_lagging(self, fraction: float = 1.0) -> bool:
+        """Return True if the apply lag exceeds `fraction` times `disk_stall_timeout`."""
+        seconds = self.apply_lag.measure(self.state.commit_index, self.state.applied_index)
+        return seconds > fraction * self.config.disk_stall_timeout
+
+    def seconds_since_contact(self, last_contact: float) -> float:
+        """Return the seconds since a peer's last contact. Thread-safe.
+
+        If this process was paused after that contact, count from the end of the pause instead.
+        """
+        resumed_at = 0.0 if self.last_pause is None else self.last_pause.ended_at
+        return max(0.0, self.runtime.monotonic() - max(last_contact, resumed_at))
+
+    # ---- the current leadership (thread-safe: each method reads the field only once) ----
+
+    def peers(self) -> tuple[Peer, ...]:
+        """Return the replication state of each peer; empty unless this server leads."""
+        leadership = self.leadership
+        return () if leadership is None else leadership.peer_states()
+
+    def peer_headers(self) -> list[RPCHeader]:
+        """Return the header of each peer's latest response; empty unless this server leads."""
+        leadership = self.leadership
+        return [] if leadership is None else leadership.peer_headers()
+
+    # ---- the header of outgoing messages ----
+
+    def advertise_incarnation(self, incarnation: str) -> None:
+        """Put the data directory's new id in future message headers. The id must be durable."""
+        self.header = replace(self.header, incarnation=incarnation)
+        self.leader_client.header = replace(self.leader_client.header, incarnation=incarnation)
+        self.commit_history.set_incarnation(incarnation)
+
+    def advertise_digest(self, index: int, digest: bytes) -> None:
+        """Put the state machine's digest at `index` in the header of future messages."""
+        self.header = replace(self.header, digest=(index, digest))
+
+    def advertise_health(self, *, is_unhealthy: bool) -> None:
+        """Report this server's health in future messages. An unhealthy server has priority 0."""
+        # The last results of an outvoted server show the operator which server has differed.
+        has_results = self.features.release.is_outvoted or not self.fsm.standby()
+        self.header = replace(
+            self.header,
+            priority=0 if is_unhealthy else self.config.priority,
+            lacks_room=is_unhealthy,
+            results=self.fsm.checks.encoded_report() if has_results else b"",
+            release=self.release_report().encode(),
+            sql=b"" if self.features.sql is None else self.sql_report().encode(),
+        )
+        if self.features.release.is_neutral and self.features.release.is_used:
+            # The leader checks the name in forwarded commands, and this one follows the label.
+            name = labels.Report(self.features.release.own, ReleaseState.PENDING).encode()
+            self.leader_client.header = replace(self.leader_client.header, release=name)
+
+    def advertise_release(self) -> None:
+        """Put the current report of the release in the header of future messages."""
+        self.header = replace(self.header, release=self.release_report().encode())
+
+    def release_report(self) -> labels.Report:
+        """Return the state of this server's release. Thread-safe."""
+        release, restores, standby = self.features.release, self.fsm.restores, self.fsm.standby()
+        if not (release.own or release.label or standby):
+            return labels.Report(restore=self._restore_state())
+        state = {"": ReleaseState.PENDING, labels.SEALED: ReleaseState.SEALED}.get(
+            release.label, ReleaseState.ACTIVE
+        )
+        needs, progress = 0, self.state.applied_index if state == ReleaseState.SEALED else 0
+        if release.is_guest():
+            state, progress = ReleaseState.GUEST, self.state.applied_index
+        if standby or restores.failure is not None:
+            state = ReleaseState.STANDBY if standby and not release.failure else ReleaseState.FAILED
+            progress = 0 if release.reader is None else release.reader.count()
+        if standby and release.is_outvoted:
+            state = ReleaseState.OUTVOTED
+        # A leader's snapshot must wait until the outvoted state has been saved.
+        is_saving = self._needs_majority_state() and self.snapshotter.is_busy()
+        if standby and restores.requested is None and not is_saving:
+            needs = max(standby.index, self.state.published().last_snapshot.index)
+        return labels.Report(
+            release.own,
+            state,
+            needs,
+            progress,
+            release.is_stopping,
+            release.sealed,
+            release.is_neutral,
+            self._restore_state(),
+            self._refresh_urgency() if standby else "",
+        )
+
+    def _needs_majority_state(self) -> bool:
+        release = self.features.release
+        return release.is_outvoted or isinstance(self.fsm.standby(), labels.OutvotedError)
+
+    def _refresh_urgency(self) -> str:
+        """Return the value of `Report.refresh` for a server that stands by."""
+        release = self.features.release
+        is_contradicted = self.state.published().last_snapshot.index <= release.outvoted_at
+        if self._needs_majority_state() and is_contradicted:
+            return labels.REFRESH_AWAITED  # a restart or a recovery then needs no other server
+        if not self.fsm.is_following():
+            return ""
+        is_awaited = self.fsm.has_readers() or not self.standby_check.is_current
+        return labels.REFRESH_AWAITED if is_awaited else labels.REFRESH_WANTED
+
+    def _restore_state(self) -> str:
+        """Return the value of `Report.restore`, for which a leader delays a promotion."""
+        # A failed restore sets `failure` before it clears `requested`, so read them in this order.
+        is_requested, failure = self.fsm.restores.requested is not None, self.fsm.restores.failure
+        if isinstance(failure, MissedAbortError):  # the leader will send a snapshot
+            return labels.RESTORE_PENDING
+        if failure is None or type(failure) in (labels.OtherReleaseError, labels.OutvotedError):
+            return labels.RESTORE_PENDING if is_requested else ""
+        return labels.RESTORE_FAILED
+
+    def sql_report(self) -> Report:
+        """Return the current report of this server's `SQLiteFSM`, or an empty one. Thread-safe."""
+        sql = self.features.sql
+        report = Report() if sql is None else sql.report()
+        return report._replace(applied=self.state.applied_index, needs=self.fsm.missed_abort())
+
+    # ---- state transitions ----
+
+    def become(self, role: RaftState) -> None:
+        """Switch to `role` and forget the known leader. Every role change is logged here."""
+        if self.state.set_role(role):
+            self.emit(role)
+            self.logger.info("entering state role=%s", role)
+
+    def become_follower(self, term: int, vote: RequestVoteRequest | None = None) -> None:
+        """Become a follower in `term` (§5.1).
+
+        If the term is newer than the current one, first persist it together with `vote`.
+        """
+        self.adopt_term(term, vote)
+        self.become(RaftState.FOLLOWER)
+
+    def adopt_term(self, term: int, vote: RequestVoteRequest | None = None) -> None:
+        """Persist `term` if it is newer. The same write records `vote`, or clears the old vote."""
+        check_term(self.hard_state.term, term)
+        if term > self.hard_state.term:
+            self.save_hard_state(HardState(term) if vote is None else HardState.voting_for(vote))
+
+    def save_hard_state(self, hard_state: HardState, *, keeps_log: bool = True) -> None:
+        """Persist the term and vote, then publish them.
+
+        The record includes the position of the last log entry. Pass `keeps_log=False` to omit that
+        position when entries up to it are about to be replaced.
+
+        Raises:
+            StorageFailedError: the write failed. The published term and vote are unchanged.
+        """
+        hard_state = replace(
+            hard_state, log_end=self.corruption.last_entry_for_voting() if keeps_log else NO_ENTRY
+        )
+        began = self.runtime.monotonic()
+        self.write("vote record", lambda: hard_state.save(self.stable))
+        self.elections.record_vote_write(self.runtime.monotonic() - began)
+        self.publish_hard_state(hard_state)
+
+    def publish_hard_state(self, hard_state: HardState) -> None:
+        """Make a term and vote take effect in memory. They must already be durable."""
+        self.hard_state = hard_state
+        self.state.set_term(hard_state.term)
+
+    def set_leader(self, server_id: ServerID, address: ServerAddress) -> None:
+        """Record the current leader and notify observers. Empty strings mean that none is known."""
+        if self.state.set_leader(server_id, address):
+            self.emit(LeaderObservation(address, server_id))
+            if server_id:
+                self.elections.record_leader()
+                self.state.record_event(f"{server_id} leads, at {address}")
+                self.forwarder.wake()
+                self.follower_reads.wake()
+
+    def follow_leader(self, leader: RPCHeader) -> None:
+        """Record the sender of a request in the current term as the leader.
+
+        Any such request counts as contact, even a rejected one. Otherwise a follower whose log does
+        not match yet would keep starting elections.
+        """
+        if write := self.commit_floor.observe_leader(self.state.term):
+            self.write("first leader", write)
+        self.leader_client.leader_header = leader
+        self.set_leader(leader.id, leader.address)
+        self.state.set_last_contact(self.runtime.monotonic())
+
+    def announce_leadership(self, leads: bool) -> None:
+        """Publish whether this node leads on `leader_ch` and `Config.notify_ch`. Never blocks."""
+        self.leader_ch.put(leads)
+        if self.config.notify_ch is not None:
+            try:
+                self.config.notify_ch.put(leads)
+            except Exception as error:  # noqa: BLE001 - the application may shut its queue down
+                self.logger.warning("notify_ch refused a value error=%r", error)
+
+    # ---- disk writes (the main thread waits on its inbox, so that it notices shutdown) ----
+
+    def write(self, name: str, action: Callable[[], None]) -> None:
+        """Run `action` as a serialized disk write, and block until it is durable.
+
+        Raises:
+            StorageFailedError: the write failed. `storage_error` stays set until the stores are
+                reloaded.
+            StoppingError: the node is shutting down. The write may still complete.
+        """
+        if self.inbox.role_lock.is_held_inline:
+            write = _write_inline(self.inbox, self.disk, name, action)
+        else:
+            write = self.wait_for_write(self.disk.submit(name, action, self.on_write_done))
+        if write.error is not None:
+            self.storage_error = write.error
+            raise StorageFailedError(f"{name} could not be stored: {write.error}") from write.error
+
+    def set_storage_error(self, error: BaseException | None) -> None:
+        """Stop trusting the stores because of `error`. Pass None only after rereading them."""
+        self.storage_error = error
+
+    def on_write_done(self, _: Write) -> None:
+        """Wake the main thread from `wait_for_write`. Runs on the disk thread after a write."""
+        self.inbox.poke()
+
+    def wait_for_write(self, write: Write) -> Write:
+        """Block until `write` finishes. It must have been submitted with `on_write_done`.
+
+        While waiting, reject client requests and leave all other messages in the inbox.
+        """
+        # Defer bootstrap requests: this write may store the configuration that they ask for.
+        bootstraps: list[Bootstrap] = []
+        try:
+            while not write.done:
+                message = self.inbox.take(None, only_clients=True)
+                if self.inbox.closed and not write.done:
+                    raise StoppingError("the node is shut down")
+                if isinstance(message, Bootstrap):
+                    bootstraps.append(message)
+                elif message is not None:
+                    self.reject_not_leader(message)
+        finally:
+            if bootstraps:
+                self.inbox.requeue_clients(bootstraps)
+        return write
+
+    def truncate_log(self, first: int) -> None:
+        """Delete the entries from `first` on, and undo their configurations."""
+        if first <= self.hard_state.log_end.index:
+            self.save_hard_state(self.hard_state, keeps_log=False)
+        self.write("truncation", lambda: self.raft_log.truncate(first))
+        self.incarnations.truncate(first)
+        self.membership.truncate(first)
+        self.publish_log()
+
+    def drop_log(self, boundary: EntryID) -> None:
+        """Delete the whole log, which a durable snapshot ending at `boundary` has replaced."""
+        drop = timed(self.metrics, "raft.removeOldLogs", lambda: self.raft_log.drop_all(boundary))
+        self.write("drop log", drop)
+
+    def mark_configuration(self) -> None:
+        """Store the latest configuration's index, if needed, before a follower acknowledges."""
+        if write := self.corruption.prepare_configuration_mark(self.membership.latest_index):
+            self.write("configuration mark", write)
+
+    def publish_log(self) -> None:
+        """Publish the last log entry and the latest configuration to other threads."""
+        self.state.set_last_log(self.raft_log.last())
+        self.state.set_configuration(self.membership.latest, self.membership.latest_index)
+
+    # ---- cluster id check ----
+
+    def adopt_cluster_id(self, rpc: RPC) -> None:
+        """Check the cluster id of a leader's request, and adopt it if this node has none.
+
+        Call this before acknowledging the request. Raises `ClusterMismatchError` if the ids differ.
+        """
+        sender_cluster_id = rpc.cluster_id
+        if sender_cluster_id is None or sender_cluster_id == self.cluster_id:
+            return
+        if self.cluster_id is not None:
+            raise ClusterMismatchError(
+                f"this server belongs to cluster {self.cluster_id}, but the sender belongs to"
+                f" {sender_cluster_id}: check addresses and data directories"
+            )
+        self.write(
+            "cluster id", lambda: self.stable.set(CLUSTER_ID_KEY, sender_cluster_id.encode())
+        )
+        self.publish_cluster_id(sender_cluster_id)
+
+    def publish_cluster_id(self, cluster_id: str | None) -> None:
+        """Make a cluster id take effect in memory. It must already be durable."""
+        self.cluster_id = cluster_id
+
+    # ---- commits and snapshots ----
+
+    def apply_committed(
+        self, upto: int, applies: Sequence[tuple[int, Apply]] = (), *, wake: bool = True
+    ) -> None:
+        """Publish a new commit index, and pass it to `FsmRunner.commit`. Never waits."""
+        self.state.set_commit_index(upto)
+        self.commit_history.on_commit(self.raft_log.cached(upto))
+        self.elections.record_commit()
+        if self.membership.commit(upto):
+            self.incarnations.forget_removed(self.membership.latest)
+            if forget_removed := getattr(self.transport, "_forget_removed", None):
+                forget_removed(self.membership.latest)
+            index = self.membership.latest_index
+            self.disk.submit(
+                "committed configuration", lambda: save_committed_configuration(self.stable, index)
+            )
+        _, leader_id = self.state.leader()
+        if (
+            leader_id != self.local_id
+            and not self.membership.may_lead(leader_id)
+            # A follower that is catching up may have an old configuration without the leader. The
+            # leader was a member when its term began, so only a commit in the current term proves
+            # that it was removed.
+            and self.raft_log.is_cached(upto)
+            and self.raft_log.term_at(upto) == self.state.term
+        ):
+            # The leader's removal is committed, so stop following it. Its TLS certificate may now
+            # belong to someone else.
+            self.set_leader("", "")
+        if (restored := self.pending_restore.meta) and upto >= restored.index:
+            self.status.restored_at = self.runtime.wall_time_ns() / 1e9
+            self.state.record_event(f"a restore has replaced the state, at entry {restored.index}")
+        self.pending_restore.on_commit(upto)
+        self.fsm.commit(upto, applies, wake=wake)
+
+    def known_committed_index(self) -> int:
+        """Return the highest index that this node knows to be committed."""
+        if self.pending_restore.meta is not None:
+            return self.state.commit_index
+        return max(self.state.commit_index, self.raft_log.snapshot_boundary().index)
+
+    def on_snapshot_taken(
+        self, meta: SnapshotMeta, previous: int | None = None, *, is_interim: bool = False
+    ) -> None:
+        """Record a new local snapshot, and schedule compaction of the entries that it covers.
+
+        `previous` is the index of the last regular snapshot, in case interim ones have followed it.
+        """
+        last = meta.last
+        older = self.raft_log.snapshot_boundary().index if previous is None else previous
+        # Set the boundary before compacting the log, because replication threads read it.
+        self.raft_log.set_snapshot_boundary(last)
+        self.state.set_last_snapshot(last)
+        if self.raft_log.ends_before_boundary():
+            # The snapshot covers entries that never became durable and have since been dropped.
+            # Appending to the remaining log would leave a gap.
+            self.drop_log(self.raft_log.snapshot_boundary())
+            self.publish_log()
+        self.corruption.clear_if_repaired()
+        self.compaction.update_size_limit(meta)
+        if is_interim:
+            return
+        # A sole voter compacts only up to the previous snapshot. If the newest snapshot turns out
+        # to be corrupt, no other server could supply the data.
+        upto = older if older and self.is_alone() and not self.disk.is_full else meta.index
+        self.compaction.compact(upto, self.leadership)
+
+    # ---- rejecting requests ----
+
+    def not_leader_error(self, advice: str = "") -> NotLeaderError:
+        """Return a `NotLeaderError` that names the current leader, if one is known."""
+        address, server_id = self.state.leader()
+        if problem := self.describe_missing_release():
+            return NotLeaderError(problem)
+        return NotLeaderError(leader_id=server_id, leader_address=address, advice=advice)
+
+    def describe_missing_release(self) -> str:
+        """Return the problem if this server stands by, and no other applies commands."""
+        standby, leader_id = self.fsm.standby(), self.state.leader()[1]
+        if standby is None or not standby.label:
+            return ""
+        if leader_id:
+            leader = labels.Report.decode(self.leader_client.leader_header.release)
+            is_missing = leader_id == self.local_id or not leader.can_apply()
+        else:
+            is_missing = self.state.leaderless_seconds() > 2 * self.config.election_timeout
+        return f"no server that runs the cluster's code is in service: {standby}" * is_missing
+
+    def describe_blocked_switch(self) -> str:
+        """Return why a leader holds commands back for a switch of releases, or "". Any thread."""
+        is_sealed = self.leadership is not None and self.features.release.label == labels.SEALED
+        return str(self.release_finding or "") if is_sealed else ""
+
+    def reject_not_leader(self, message: Message) -> None:
+        """Fail a client request with `NotLeaderError`. Other kinds of message are ignored."""
+        if isinstance(message, Apply) and self.leader_client.supports_forwarding():
+            message.fail(self.not_leader_error(_FOLLOWER_ADVICE.get(message.type, "")))
+        elif isinstance(message, ClientMessage):
+            message.fail(self.not_leader_error())
+
+    def fail_queued_requests(self) -> None:
+        """Fail every request that remains in the closed inbox with a shutdown error."""
+        remaining = self.inbox.drain()
+        error = self.inbox.closed_error()
+        for message in remaining.clients:
+            message.fail(error)
+        for rpc in [
+            *remaining.rpcs,
+            *(m.rpc for m in remaining.control if isinstance(m, SnapshotReceived)),
+        ]:
+            rpc.respond(None, error)
+        for reads in [m for m in remaining.control if isinstance(m, ReadConfirmed)]:
+            for future in reads.futures:
+                future.fail(error)
+
+
+def _write_inline(inbox: Inbox, disk: DiskWriter, name: str, action: Callable[[], None]) -> Write:
+    """Perform a write on the calling thread, which is handling a message inline.
+
+    The main thread may exit before the write finishes. In that case, raise `StoppingError` so that
+    the caller changes no more state.
+    """
+    role_lock = inbox.role_lock
+    # Set this flag before checking `inbox.closed`. The main thread reads the two in the opposite
+    # order, so at least one thread sees the other's change.
+    role_lock.inline_write_in_progress = True
+    write = None if inbox.closed else disk.write_inline(name, action)
+    role_lock.inline_write_in_progress = False
+    if write is None or inbox.closed:
+        raise StoppingError("the node is shut down")
+    return write

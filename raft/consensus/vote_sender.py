@@ -1,0 +1,101 @@
+"""Sends a candidate's RequestVote or RequestPreVote RPC to one peer, on a separate thread."""
+
+from dataclasses import dataclass, replace
+
+from raft.consensus.core import Core
+from raft.consensus.inbox_messages import VoteReceived
+from raft.errors import ClusterMismatchError, NoThreadError, RaftError, RemoteError, describe_error
+from raft.interfaces import WithPreVote
+from raft.messages import (
+    RequestPreVoteRequest,
+    RequestPreVoteResponse,
+    RequestVoteRequest,
+    RequestVoteResponse,
+)
+from raft.metrics import measure
+from raft.runtime import Deadline
+from raft.types import NO_INDEX, Server
+from raft.util.network_errors import UNEXPECTED_COMMAND, is_unreachable
+
+
+@dataclass(frozen=True, slots=True)
+class VoteSender:
+    """Sends one vote or pre-vote request to one voter.
+
+    The RPC runs on its own thread, which exits when the response arrives or the election round
+    times out.
+    """
+
+    core: Core
+    round: int
+    server: Server
+    request: RequestVoteRequest | RequestPreVoteRequest
+    deadline: Deadline
+
+    def send(self) -> None:
+        """Send the request once, without blocking. The outcome is posted as `VoteReceived`."""
+        try:
+            self.core.threads.spawn(f"vote-{self.server.id}", self._run)
+        except NoThreadError as error:
+            self.core.inbox.post(self._without_response(reason=str(error)))
+            if self.core.threads.spawn_warning_throttle.allow():
+                self.core.logger.warning(
+                    "failed to send vote request peer=%s error=%s", self.server.id, error
+                )
+
+    def _run(self) -> None:
+        try:
+            vote = self._request_vote()
+        except RemoteError as error:
+            # A peer that does not support pre-vote is treated as granting it.
+            is_granted = self._is_pre_vote() and UNEXPECTED_COMMAND in str(error)
+            vote = self._without_response(granted=is_granted, reason=str(error))
+        except (RaftError, OSError) as error:
+            self.core.logger.debug("vote request failed peer=%s error=%s", self.server.id, error)
+            vote = self._without_response(reason=describe_error(error))
+            if isinstance(error, ClusterMismatchError):
+                vote = replace(vote, is_foreign=True)
+            else:
+                vote = replace(vote, members_index=None, is_unreachable=is_unreachable(error))
+        self.core.inbox.post(vote)
+
+    def _is_pre_vote(self) -> bool:
+        return isinstance(self.request, RequestPreVoteRequest)
+
+    def _without_response(self, *, granted: bool = False, reason: str = "") -> VoteReceived:
+        return VoteReceived(
+            self.round,
+            self.server.id,
+            self._is_pre_vote(),
+            self.request.term,
+            granted,
+            reason=reason,
+        )
+
+    def _request_vote(self) -> VoteReceived:
+        transport, server, request = self.core.transport, self.server, self.request
+        timeout = self.deadline.remaining()
+        response: RequestVoteResponse | RequestPreVoteResponse
+        if isinstance(request, RequestVoteRequest):
+            with measure(self.core.metrics, "raft.candidate.electSelf"):
+                response = transport.request_vote(server.id, server.address, request, timeout)
+        elif isinstance(transport, WithPreVote):
+            with measure(self.core.metrics, "raft.candidate.preElectSelf"):
+                response = transport.request_pre_vote(server.id, server.address, request, timeout)
+        else:
+            return self._without_response(granted=True)
+        return VoteReceived(
+            self.round,
+            server.id,
+            self._is_pre_vote(),
+            response.term,
+            response.granted,
+            response.header.incarnation,
+            response.reason,
+            response.known,
+            response.is_copy,
+            response.committed if isinstance(response, RequestPreVoteResponse) else NO_INDEX,
+            response.header,
+            cause=response.cause,
+            leader=response.leader,
+        )

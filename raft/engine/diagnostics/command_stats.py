@@ -1,0 +1,70 @@
+"""Statistics about the application's own commands, for `Raft.stats` and the web page."""
+
+import re
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+from raft.encoding.results import Raised
+from raft.engine.versions.tracker import LIBRARY_PREFIX
+from raft.interfaces import FSM, PartsFSM, fsm_layers
+from raft.sessions import opens_session
+from raft.types import Log, LogType
+
+_WINDOW_SECONDS = 5  # the rate is the average of this many whole seconds
+_MAX_FAILURES = 10
+# Only a command of `raft.state` has a name. Its arguments are user data, which statistics omit.
+_NAME = re.compile(r"@(\w+) ")
+
+
+def name_application(fsm: FSM) -> str:
+    """Return the class name of the user's state machine, or "" if `raft.shared` runs alone."""
+    layers = list(fsm_layers(fsm))
+    if any(isinstance(each, PartsFSM) and not each.has_application for each in layers):
+        return ""
+    return type(layers[-1]).__name__
+
+
+def count_application_commands(logs: Sequence[Log]) -> int:
+    """Return how many of the entries are commands for the user's `apply`."""
+    count, command = 0, LogType.COMMAND
+    for log in logs:
+        if log.type is command and not log.data.startswith(LIBRARY_PREFIX):
+            count += not (log.extensions and opens_session(log.extensions))
+    return count
+
+
+class CommandStats:
+    """Counts the commands of the last seconds, and remembers the latest ones that raised.
+
+    Only the FSM thread records. Any thread may read, because copying a deque is atomic.
+    """
+
+    def __init__(self, fsm: FSM) -> None:
+        self.application = name_application(fsm)  # `raft serve` replaces it with MODULE:NAME
+        self._counts: deque[list[int]] = deque(maxlen=_WINDOW_SECONDS + 1)  # [second, commands]
+        self._failures: deque[tuple[int, str, str]] = deque(maxlen=_MAX_FAILURES)
+
+    def record(self, logs: Sequence[Log], results: Sequence[Any], count: int, now: float) -> None:
+        """Note a batch with `count` commands of the application, applied at the monotonic `now`."""
+        if not self.application:
+            return
+        if Raised in map(type, results):
+            for log, result in zip(logs, results, strict=True):
+                if isinstance(result, Raised) and count_application_commands([log]):
+                    named = _NAME.match(log.data[:100].decode(errors="replace"))
+                    error = type(result.error).__name__
+                    self._failures.append((log.index, error, named[1] if named else ""))
+        if self._counts and self._counts[-1][0] == int(now):
+            self._counts[-1][1] += count
+        else:
+            self._counts.append([int(now), count])
+
+    def per_second(self, now: float) -> float:
+        """Return the number of commands a second, shortly before the monotonic time `now`."""
+        window = range(int(now) - _WINDOW_SECONDS, int(now))
+        return sum(n for second, n in self._counts.copy() if second in window) / _WINDOW_SECONDS
+
+    def recent_failures(self) -> list[tuple[int, str, str]]:
+        """Return the index, error class and name of the latest failed commands, newest first."""
+        return list(reversed(self._failures.copy()))

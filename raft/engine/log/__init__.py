@@ -1,1 +1,0 @@
-"""A node's Raft log: the in-memory cache, the disk writer and corruption tracking."""

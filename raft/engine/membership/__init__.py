@@ -1,1 +1,0 @@
-"""Cluster membership: the latest and the committed configuration, and changes to them."""

@@ -1,0 +1,1 @@
+"""Keeps an overloaded cluster useful, by letting requests wait outside the log."""

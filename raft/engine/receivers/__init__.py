@@ -1,1 +1,0 @@
-"""The receiver implementations of the Raft RPCs (Figure 2 of the Raft paper)."""

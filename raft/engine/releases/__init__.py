@@ -1,0 +1,1 @@
+"""Releases: each command is applied by one version of the application's code only."""

@@ -1,1 +1,0 @@
-"""Taking snapshots, compacting the log, and tracking a user's restore until it commits."""

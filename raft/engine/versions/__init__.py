@@ -1,0 +1,1 @@
+"""Activates features and SQL migrations once enough servers support them."""
