@@ -43,7 +43,7 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
         )
     ):
         last = core.raft_log.last_index()
-        run = core.epochs.latest() if core.epochs.compared_term == request.term else 0
+        epoch = core.epochs.latest() if core.epochs.compared_term == request.term else 0
         at = _exchange_backup_times(core, request)
         _record_leader_status(core, request)
         replay, wants_snapshot = core.startup_replay.report()
@@ -54,7 +54,7 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
                 last,
                 True,
                 promise=promise,
-                run=run,
+                epoch=epoch,
                 backed_up_at=at,
                 wants_vote=wants_vote(core),
                 status=core.status.for_leader(core.fsm.pending()),
@@ -252,8 +252,8 @@ def _store_entries(core: Core, logs: Sequence[Log], commit: int) -> None:
 
 def _learn_from_leader(core: Core, request: AppendEntriesRequest) -> None:
     """Note what readiness must know before the leader is published."""
-    if request.notes:
-        core.incarnations.admission.compare(request.notes, core.header)
+    if request.records:
+        core.incarnations.proof.compare(request.records, core.header)
     if index := max(request.leader_commit, request.prev_log_index):  # a `VoterProbe` names none
         core.replication_lag.observe(index)
         core.startup_replay.observe(request.leader_commit)
@@ -271,12 +271,14 @@ def _take_records(core: Core, request: AppendEntriesRequest) -> None:
     # Incarnation records say which data directory of each voter may count toward a quorum. Accept
     # them only from known voters. Otherwise a non-member that is accepted as leader could
     # permanently disqualify any server's vote.
-    if request.notes and is_known_voter(core, request.header.id):
-        check_for_rollback(core, request.notes)
+    if request.records and is_known_voter(core, request.header.id):
+        check_for_rollback(core, request.records)
         core.epochs.compared_term = request.term
-        core.incarnations.admission.offer(request.notes, core.header)
+        core.incarnations.proof.offer(request.records, core.header)
         leader, matched = request.header.id, _matched_index(core, request)
-        if write := core.incarnations.prepare_merge(request.notes, leader=leader, matched=matched):
+        if write := core.incarnations.prepare_merge(
+            request.records, leader=leader, matched=matched
+        ):
             core.write("incarnations", write)
     check_leader_history(core, request)
 
@@ -292,7 +294,7 @@ def _matched_index(core: Core, request: AppendEntriesRequest) -> int:
 
 def _store_admission(core: Core, request: AppendEntriesRequest) -> None:
     """Store the leader's admission of this data directory, once the log has come far enough."""
-    if core.incarnations.admission.offered is not None and (
+    if core.incarnations.proof.offered is not None and (
         write := core.incarnations.prepare_admission(request.prev_log_index + len(request.entries))
     ):
         core.write("incarnations", write)

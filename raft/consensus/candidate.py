@@ -222,10 +222,10 @@ class Candidate(Role):
         for server in core.membership.latest.voters():
             if server.id == core.local_id:
                 continue
-            known = core.incarnations.records_for_election(server.id, core.header)
+            records = core.incarnations.records_for_election(server.id, core.header)
             if is_pre_vote:
                 request: RequestPreVoteRequest | RequestVoteRequest = RequestPreVoteRequest(
-                    core.header, self.campaign_term, last.index, last.term, members, known
+                    core.header, self.campaign_term, last.index, last.term, members, records
                 )
             else:
                 request = RequestVoteRequest(
@@ -235,7 +235,7 @@ class Candidate(Role):
                     last.term,
                     core.elections.transfer_candidacy,
                     members,
-                    known,
+                    records,
                     nonce,
                 )
             self._pending_peers.add(server.id)

@@ -42,7 +42,7 @@ from raft.consensus.storage.pending_restore import PendingRestore
 from raft.consensus.storage.raft_log import RaftLog
 from raft.consensus.storage.writer import DiskWriter, Write
 from raft.consensus.validation import check_term
-from raft.encoding.sql_control import Report
+from raft.encoding.sql_control import SQLReport
 from raft.engine.autopilot.startup_replay import StartupReplay
 from raft.engine.diagnostics.apply_lag import ApplyLag
 from raft.engine.diagnostics.last_backup import LastBackup
@@ -271,25 +271,25 @@ class Core(NodeContext):
         self.header = replace(
             self.header,
             priority=0 if is_unhealthy else self.config.priority,
-            lacks_room=is_unhealthy,
+            is_unhealthy=is_unhealthy,
             results=self.fsm.checks.encoded_report() if has_results else b"",
             release=self.release_report().encode(),
             sql=b"" if self.features.sql is None else self.sql_report().encode(),
         )
         if self.features.release.is_neutral and self.features.release.is_used:
             # The leader checks the name in forwarded commands, and this one follows the label.
-            name = labels.Report(self.features.release.own, ReleaseState.PENDING).encode()
+            name = labels.ReleaseReport(self.features.release.own, ReleaseState.PENDING).encode()
             self.leader_client.header = replace(self.leader_client.header, release=name)
 
     def advertise_release(self) -> None:
         """Put the current report of the release in the header of future messages."""
         self.header = replace(self.header, release=self.release_report().encode())
 
-    def release_report(self) -> labels.Report:
+    def release_report(self) -> labels.ReleaseReport:
         """Return the state of this server's release. Thread-safe."""
         release, restores, standby = self.features.release, self.fsm.restores, self.fsm.standby()
         if not (release.own or release.label or standby):
-            return labels.Report(restore=self._restore_state())
+            return labels.ReleaseReport(restore=self._restore_state())
         state = {"": ReleaseState.PENDING, labels.SEALED: ReleaseState.SEALED}.get(
             release.label, ReleaseState.ACTIVE
         )
@@ -305,7 +305,7 @@ class Core(NodeContext):
         is_saving = self._needs_majority_state() and self.snapshotter.is_busy()
         if standby and restores.requested is None and not is_saving:
             needs = max(standby.index, self.state.published().last_snapshot.index)
-        return labels.Report(
+        return labels.ReleaseReport(
             release.own,
             state,
             needs,
@@ -322,7 +322,7 @@ class Core(NodeContext):
         return release.is_outvoted or isinstance(self.fsm.standby(), labels.OutvotedError)
 
     def _refresh_urgency(self) -> str:
-        """Return the value of `Report.refresh` for a server that stands by."""
+        """Return the value of `ReleaseReport.refresh` for a server that stands by."""
         release = self.features.release
         is_contradicted = self.state.published().last_snapshot.index <= release.outvoted_at
         if self._needs_majority_state() and is_contradicted:
@@ -333,7 +333,7 @@ class Core(NodeContext):
         return labels.REFRESH_AWAITED if is_awaited else labels.REFRESH_WANTED
 
     def _restore_state(self) -> str:
-        """Return the value of `Report.restore`, for which a leader delays a promotion."""
+        """Return the value of `ReleaseReport.restore`, for which a leader delays a promotion."""
         # A failed restore sets `failure` before it clears `requested`, so read them in this order.
         is_requested, failure = self.fsm.restores.requested is not None, self.fsm.restores.failure
         if isinstance(failure, MissedAbortError):  # the leader will send a snapshot
@@ -342,10 +342,10 @@ class Core(NodeContext):
             return labels.RESTORE_PENDING if is_requested else ""
         return labels.RESTORE_FAILED
 
-    def sql_report(self) -> Report:
+    def sql_report(self) -> SQLReport:
         """Return the current report of this server's `SQLiteFSM`, or an empty one. Thread-safe."""
         sql = self.features.sql
-        report = Report() if sql is None else sql.report()
+        report = SQLReport() if sql is None else sql.report()
         return report._replace(applied=self.state.applied_index, needs=self.fsm.missed_abort())
 
     # ---- state transitions ----
@@ -601,7 +601,7 @@ class Core(NodeContext):
         if standby is None or not standby.label:
             return ""
         if leader_id:
-            leader = labels.Report.decode(self.leader_client.leader_header.release)
+            leader = labels.ReleaseReport.decode(self.leader_client.leader_header.release)
             is_missing = leader_id == self.local_id or not leader.can_apply()
         else:
             is_missing = self.state.leaderless_seconds() > 2 * self.config.election_timeout

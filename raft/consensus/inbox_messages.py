@@ -11,7 +11,7 @@ from raft.consensus.backpressure import ApplyWindow, ByteBudget
 from raft.encoding.refusals import Cause
 from raft.errors import LogCorruptError
 from raft.futures import Future, IndexFuture
-from raft.messages import RPC, Note, RPCHeader, SnapshotReader
+from raft.messages import RPC, IncarnationRecord, RPCHeader, SnapshotReader
 from raft.runtime import Deadline
 from raft.types import (
     ChangeKind,
@@ -273,7 +273,7 @@ class VoteReceived:
     incarnation: str = ""
     reason: str = ""
     # What the voter remembers about the candidate's data directory, to detect a rollback.
-    incarnation_records: tuple[Note, ...] = ()
+    incarnation_records: tuple[IncarnationRecord, ...] = ()
     is_rolled_back: bool = False
     # Index of the latest configuration that the voter knows to be committed. None if the voter did
     # not respond.

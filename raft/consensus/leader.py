@@ -71,10 +71,10 @@ from raft.engine.forwarding.forwarded_commands import (
 from raft.engine.fsm.frozen_clock import FrozenClock
 from raft.engine.fsm.restores import describe_fsm_failure
 from raft.engine.fsm.timers import LeaderTimers
-from raft.engine.overload.admission import Admission, Command
+from raft.engine.overload.admission import Command, CommandAdmission
 from raft.engine.releases.deployments import Deployments
 from raft.engine.releases.effect_log import EffectLog
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.engine.versions.sql_coordinator import SQLCoordinator
 from raft.engine.versions.upgrades import Upgrades
 from raft.errors import (
@@ -246,7 +246,7 @@ class Leader(Role):
             core.runtime.monotonic,
             lambda: self.peers.distant_minority,
         )
-        self.admission = Admission(core, self.term)
+        self.admission = CommandAdmission(core, self.term)
         self._has_unannounced_commit = False  # see `_announce_shared_commit`
         self._watching_until: dict[ServerID, float] = {}  # of the peers that have watches
         self.gate: AppendGate = AppendGate(
@@ -888,7 +888,7 @@ class Leader(Role):
 
         Both ask with a read index request, and any index means yes. Return None for a real read.
         """
-        report, reason = Report.decode(asker.release), None
+        report, reason = ReleaseReport.decode(asker.release), None
         if report.is_stopping:
             is_delayed = self.results.delays_stop(asker.id)
             is_granted = self.deployments.may_stop(asker.id, report) and not is_delayed

@@ -22,7 +22,7 @@ from raft.consensus.held_changes import CATCH_UP_SILENCE_TIMEOUTS, HeldChanges
 from raft.consensus.inbox_messages import Apply, ChangeConfiguration
 from raft.consensus.replication.commitment import Commitment
 from raft.consensus.replication.peers import Peers
-from raft.engine.releases.labels import RESTORE_FAILED, Report
+from raft.engine.releases.labels import RESTORE_FAILED, ReleaseReport
 from raft.engine.versions.upgrades import Upgrades
 from raft.errors import (
     CatchUpError,
@@ -421,7 +421,7 @@ class MembershipChanges:
         if header is None:
             self._peers.heartbeat_peer(server_id)
             return
-        restore = Report.decode(header.release).restore
+        restore = ReleaseReport.decode(header.release).restore
         if restore == RESTORE_FAILED:
             self._fail_catch_up(server_id, "cannot restore the state", _RESTORE_ADVICE)
         elif restore:

@@ -11,8 +11,8 @@ from raft.encoding.refusals import DISK_LOSS_REASON, Cause, Refusal
 from raft.errors import LogCorruptError, LogNotFoundError, NotLeaderError, RemoteError, TooOldError
 from raft.messages import (
     RPC,
+    IncarnationRecord,
     KnownVoters,
-    Note,
     RequestPreVoteRequest,
     RequestPreVoteResponse,
     RequestVoteRequest,
@@ -49,7 +49,7 @@ def receive_request_vote(core: Core, rpc: RPC, request: RequestVoteRequest) -> N
 
     `Role.check_sender` in `consensus/role.py` has already rejected invalid requests.
     """
-    known = _exchange_incarnation_records(core, request)
+    records = _exchange_incarnation_records(core, request)
     refusal = (
         _candidate_rejection(core, request)
         or (None if request.leadership_transfer else _known_leader_rejection(core, request))
@@ -76,7 +76,7 @@ def receive_request_vote(core: Core, rpc: RPC, request: RequestVoteRequest) -> N
             core.state.term,
             is_granted,
             reason,
-            known,
+            records,
             core.epochs.is_rolled_back,
             cause,
             leader,
@@ -89,7 +89,7 @@ def receive_request_pre_vote(core: Core, rpc: RPC, request: RequestPreVoteReques
 
     A pre-vote changes neither the term nor the vote, and does not reset the election timer.
     """
-    known = _exchange_incarnation_records(core, request)
+    records = _exchange_incarnation_records(core, request)
     refusal = (
         _candidate_rejection(core, request)
         or _known_leader_rejection(core, request)
@@ -112,22 +112,22 @@ def receive_request_pre_vote(core: Core, rpc: RPC, request: RequestPreVoteReques
     if members.may_lead(core.local_id) and core.corruption.is_intact():
         voters = KnownVoters(members.latest_index, members.eligible_leaders())
         response = replace(response, voters=voters, committed=members.committed_index)
-    rpc.respond(replace(response, known=known, is_copy=core.epochs.is_rolled_back))
+    rpc.respond(replace(response, records=records, is_rolled_back=core.epochs.is_rolled_back))
 
 
-def _exchange_incarnation_records(core: Core, request: _Request) -> tuple[Note, ...]:
+def _exchange_incarnation_records(core: Core, request: _Request) -> tuple[IncarnationRecord, ...]:
     """Exchange with a candidate what each server remembers about the other's data directory.
 
     Check the candidate's record of this server for evidence that this server's disk was rolled
     back. Return this server's record of the candidate, so that the candidate can do the same, and
-    the leaders' record of this server (see `Admission`).
+    the leaders' record of this server (see `ReadmissionProof`).
 
     Records from non-members are ignored, because they could disqualify any server's vote. A leader
     ignores all records, and checks them only after it has stepped down.
     """
     core.emit(request)
     if is_known_voter(core, request.header.id) and core.state.role is not RaftState.LEADER:
-        check_for_rollback(core, request.known)
+        check_for_rollback(core, request.records)
     return core.incarnations.records_for_election(request.header.id, core.header)
 
 
@@ -241,13 +241,13 @@ def _candidate_rejection(core: Core, request: _Request) -> Refusal | None:
         return Refusal("not a voter in the configuration", Cause.NOT_A_VOTER)
     # An old copy does not know the voters that were added after it was taken. Their records cannot
     # mark it, because one leftover server would then disqualify a cluster that was restored.
-    if reveals_rollback(core, request.known) and not is_known_voter(core, candidate.id):
+    if reveals_rollback(core, request.records) and not is_known_voter(core, candidate.id):
         return Refusal(
             f"{core.local_id} runs on an old copy of its data, from before the candidate joined"
         )
     verdict = core.incarnations.verdict(candidate.id, candidate.incarnation)
     if verdict is IncarnationVerdict.ANOTHER and not core.incarnations.was_readmitted(
-        candidate.id, candidate.incarnation, request.known
+        candidate.id, candidate.incarnation, request.records
     ):
         # The candidate has lost its data, or has contradicted a committed entry as a leader.
         reason = f"candidate has {DISK_LOSS_REASON}"

@@ -40,7 +40,7 @@ class VoterProbe:
         self._removed_id = core.membership.removed_from(message.address)
         # With its record, a voter notices that it was rolled back, and reports a new incarnation.
         records = core.incarnations.records_for_rollback_check(message.server_id)
-        self._request = AppendEntriesRequest(core.header, core.state.term, notes=records)
+        self._request = AppendEntriesRequest(core.header, core.state.term, records=records)
 
     def start(self, earlier: list[VoterProbe]) -> None:
         """Start the probe's thread. Raises `NoThreadError`.

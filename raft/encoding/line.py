@@ -15,7 +15,7 @@ _TICKET = struct.Struct(">Q")
 _RECEIPT = struct.Struct(">Qq")
 
 
-class Progress(NamedTuple):
+class ApplyProgress(NamedTuple):
     """How far a state machine has got, and the size and cost of its `Window`."""
 
     applied_index: int = 0
@@ -27,7 +27,7 @@ class LineRequest(NamedTuple):
     """Allows the leader to let the commands of a request wait."""
 
     shedding_seconds: float  # see `Workload.shedding_seconds`
-    progress: Progress
+    progress: ApplyProgress
     acknowledged: Sequence[int]  # the tickets whose receipts have arrived
     timeouts: Sequence[float]  # the seconds for which each command may wait; may be infinite
 
@@ -49,7 +49,7 @@ class LineRequest(NamedTuple):
         is_bounded = 0.0 <= shedding < 2**32 and 0.0 <= size < 2**32 and 0.0 <= cost < 2**32
         if not is_bounded or [each for each in timeouts if not each >= 0.0]:
             raise ProtocolError("ForwardRequest.line has an invalid number")
-        return cls(shedding, Progress(applied_index, size, cost), values[:tickets], timeouts)
+        return cls(shedding, ApplyProgress(applied_index, size, cost), values[:tickets], timeouts)
 
 
 class LineResponse(NamedTuple):

@@ -70,7 +70,7 @@ def probe_peers(
                 heard.busy.append((server_id, address))
         else:
             heard.responding.add(server_id)
-            if any(record.server_id == own.id for record in response.known):
+            if any(record.server_id == own.id for record in response.records):
                 heard.knowing_own_disk.append(server_id)
             if response.voters:
                 heard.voters[server_id] = response.voters

@@ -12,7 +12,7 @@ from raft.config import Config
 from raft.consensus.current_leadership import HeartbeatReport
 from raft.consensus.disk_loss.own_vote import intended_voters
 from raft.encoding import sql_control
-from raft.engine.releases.labels import ReleaseTracker, Report
+from raft.engine.releases.labels import ReleaseReport, ReleaseTracker
 from raft.engine.versions.tracker import Versions
 from raft.messages import RPCHeader
 from raft.testing.manual import ManualRuntime
@@ -150,7 +150,7 @@ class FakeCore:
         self.leader_client = Fake(leader_header=RPCHeader())
         self.snapshotter, self.others = FakeSnapshotter(), FakePeers(self)
         self.peers = self.others.states
-        self.report, self.sql = Report(), sql_control.Report()
+        self.report, self.sql = ReleaseReport(), sql_control.SQLReport()
         self.appended, self.events = [], []
         self.emit = self.events.append
 

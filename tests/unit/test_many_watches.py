@@ -19,7 +19,7 @@ class Node:
     def __init__(self):
         self.runtime, self.polls, self.listed, self.runs = ManualRuntime(), [], 0, 0
         self.position = SimpleNamespace(index=1)
-        self.program = SimpleNamespace(status=SimpleNamespace())
+        self.features = SimpleNamespace(status=SimpleNamespace())
         self.watches = Watches(self.runtime, self)
         self.source = Source(self.start_poll, self.runtime, lambda: None, lambda: None)
 

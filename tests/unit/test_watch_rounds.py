@@ -18,7 +18,7 @@ class Node:
     def __init__(self):
         self.now, self.busy, self.runs = 0.0, 0.0, Counter()
         self.position, self.stall = SimpleNamespace(index=1), 0.0
-        self.program = SimpleNamespace(status=SimpleNamespace())
+        self.features = SimpleNamespace(status=SimpleNamespace())
         self.watches = watches.Watches(SimpleNamespace(monotonic=lambda: self.now), self)
 
     def query(self, question):

@@ -23,13 +23,13 @@ from raft.codec import (
 )
 from raft.consensus.configurations import Membership
 from raft.consensus.context import NodeContext
-from raft.consensus.disk_loss.readmission_proof import Admission
+from raft.consensus.disk_loss.readmission_proof import ReadmissionProof
 from raft.consensus.state import decode_entry_id, encode_entry_id, read_value
 from raft.consensus.storage.raft_log import RaftLog
 from raft.consensus.storage.writer import DiskWriter
 from raft.errors import ProtocolError
 from raft.interfaces import StableStore
-from raft.messages import AppendEntriesRequest, Note, RPCHeader
+from raft.messages import AppendEntriesRequest, IncarnationRecord, RPCHeader
 from raft.metrics import count
 from raft.observer import VoterReplacedObservation
 from raft.runtime import Runtime, Throttle
@@ -98,18 +98,18 @@ def readmission_mark(server_id: ServerID) -> bytes:
     return dumps(f"readmit {server_id}")
 
 
-def _cap_record_index(index: int, record: Note) -> Note:
+def _cap_record_index(index: int, record: IncarnationRecord) -> IncarnationRecord:
     return record._replace(since=min(record.since, index))
 
 
-def _supersedes(record: Note, other: Note) -> bool:
+def _supersedes(record: IncarnationRecord, other: IncarnationRecord) -> bool:
     """Return True if `record` is a later record of the same server than `other`.
 
     After a unanimous election (`Tally.is_unanimous`), a server whose disk was rolled back counts
     again without a configuration change. Its old and new records then have the same index, so the
     one with the later epoch is the newer one.
     """
-    return (record.since, record.run) > (other.since, other.run)
+    return (record.since, record.epoch) > (other.since, other.epoch)
 
 
 class IncarnationVerdict(Enum):
@@ -156,24 +156,24 @@ class Incarnations:
         self._disk = disk
         self._membership = membership
         # All records, including those that are still waiting to be written.
-        self._latest_records: dict[ServerID, Note] = {}
+        self._latest_records: dict[ServerID, IncarnationRecord] = {}
         self._report_throttles: dict[tuple[ServerID, str], Throttle] = {}
-        self.records: tuple[Note, ...] = ()  # the durable records; replaced atomically
+        self.records: tuple[IncarnationRecord, ...] = ()  # the durable records; replaced atomically
         # Keeps the main thread, while it edits `records`, from undoing the disk thread's update.
         self._records_lock = context.runtime.lock()
-        self.admission = Admission()  # this server's own record, which is not among `records`
+        self.proof = ReadmissionProof()  # this server's own record, which is not among `records`
         self.last_change = NO_INDEX, b""  # index and extensions of the latest configuration entry
 
     def load(self) -> None:
         """Load the incarnation records from the stable store. Call before the node starts."""
-        stored: tuple[Note, ...] = read_value(
+        stored: tuple[IncarnationRecord, ...] = read_value(
             self._stable,
             INCARNATION_RECORDS_KEY,
             lambda data: unpack_incarnation_records(loads(data), "notes"),
             (),
         )
         self._latest_records = {record.server_id: record for record in stored}
-        self.admission.reset(self._latest_records.pop(self._context.config.local_id, None))
+        self.proof.reset(self._latest_records.pop(self._context.config.local_id, None))
         self.records = tuple(self._latest_records.values())
 
     def verdict(self, server_id: ServerID, incarnation: str) -> IncarnationVerdict:
@@ -187,7 +187,7 @@ class Incarnations:
         return IncarnationVerdict.ANOTHER
 
     def was_readmitted(
-        self, server_id: ServerID, incarnation: str, presented: Iterable[Note]
+        self, server_id: ServerID, incarnation: str, presented: Iterable[IncarnationRecord]
     ) -> bool:
         """Return True if a server shows that a leader admitted it after this server's record.
 
@@ -218,7 +218,7 @@ class Incarnations:
         """Return the IDs of the servers that are distrusted for contradicting committed entries."""
         return [server_id for server_id in self._latest_records if self.is_distrusted(server_id)]
 
-    def _valid_record(self, server_id: ServerID) -> Note | None:
+    def _valid_record(self, server_id: ServerID) -> IncarnationRecord | None:
         """Return the durable record of a voter's data directory, or None if there is none.
 
         A record from before the server was demoted or removed is ignored.
@@ -247,7 +247,9 @@ class Incarnations:
             for configuration in (members.latest, members.committed)
         )
 
-    def records_to_broadcast(self, leader: RPCHeader, epoch: int = 0) -> tuple[Note, ...]:
+    def records_to_broadcast(
+        self, leader: RPCHeader, epoch: int = 0
+    ) -> tuple[IncarnationRecord, ...]:
         """Return the records of the voters' data directories that a leader sends to its peers.
 
         The leader includes a record of its own directory. A server that was added during this term
@@ -256,37 +258,43 @@ class Incarnations:
         records = [record for record in self.records if record.incarnation != _DISTRUSTED]
         if leader.incarnation:
             records.append(
-                Note(leader.id, leader.incarnation, self._membership.latest_index, epoch)
+                IncarnationRecord(
+                    leader.id, leader.incarnation, self._membership.latest_index, epoch
+                )
             )
         return tuple(records)
 
-    def records_for_rollback_check(self, server_id: ServerID) -> tuple[Note, ...]:
+    def records_for_rollback_check(self, server_id: ServerID) -> tuple[IncarnationRecord, ...]:
         """Return what this server has recorded about a voter's data directory, to send to it.
 
         Before it votes or leads, the voter compares the record with its own disk to detect a
         rollback. The result is empty if the record has no epoch (see `Epochs`) to compare.
         """
         record = self._valid_record(server_id)
-        return (record,) if record is not None and record.run else ()
+        return (record,) if record is not None and record.epoch else ()
 
-    def records_for_election(self, server_id: ServerID, own: RPCHeader) -> tuple[Note, ...]:
+    def records_for_election(
+        self, server_id: ServerID, own: RPCHeader
+    ) -> tuple[IncarnationRecord, ...]:
         """Return the records for a vote request or response: the receiver's and this server's."""
-        admission = self.admission.to_present(own, self._membership.latest_index)
-        return self.records_for_rollback_check(server_id) + admission
+        proof = self.proof.to_present(own, self._membership.latest_index)
+        return self.records_for_rollback_check(server_id) + proof
 
     # ---- updating records: the returned callables write them, on the disk thread ----
 
     def prepare_record(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
         """Record the id of a voter's data directory. Return a function that writes it to disk."""
-        self._merge_records([Note(server_id, incarnation, self._membership.latest_index)])
+        self._merge_records(
+            [IncarnationRecord(server_id, incarnation, self._membership.latest_index)]
+        )
         return self._prepare_write(self._latest_records.values())
 
-    def _merge_records(self, records: Iterable[Note]) -> None:
+    def _merge_records(self, records: Iterable[IncarnationRecord]) -> None:
         for record in records:
             own = self._latest_records.get(record.server_id)
             if own is not None and own.incarnation == record.incarnation:
                 later = own._replace(
-                    since=max(own.since, record.since), run=max(own.run, record.run)
+                    since=max(own.since, record.since), epoch=max(own.epoch, record.epoch)
                 )
                 self._latest_records[record.server_id] = later
                 continue
@@ -303,7 +311,11 @@ class Incarnations:
         return self.prepare_record(server_id, _DISTRUSTED)
 
     def prepare_merge(
-        self, records: Sequence[Note], *, leader: ServerID = "", matched: int = MAX_UINT64
+        self,
+        records: Sequence[IncarnationRecord],
+        *,
+        leader: ServerID = "",
+        matched: int = MAX_UINT64,
     ) -> Callable[[], None] | None:
         """Adopt those records of the voters' data directories that are newer than the local ones.
 
@@ -323,7 +335,7 @@ class Incarnations:
 
         Return a function that writes it to disk, or None if no write is needed.
         """
-        must_write = self.admission.confirm(matched_index)
+        must_write = self.proof.confirm(matched_index)
         return self._prepare_write(self._latest_records.values()) if must_write else None
 
     def prepare_clear(self) -> Callable[[], None]:
@@ -332,7 +344,7 @@ class Incarnations:
         Return a function that writes the change to disk.
         """
         self._latest_records = {}
-        self.admission.reset()
+        self.proof.reset()
         return self._prepare_write(())
 
     def forget_removed(self, committed: Configuration) -> None:
@@ -371,7 +383,7 @@ class Incarnations:
         """
         self._forget(record for record in self.records if record.incarnation == _DISTRUSTED)
 
-    def _forget(self, records: Iterable[Note]) -> None:
+    def _forget(self, records: Iterable[IncarnationRecord]) -> None:
         """Drop records from memory immediately, and from disk asynchronously."""
         gone = [
             record for record in records if self._latest_records.get(record.server_id) == record
@@ -383,7 +395,7 @@ class Incarnations:
                 self.records = tuple(record for record in self.records if record not in gone)
             self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
-    def _is_newer(self, record: Note, matched: int, leader_index: int) -> bool:
+    def _is_newer(self, record: IncarnationRecord, matched: int, leader_index: int) -> bool:
         own = self._latest_records.get(record.server_id)
         if self.is_distrusted(record.server_id) or record.incarnation == _DISTRUSTED:
             return False
@@ -392,7 +404,7 @@ class Incarnations:
         if own is None:
             return True
         if record.incarnation == own.incarnation:
-            return record.since > own.since or record.run > own.run
+            return record.since > own.since or record.epoch > own.epoch
         latest_index = self._membership.latest_index
         if record.since > min(matched, latest_index):
             # The new disk counts only in a configuration that this server may lack, and in which it
@@ -409,7 +421,7 @@ class Incarnations:
         The result becomes the entry's extensions, and is said to *pin* those ids. Every server thus
         learns of a new voter and of its data directory in one atomic step.
         """
-        pins = [Note(i, each, NO_INDEX) for i, each in incarnations.items() if each]
+        pins = [IncarnationRecord(i, each, NO_INDEX) for i, each in incarnations.items() if each]
         return dumps(pack_incarnation_records(pins)) if pins else b""
 
     def adopt_pins(self, log: Log, own: RPCHeader) -> None:
@@ -428,7 +440,7 @@ class Incarnations:
         except ProtocolError:
             return  # the extensions were not written by `encode_pins`
         records = [pin._replace(since=log.index) for pin in pins]
-        self.admission.adopt_pin(records, own)
+        self.proof.adopt_pin(records, own)
         if learn := self.prepare_merge(records):
             self.records = tuple(self._latest_records.values())
             self._disk.submit("incarnations", learn)
@@ -442,9 +454,9 @@ class Incarnations:
                     return each.id
         return ""
 
-    def _prepare_write(self, planned: Iterable[Note]) -> Callable[[], None]:
+    def _prepare_write(self, planned: Iterable[IncarnationRecord]) -> Callable[[], None]:
         records = tuple(planned)
-        stored = records + self.admission.to_store()
+        stored = records + self.proof.to_store()
 
         def action() -> None:
             self._stable.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records(stored)))

@@ -20,19 +20,19 @@ def _awaits_promotion(core: Core, latest: Configuration) -> bool:
     """Return True if a leader has demoted this server in order to readmit it."""
     known, own = core.incarnations, core.local_id
     # A user may bootstrap a server as staging too, but leaders keep records only of voters.
-    was_voter = known.admission.was_recorded or known.admission.record is not None
+    was_voter = known.proof.was_recorded or known.proof.record is not None
     is_staged = was_voter and is_staging(latest, own)
     return is_staged or known.pending_readmission() == own
 
 
 def is_vote_ignored(core: Core) -> bool:
     """Return True if this server is meant to vote, but the leader does not count its disk."""
-    admission, members, own = core.incarnations.admission, core.membership, core.local_id
+    proof, members, own = core.incarnations.proof, core.membership, core.local_id
     latest = members.latest  # read once, because the promotion may arrive meanwhile
     if not latest.has_vote(own):
         return _awaits_promotion(core, latest)
-    is_uncommitted = admission.was_refused and not members.committed.has_vote(own)
-    is_ignored = admission.is_refused or is_uncommitted or core.epochs.is_rolled_back
+    is_uncommitted = proof.was_refused and not members.committed.has_vote(own)
+    is_ignored = proof.is_refused or is_uncommitted or core.epochs.is_rolled_back
     return is_ignored and core.state.role is not RaftState.LEADER
 
 
@@ -43,7 +43,7 @@ def wants_vote(core: Core) -> bool:
     """
     return (
         # If this server has led to commit its own demotion, the others know its new disk already.
-        (core.incarnations.admission.is_refused or _awaits_promotion(core, core.membership.latest))
+        (core.incarnations.proof.is_refused or _awaits_promotion(core, core.membership.latest))
         and not core.replication_lag.is_far_behind()
         and (core.fsm.restores.failure is None or bool(core.fsm.standby()))
         and not (core.epochs.is_rolled_back or any(describe_lost_writes(core)))

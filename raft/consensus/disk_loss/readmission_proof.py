@@ -8,14 +8,14 @@ have made of it, and presents it in elections (see `Incarnations.was_readmitted`
 
 from collections.abc import Iterable
 
-from raft.messages import Note, RPCHeader
+from raft.messages import IncarnationRecord, RPCHeader
 from raft.types import NO_INDEX
 
 # The index of the bootstrap configuration. No server has an older record of its voters.
 _BOOTSTRAP_INDEX = 1
 
 
-class Admission:
+class ReadmissionProof:
     """The incarnation record that leaders have made of this server. Main thread only.
 
     Invariant: the record takes effect only once the log holds a leader's entries up to the record's
@@ -25,28 +25,30 @@ class Admission:
     """
 
     def __init__(self) -> None:
-        self.record: Note | None = None
-        self.offered: Note | None = None  # a leader's record that the log has yet to reach
+        self.record: IncarnationRecord | None = None
+        self.offered: IncarnationRecord | None = (
+            None  # a leader's record that the log has yet to reach
+        )
         self._is_stored = False
         # See `compare`. Any thread may read these.
         self.is_refused = self.was_refused = self.was_recorded = False
 
-    def compare(self, records: Iterable[Note], own: RPCHeader) -> None:
+    def compare(self, records: Iterable[IncarnationRecord], own: RPCHeader) -> None:
         """Remember whether the leader has a record of this server, and if it names another disk."""
         recorded = [each.incarnation for each in records if each.server_id == own.id]
         self.was_recorded |= bool(recorded)
         self.is_refused = any(each != own.incarnation for each in recorded)
         self.was_refused |= self.is_refused
 
-    def reset(self, stored: Note | None = None) -> None:
+    def reset(self, stored: IncarnationRecord | None = None) -> None:
         """Start again from the record that is on disk, if any."""
         self.record, self.offered, self._is_stored = stored, None, stored is not None
 
-    def offer(self, records: Iterable[Note], own: RPCHeader) -> None:
+    def offer(self, records: Iterable[IncarnationRecord], own: RPCHeader) -> None:
         """Remember a leader's record of this data directory, but never that of a former one."""
         self.offered = _find_own(records, own) or self.offered
 
-    def adopt_pin(self, pins: Iterable[Note], own: RPCHeader) -> None:
+    def adopt_pin(self, pins: Iterable[IncarnationRecord], own: RPCHeader) -> None:
         """Adopt the record in a configuration entry. It needs no write, because the log has it."""
         pin, record = _find_own(pins, own), self.record
         if pin is not None and (record is None or pin.since > record.since):
@@ -63,13 +65,13 @@ class Admission:
         self.record, self.offered = self.offered, None
         return not self._is_stored and self.record.since > _BOOTSTRAP_INDEX
 
-    def to_store(self) -> tuple[Note, ...]:
+    def to_store(self) -> tuple[IncarnationRecord, ...]:
         """Return the record for a write that the caller is about to make."""
         stored = () if self.record is None else (self.record,)
         self._is_stored = bool(stored)
         return stored
 
-    def to_present(self, own: RPCHeader, configuration_index: int) -> tuple[Note, ...]:
+    def to_present(self, own: RPCHeader, configuration_index: int) -> tuple[IncarnationRecord, ...]:
         """Return the record to send with a vote request or response, if there is one.
 
         Its index is limited to that of the latest configuration, because the entry that admitted
@@ -81,7 +83,7 @@ class Admission:
         return (record._replace(since=min(record.since, configuration_index)),)
 
 
-def _find_own(records: Iterable[Note], own: RPCHeader) -> Note | None:
+def _find_own(records: Iterable[IncarnationRecord], own: RPCHeader) -> IncarnationRecord | None:
     for record in records:
         if (record.server_id, record.incarnation) == (own.id, own.incarnation):
             return record._replace(has=NO_INDEX)

@@ -11,33 +11,34 @@ from collections.abc import Sequence
 
 from raft.consensus.core import Core
 from raft.consensus.disk_loss.incarnations import INCARNATION_KEY, new_incarnation
-from raft.messages import AppendEntriesRequest, Note
+from raft.messages import AppendEntriesRequest, IncarnationRecord
 from raft.status.findings import Finding, Kind
 
 _RIVAL_SECONDS = 30.0  # a leader repeats a refused request at least every ten seconds
 
 
-def reveals_rollback(core: Core, records: Sequence[Note]) -> bool:
+def reveals_rollback(core: Core, records: Sequence[IncarnationRecord]) -> bool:
     """Return True if a peer remembers an epoch or an entry of this server that its disk lacks."""
     return any(
-        core.epochs.is_unknown(each.run) or core.corruption.last_entry_for_voting().index < each.has
+        core.epochs.is_unknown(each.epoch)
+        or core.corruption.last_entry_for_voting().index < each.has
         for each in records
         if _is_about_this_disk(core, each)
     )
 
 
-def _is_about_this_disk(core: Core, record: Note) -> bool:
+def _is_about_this_disk(core: Core, record: IncarnationRecord) -> bool:
     return (record.server_id, record.incarnation) == (core.local_id, core.header.incarnation)
 
 
-def check_for_rollback(core: Core, records: Sequence[Note]) -> None:
+def check_for_rollback(core: Core, records: Sequence[IncarnationRecord]) -> None:
     """Compare what a peer remembers about this server with its disk, to detect a rollback."""
     for record in records:
         if not _is_about_this_disk(core, record):
             continue
         if reveals_rollback(core, [record]):
             mark_rolled_back(
-                core, "it is missing state that this server reported to its peers", record.run
+                core, "it is missing state that this server reported to its peers", record.epoch
             )
         elif core.epochs.is_rolled_back:  # the peer has accepted this directory's new id
             core.write("older copy", core.epochs.clear_rollback)
@@ -49,7 +50,7 @@ def note_rival_leader(core: Core, request: AppendEntriesRequest) -> None:
     A copy from before a membership change can form a majority of its old configuration. That is
     only reported, because no non-member may stop a cluster that has a leader.
     """
-    if core.state.leader()[1] and reveals_rollback(core, request.notes):
+    if core.state.leader()[1] and reveals_rollback(core, request.records):
         is_new = describe_rival_leader(core) is None
         core.epochs.rival_leader = request.header.id, core.runtime.monotonic()
         if is_new:

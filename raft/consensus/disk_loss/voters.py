@@ -7,7 +7,7 @@ from raft.consensus.disk_loss.incarnations import IncarnationVerdict
 from raft.consensus.inbox_messages import PeerIncarnationSeen, TailWriteFailed
 from raft.consensus.replication.commitment import Commitment
 from raft.consensus.storage.writer import Write
-from raft.messages import Note
+from raft.messages import IncarnationRecord
 from raft.types import NO_INDEX, Configuration, ServerID
 
 
@@ -118,9 +118,9 @@ class VoterTracker:
         self._broadcast_if_changed()
         core.epochs.advance_if_due(self._term, core.state.commit_index)
         records = [
-            Note(i, incarnation, NO_INDEX, run)
-            for i, (incarnation, run) in reported.items()
-            if run
+            IncarnationRecord(i, incarnation, NO_INDEX, epoch)
+            for i, (incarnation, epoch) in reported.items()
+            if epoch
             and core.incarnations.has_record(i)
             and self._counted_incarnations.get(i) == incarnation
         ]

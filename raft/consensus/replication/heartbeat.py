@@ -27,7 +27,13 @@ from raft.engine.diagnostics.own_status import RESTORING
 from raft.errors import PeerUnreachableError, RaftError, describe_error
 from raft.interfaces import SnapshotStore, Transport
 from raft.logs import Logger
-from raft.messages import AppendEntriesRequest, AppendEntriesResponse, Note, RPCHeader, TermRange
+from raft.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    IncarnationRecord,
+    RPCHeader,
+    TermRange,
+)
 from raft.metrics import Metrics, count
 from raft.observer import (
     FailedHeartbeatObservation,
@@ -83,7 +89,7 @@ class ReplicationContext:
     emit: Callable[[ObservationData], None]
     # Returns the incarnation records to send to a peer. They say which data directory each voter is
     # known to use, so that a wiped disk can be detected.
-    incarnation_records: Callable[[ServerID], tuple[Note, ...]]
+    incarnation_records: Callable[[ServerID], tuple[IncarnationRecord, ...]]
     # Returns a summary of the committed entries, with which a peer detects lost writes.
     term_ranges: Callable[[], tuple[TermRange, ...]]
     # Returns by how many seconds the main thread is late for its periodic check of the leader
@@ -389,7 +395,7 @@ class HeartbeatSender:
             self._context.on_snapshot_wanted()
         self._answering_since = min(self._answering_since, self.last_contact)
         self.asking_incarnation = response.header.incarnation if response.wants_vote else None
-        has_restarted = self.incarnation_and_epoch[1] and not response.run
+        has_restarted = self.incarnation_and_epoch[1] and not response.epoch
         if has_restarted:
             self._on_news()
         if self.failures:
@@ -398,7 +404,7 @@ class HeartbeatSender:
                 self._on_resumed()
             self._context.emit(ResumedHeartbeatObservation(self._server.id))
         self._context.merge_backup_time(response.backed_up_at)
-        self.incarnation_and_epoch = response.header.incarnation, response.run
+        self.incarnation_and_epoch = response.header.incarnation, response.epoch
         if response.success and response.promise:
             seconds = response.promise / 1000
             self.lease_promise = PeerPromise(sent_at, seconds, response.header.incarnation)

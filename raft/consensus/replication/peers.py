@@ -12,9 +12,9 @@ from raft.consensus.replication.commitment import Commitment
 from raft.consensus.replication.heartbeat import PeerPromise, ReplicationContext
 from raft.consensus.replication.replicator import PeerReplicator, PeerStatus, TransferProgress
 from raft.consensus.replication.snapshot_slots import SnapshotSlots
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.errors import NoThreadError
-from raft.messages import Note, RPCHeader
+from raft.messages import IncarnationRecord, RPCHeader
 from raft.observer import PeerObservation
 from raft.types import NO_INDEX, Configuration, Peer, Server, ServerID, ServerSuffrage
 
@@ -42,7 +42,7 @@ def make_replication_context(
     """Build the context that all replicators of a new leader share."""
     initial_commit = core.state.commit_index
 
-    def records_for(peer: ServerID) -> tuple[Note, ...]:
+    def records_for(peer: ServerID) -> tuple[IncarnationRecord, ...]:
         return tuple(
             record._replace(has=commitment.acknowledged_commit_index(peer, record.incarnation))
             if record.server_id == peer
@@ -224,7 +224,7 @@ class Peers:
         # one of their entries still needs a snapshot from `Deployments`.
         if not (release := self._core.features.release).is_used:
             reports = (peer.heartbeats.peer_header.release for peer in self._replicators.values())
-            if any(each and Report.decode(each).needs for each in reports):
+            if any(each and ReleaseReport.decode(each).needs for each in reports):
                 release.is_used = True
         self.voters.on_tick(
             {i: peer.heartbeats.incarnation_and_epoch for i, peer in self._replicators.items()}
@@ -367,7 +367,7 @@ class Peers:
         return {
             i
             for i in self.responsive_voters()
-            if not self._replicators[i].heartbeats.peer_header.lacks_room
+            if not self._replicators[i].heartbeats.peer_header.is_unhealthy
         }
 
     def reachable_headers(self, *, only_voters: bool = False) -> dict[ServerID, RPCHeader]:

@@ -418,7 +418,7 @@ class PeerReplicator:
         self._repeat_records_after = newest if newest >= next_index else math.inf
         return replace(
             _build_request(context, next_index, is_empty=True),
-            notes=records,
+            records=records,
             term_ranges=context.term_ranges(),
         )
 

@@ -35,7 +35,7 @@ class Compaction:
     def __init__(
         self,
         *,
-        world: NodeContext,
+        context: NodeContext,
         state: NodeState,
         disk: DiskWriter,
         raft_log: RaftLog,
@@ -43,8 +43,8 @@ class Compaction:
         snapshotter: Snapshotter,
         pending_restore: PendingRestore,
     ) -> None:
-        self._runtime, self._config = world.runtime, world.config
-        self._logger, self._metrics = world.logger, world.metrics
+        self._runtime, self._config = context.runtime, context.config
+        self._logger, self._metrics = context.logger, context.metrics
         self._state = state
         self._disk = disk
         self._raft_log = raft_log

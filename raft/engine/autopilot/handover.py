@@ -25,7 +25,7 @@ from raft.consensus.transfer import (
     slowness_rank,
 )
 from raft.engine.fsm.timers import LeaderTimers
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.engine.releases.takeover import take_over_as_leader
 from raft.errors import DiskFullError, LeadershipTransferInProgressError, RaftError
 from raft.status.release_state import ReleaseState
@@ -95,8 +95,8 @@ class CaretakerHandover:
         if core.fsm.restores.failure is None:
             return "its state machine has recovered, so it can stand in an ordinary election"
         responsive, healthy = self._peers.responsive_voters(), self._peers.healthy_voters()
-        reports = {each.id: Report.decode(each.release) for each in core.peer_headers()}
-        reports = {i: reports.get(i, Report()) for i in responsive}
+        reports = {each.id: ReleaseReport.decode(each.release) for each in core.peer_headers()}
+        reports = {i: reports.get(i, ReleaseReport()) for i in responsive}
         heirs = [i for i, each in reports.items() if each.can_apply()]
         if not heirs and (own := core.release_report().needs):
             # All stand by. The one that has come furthest has the snapshot that the others need.
@@ -126,7 +126,7 @@ class CaretakerHandover:
             self._transfers.transfer_to(target, "has caught up with the log")
         return ""
 
-    def _take_over_if_due(self, reports: dict[ServerID, Report]) -> None:
+    def _take_over_if_due(self, reports: dict[ServerID, ReleaseReport]) -> None:
         """Try once to follow a crashed release. A minority's code may be outdated, and must not."""
         core = self._core
         reports = reports | {core.local_id: core.release_report()}

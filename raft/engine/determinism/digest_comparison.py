@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from raft.consensus.core import Core
 from raft.engine.determinism.digests import DIGEST_REQUEST
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.engine.versions.tracker import advertised_versions
 from raft.errors import FSMError, RaftError
 from raft.futures import ApplyFuture
@@ -140,7 +140,7 @@ class ReplicaComparer:
             is_over = deadline.is_over() and not is_extended
             is_futile = elapsed > _DOWN_TIMEOUT and not self._may_respond(silent)
             standing_by = {
-                i.id for i in core.peer_headers() if not Report.decode(i.release).can_apply()
+                i.id for i in core.peer_headers() if not ReleaseReport.decode(i.release).can_apply()
             }
             is_futile |= (standing_by | find_incomparable(core)).issuperset(silent)
             if is_over or is_futile or core.main_exited.wait(_POLL_INTERVAL):

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from raft.engine.determinism.marks import RAISED, differ, mark_of
-from raft.engine.determinism.result_checks import Report
+from raft.engine.determinism.result_checks import ResultReport
 from raft.engine.determinism.state_hash import (
     BUSY,
     PENDING,
@@ -29,7 +29,7 @@ class _Evidence(NamedTuple):
 
 
 def find_outvoted(
-    answers: Mapping[ServerID, Report],
+    answers: Mapping[ServerID, ResultReport],
     marks: Mapping[ServerID, int],
     members: Configuration,
     *,

@@ -3,7 +3,7 @@
 Results may differ in a correct program, and so may the snapshots of equal states. So results select
 the entry, and the state confirms it:
 
-1. Each header has a `Report`, with checksums of the server's recent marks.
+1. Each header has a `ResultReport`, with checksums of the server's recent marks.
 2. If one differs from its own, the leader appends a `CHECK` with its marks. Each server reports the
    first entry at which it differs, and a hash of its state.
 3. The leader appends a `VERDICT`. If the states differ too, each server stores its mark of that
@@ -47,7 +47,7 @@ _MODULUS = (1 << 30) - 35  # a prime
 _RESTORE_GAP = 1 << 23  # half of the indexes that a user's restore skips
 
 
-class Report(NamedTuple):
+class ResultReport(NamedTuple):
     """The content of `RPCHeader.results`. Ranges of entries exclude their start."""
 
     start: int  # the server has the marks after this entry
@@ -67,7 +67,7 @@ class Report(NamedTuple):
         return list(pairwise(sorted(max(self.start, each) for each in bounds)))
 
     @classmethod
-    def decode(cls, data: bytes) -> Report | None:
+    def decode(cls, data: bytes) -> ResultReport | None:
         """Parse a report, and ignore any fields that later releases have added."""
         if len(data) < _REPORT.size:
             return None
@@ -115,7 +115,7 @@ class ResultChecks:
 
     # ---- for any thread ----
 
-    def report(self) -> Report | None:
+    def report(self) -> ResultReport | None:
         """Return the report without checksums, or None during a replay."""
         applied, found, answer = self._applied, self.record.findings, self._answer
         if self._is_replaying:
@@ -128,7 +128,7 @@ class ResultChecks:
             answer.reported.add(state)
         start = max(self._start, applied - MAX_COMPARED)
         findings = found.checked, found.disputed, found.disputed_mark
-        return Report(start, applied, *findings, *answered)
+        return ResultReport(start, applied, *findings, *answered)
 
     def encoded_report(self) -> bytes:
         """Return the value for `RPCHeader.results`."""
@@ -237,7 +237,7 @@ class ResultChecks:
 
     def _replay_entry(self, log: Log, mark: int) -> None:
         """Compare a replayed entry's mark with the recorded one, and update the record."""
-        slot_index, earlier_mark, acknowledged = self._recorded_marks(log)
+        slot_index, earlier_mark, acknowledged = self._load_slot(log)
         is_command, found = log.type is LogType.COMMAND, self.record.findings
 
         is_skipped = is_command and self._was_skipped(log.index, mark)
@@ -259,12 +259,15 @@ class ResultChecks:
         if not (is_slot_reused or is_recorded):
             self.record.add([log], [mark], [acknowledged])
 
-    def _recorded_marks(self, log: Log) -> tuple[int, int, int]:
-        """Return the index in an entry's slot, and the entry's last and acknowledged marks or 0."""
+    def _load_slot(self, log: Log) -> tuple[int, int, int]:
+        """Return the index in an entry's slot, and the entry's last and acknowledged marks or 0.
+
+        Clear the record if it belongs to another log.
+        """
         slot_index, appended_at, earlier_mark, acknowledged = self.record.slot(log.index)
         if slot_index != log.index:
             return slot_index, 0, 0
-        if appended_at != log.appended_at:  # the record is of another log
+        if appended_at != log.appended_at:
             self._clear(log.index - 1)
             return log.index - 1, 0, 0
         return slot_index, earlier_mark, acknowledged

@@ -11,7 +11,7 @@ from raft.consensus.inbox_messages import Apply
 from raft.engine.determinism.digest_comparison import REPAIR_ADVICE, find_incomparable
 from raft.engine.determinism.marks import STATES_DIFFER, differ
 from raft.engine.determinism.outvoting import find_minority, find_outvoted
-from raft.engine.determinism.result_checks import CHECK, VERDICT, Report
+from raft.engine.determinism.result_checks import CHECK, VERDICT, ResultReport
 from raft.engine.determinism.state_hash import (
     BUSY,
     PENDING,
@@ -20,7 +20,7 @@ from raft.engine.determinism.state_hash import (
     without_order,
 )
 from raft.engine.releases.code_name import covers_code
-from raft.engine.releases.labels import Report as ReleaseReport
+from raft.engine.releases.labels import ReleaseReport
 from raft.engine.versions.tracker import advertised_versions
 from raft.errors import RaftError
 from raft.metrics import count
@@ -43,7 +43,7 @@ _STOP_GAP = 5.0  # a server that has not asked for this many seconds has begun a
 _CHEAP_SECONDS = 0.1  # a stop compares only a state that is hashed, saved and restored this quickly
 _LARGE_BYTES = 1 << 20  # a smaller snapshot is slow only because its host is, which may pass
 
-Reports = dict[ServerID, Report]
+Reports = dict[ServerID, ResultReport]
 
 
 class ResultComparison:
@@ -148,7 +148,7 @@ class ResultComparison:
         core, own = self._core, self._checks.report()
         if own is None:
             return
-        reports = {h.id: r for h in core.peer_headers() if (r := Report.decode(h.results))}
+        reports = {h.id: r for h in core.peer_headers() if (r := ResultReport.decode(h.results))}
         reports[core.local_id] = own
         # A switch makes the states equal, whichever was right. So only the operator ends a finding.
         is_lasting = _uses_releases(core)
@@ -207,7 +207,7 @@ class ResultComparison:
         if all(i in reports and reports[i].applied > self._verdict for i in self._minority):
             self._stops_wait_until = -math.inf
 
-    def _begin_check(self, own: Report, reports: Reports, *, is_review: bool) -> None:
+    def _begin_check(self, own: ResultReport, reports: Reports, *, is_review: bool) -> None:
         config = self._core.config
         self._is_review, self._is_recount_due = is_review, False
         start = max(min(each.checked for each in reports.values()), own.start)
@@ -215,7 +215,7 @@ class ResultComparison:
         packed = self._checks.record.marks(start, min(own.applied, start + limit))
         self._check = self._append(CHECK, own.checked, start, packed)
 
-    def _has_suspect(self, own: Report, reports: Reports) -> bool:
+    def _has_suspect(self, own: ResultReport, reports: Reports) -> bool:
         """Return True if a peer has other marks that no verdict covers."""
         for server_id, report in reports.items():
             if report == self._agreeing.get(server_id) or report.applied < self._verdict:
@@ -359,7 +359,7 @@ def _uses_releases(core: Core) -> bool:
     return bool(core.features.release.own or core.features.release.label)
 
 
-def _split_by_state(own: Report, answers: Reports) -> tuple[set[ServerID], set[ServerID]]:
+def _split_by_state(own: ResultReport, answers: Reports) -> tuple[set[ServerID], set[ServerID]]:
     """Return the servers that have the leader's state, and those that seem to have another."""
     equal, unequal = set[ServerID](), set[ServerID]()
     for server_id, each in answers.items():

@@ -60,7 +60,7 @@ def _assess_cluster(core: Core, leadership: Leadership, reports: PeerReports) ->
     absent = {*reports.silent, *failed, *(peer.id for peer in reports.peers if peer.failures)}
     voters = [peer for peer in reports.peers if peer.counts and peer.id not in absent]
     # A server that stands by still counts toward the quorum, but some survivor must apply commands.
-    unfit = {each.id for each in leadership.peer_headers() if each.lacks_room}
+    unfit = {each.id for each in leadership.peer_headers() if each.is_unhealthy}
     successors = [peer.id for peer in voters if peer.id not in unfit]
     # A new leader knows nothing of a peer until that has acknowledged an entry.
     counted = {core.local_id, *(peer.id for peer in voters if peer.match_index)}

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from raft.consensus.core import Core
 from raft.encoding.health import SLOW_HOST, HostDelays
 from raft.engine.diagnostics.peer_reports import PeerReports
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.status.findings import Finding, Kind
 from raft.util.system import processor_seconds
 
@@ -71,7 +71,7 @@ def processor_advice(core: Core) -> list[str]:
 
 def _has_successor(core: Core) -> bool:
     """Return True if another voter applies commands, and does not stand by."""
-    unable = {i.id for i in core.peer_headers() if not Report.decode(i.release).can_apply()}
+    unable = {i.id for i in core.peer_headers() if not ReleaseReport.decode(i.release).can_apply()}
     voters = {each.id for each in core.state.published().configuration.voters()}
     return bool(voters - unable - {core.local_id})
 

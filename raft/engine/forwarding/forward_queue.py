@@ -70,7 +70,9 @@ class ForwardQueue:
         may_wait = not is_alone and (
             is_near or all(shared_fsm and shared_fsm.may_wait(data) for _, data in request.commands)
         )
-        if not may_wait or self._waits_to_skip or (len(self._held) == 1 and now >= self._until):
+        is_backing_off = self._waits_to_skip > 0
+        no_round_is_due = len(self._held) == 1 and now >= self._until
+        if not may_wait or is_backing_off or no_round_is_due:
             return self.take()
         return self.take_if_due()
 

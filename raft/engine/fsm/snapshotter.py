@@ -60,7 +60,7 @@ class Snapshotter:
 
     def __init__(
         self,
-        world: NodeContext,
+        context: NodeContext,
         host: FutureHost,
         fsm: FsmRunner,
         log: RaftLog,
@@ -68,8 +68,8 @@ class Snapshotter:
         on_taken: Callable[[SnapshotTaken], None],
         kept_states: KeptStates,
     ) -> None:
-        self._world = world
-        self._runtime, self._logger = world.runtime, world.logger
+        self._context = context
+        self._runtime, self._logger = context.runtime, context.logger
         self._host = host
         self._fsm = fsm
         self._log = log
@@ -79,7 +79,7 @@ class Snapshotter:
         self.persisting: object = None  # the thread that is inside `persist` or `release`
         self._persisted_at = float("-inf")  # when `persist` and `release` last finished
         # Wakes the snapshot thread without taking a lock (see `raft.util.lockfree`).
-        self._wakeup = world.runtime.gate()
+        self._wakeup = context.runtime.gate()
         self._requests: deque[_Request] = deque()
         self._current: SnapshotFuture | None = None  # the request that is being served
         self.failure = ""  # the error of the latest snapshot, or empty if it succeeded
@@ -131,7 +131,7 @@ class Snapshotter:
 
     def mark_received(self, snapshot_id: str, index: int) -> None:
         """Make an arriving snapshot interim, unless a regular one is due. Thread-safe."""
-        is_due = index - self._regular_index() >= self._world.config.snapshot_threshold
+        is_due = index - self._regular_index() >= self._context.config.snapshot_threshold
         if self._marks is not None and not (is_due or self._has_grown(self._growth_threshold())):
             self._marks._mark_interim(snapshot_id)
 
@@ -251,12 +251,12 @@ class Snapshotter:
         return next((each.index for each in listed if not marks._is_interim(each.id)), NO_INDEX)
 
     def _next_check_time(self) -> float:
-        interval = self._world.config.snapshot_interval
+        interval = self._context.config.snapshot_interval
         return self._runtime.monotonic() + random_timeout(self._runtime, interval)
 
     def _should_snapshot(self) -> bool:
         grown = self._log.durable_index() - self._regular_index()
-        is_wanted = grown >= self._world.config.snapshot_threshold or self._fsm.lacks_base()
+        is_wanted = grown >= self._context.config.snapshot_threshold or self._fsm.lacks_base()
         is_due = is_wanted and self._is_worth_rewriting()
         return is_due or self._is_snapshot_missing() or self._has_grown(self._growth_threshold())
 
@@ -339,13 +339,13 @@ class Snapshotter:
         self._captured_commands = self._fsm.applied_commands
         self.is_taking = True
         try:
-            with measure(self._world.metrics, "raft.snapshot.takeSnapshot"):
+            with measure(self._context.metrics, "raft.snapshot.takeSnapshot"):
                 meta = self._capture_and_write(is_interim=is_interim and self._marks is not None)
         except NothingNewToSnapshotError, NotAppliedError, RaftShutdownError:
             raise
         except BaseException as error:
             self.failure = describe_error(error)
-            count(self._world.metrics, "raft.snapshot.failed")
+            count(self._context.metrics, "raft.snapshot.failed")
             raise
         finally:
             self.is_taking = False
@@ -391,7 +391,7 @@ class Snapshotter:
         last, configuration = view.last, view.configuration
         meta = SnapshotMeta("", last.index, last.term, configuration, view.configuration_index)
         # Counting slows small writes down, so do it only if a caller may watch the progress.
-        is_watched = self._world.config.release or (self._current and not self._current.done())
+        is_watched = self._context.config.release or (self._current and not self._current.done())
         count_bytes = self._count_bytes if is_watched else None
 
         def fill(sink: SnapshotSink) -> None:
@@ -400,7 +400,7 @@ class Snapshotter:
             with self._fsm.timings.timing("persist"):
                 persist(view.snapshot, sink, count_bytes)
 
-        return write_snapshot(self._snapshots, meta, fill, self._world.metrics)
+        return write_snapshot(self._snapshots, meta, fill, self._context.metrics)
 
     def _count_bytes(self, count: int) -> None:
         self.written_bytes += count

@@ -83,7 +83,7 @@ class Watches:
 
     def __init__(self, runtime: Runtime, machine: Applier) -> None:
         self._now, self._machine = runtime.monotonic, machine
-        self._status = machine.program.status
+        self._status = machine.features.status
         self._quick = _Budget(runtime, _QUICK_SHARE)
         self._slow, self._first = _Budget(runtime), _Budget(runtime)
         self._questions: dict[bytes, _Question] = {}

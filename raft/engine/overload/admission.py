@@ -22,9 +22,9 @@ from raft._deadlines import OVERLOADED, ExpiringFuture
 from raft.consensus.backpressure import ByteBudget
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
-from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse, Progress
+from raft.encoding.line import TOO_LATE, TRY_AGAIN, ApplyProgress, LineRequest, LineResponse
 from raft.engine.forwarding.forward_queue import Forwarded
-from raft.engine.overload.line import Line, Waiting
+from raft.engine.overload.line import Waiting, WaitingLine
 from raft.engine.overload.window import MIN_SIZE, WINDOW_SECONDS
 from raft.engine.versions.tracker import LIBRARY_PREFIX, is_library_command
 from raft.errors import EnqueueTimeoutError, ProtocolError
@@ -43,16 +43,16 @@ _COMMAND = LogType.COMMAND
 type Command = Apply | Forwarded
 
 
-class Admission:
+class CommandAdmission:
     """Decides which commands are appended now. Used only by the holder of the role lock."""
 
     def __init__(self, core: Core, term: int) -> None:
         self._core, self._term = core, term
         self._now, self._window = core.runtime.monotonic, core.fsm.window
-        self.line = Line[Command]()
+        self.line = WaitingLine[Command]()
         self._call_bytes = ByteBudget(core.runtime, core.config.max_pending_bytes)
         self._unapplied: deque[int] = deque()  # the indexes of the commands that count
-        self._progress = Progress()
+        self._progress = ApplyProgress()
         self._shedding_until = -math.inf  # because a member's call has timed out
         self._last_arrival = -math.inf  # of a local command in the line
         self._timed_entry: tuple[int, float] | None = None  # an index, and when it was appended
@@ -89,7 +89,7 @@ class Admission:
         self._shedding_until = max(self._shedding_until, self._now() + details.shedding_seconds)
         return details
 
-    def _record_progress(self, progress: Progress) -> None:
+    def _record_progress(self, progress: ApplyProgress) -> None:
         """Stop counting the commands that a state machine has applied."""
         if self._progress.applied_index <= progress.applied_index <= self._core.state.commit_index:
             self._progress, unapplied = progress, self._unapplied
@@ -98,7 +98,9 @@ class Admission:
 
     def _room(self) -> int:
         window = self._window
-        self._record_progress(Progress(self._core.state.applied_index, window.size(), window.cost))
+        self._record_progress(
+            ApplyProgress(self._core.state.applied_index, window.size(), window.cost)
+        )
         size = self._progress.size * (1.0 + self._commit_seconds / WINDOW_SECONDS)
         return max(MIN_SIZE, int(size)) - len(self._unapplied)
 

@@ -55,7 +55,7 @@ class Waiting[T]:
         return self.expires_at - self.arrived_at
 
 
-class Line[T]:
+class WaitingLine[T]:
     """Arguments named `needed` are the expected seconds from appending a command to its result."""
 
     def __init__(self) -> None:

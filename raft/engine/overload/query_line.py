@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from raft.engine.overload.line import Line, Waiting
+from raft.engine.overload.line import Waiting, WaitingLine
 from raft.futures import Future
 from raft.runtime import Runtime
 from raft.util.lockfree import drain
@@ -33,7 +33,7 @@ class QueryLine:
         self._now, self._on_timeout = runtime.monotonic, on_timeout
         self._arrivals: deque[Waiting[Query]] = deque()  # needs no lock
         self._lock = runtime.lock()  # guards `_line`, which a stopping node drains
-        self._line = Line[Query]()
+        self._line = WaitingLine[Query]()
         self._cost = 0.0  # the seconds that a query may take
         self._shedding_until, self._missed_timeout = -math.inf, 0.0
 

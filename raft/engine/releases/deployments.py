@@ -45,7 +45,7 @@ from raft.engine.releases.labels import (
     FORK_SUFFIX,
     SEALED,
     FailedSwitch,
-    Report,
+    ReleaseReport,
     describe_release,
     find_sealed_release,
     is_forked_seal,
@@ -71,7 +71,7 @@ _FIRST_START_INDEX = 2  # of a new cluster's first leader
 _UNABLE = ReleaseState.FAILED, ReleaseState.OUTVOTED  # such a server takes no state over
 _OTHER_CODE_STATES = ReleaseState.STANDBY, ReleaseState.GUEST
 
-Reports = dict[ServerID, Report]
+Reports = dict[ServerID, ReleaseReport]
 
 
 def _running(name: str | None, voters: Reports) -> Reports:
@@ -118,7 +118,7 @@ class Deployments:
         self._switch_at = math.inf  # when to seal for a majority's release, or to open the first
         self._hand_over_at = math.inf  # when to stop waiting for the slower hosts of a switch
         self._sealed = ""  # the sealed release, once it is known
-        self._predecessor = Report.decode(core.leader_client.leader_header.release)
+        self._predecessor = ReleaseReport.decode(core.leader_client.leader_header.release)
         core.release_finding = None
 
     # ---- for the leader's other work ----
@@ -177,7 +177,7 @@ class Deployments:
             awaited = self._core.release_finding or ""
             switch = f"the cluster is switching releases. {awaited}".rstrip(". ")
             return self.describe_backlog() or switch
-        report = self._label and Report.decode(sender.release)
+        report = self._label and ReleaseReport.decode(sender.release)
         # Unless it is a guest, such a member would wait in vain for its own state machine. It soon
         # stands by, and relays.
         if report and report.can_apply() and report.name != self._label:
@@ -217,7 +217,7 @@ class Deployments:
         self._leaving_until = until if can_leave else -math.inf
         return can_leave
 
-    def reason_not_ready(self, server_id: ServerID, report: Report) -> str | None:
+    def reason_not_ready(self, server_id: ServerID, report: ReleaseReport) -> str | None:
         """Return why a rollout must wait for a standby or guest: "" if not, None if unknown.
 
         It must wait until a standby server has the state, once its release is due to apply. It must
@@ -241,7 +241,7 @@ class Deployments:
             return f"the last snapshot of {self._core.local_id} has failed"
         return ""
 
-    def may_stop(self, server_id: ServerID, report: Report) -> bool:
+    def may_stop(self, server_id: ServerID, report: ReleaseReport) -> bool:
         """Return True if the state can reach other code without a server that wants to stop."""
         asked_at = self._stop_asked_at.setdefault(server_id, self._core.runtime.monotonic())
         self._peers.heartbeat_voters()  # only responses update the reports
@@ -253,7 +253,7 @@ class Deployments:
             del self._stop_asked_at[server_id]
         return may_stop
 
-    def _is_dispensable(self, server_id: ServerID, report: Report) -> bool:
+    def _is_dispensable(self, server_id: ServerID, report: ReleaseReport) -> bool:
         if self._core.fsm.restores.failure:  # a caretaker cannot seal, so the asker must lead
             return not report.can_apply()
         if self._stops_without_seal() and self._label != SEALED:
@@ -274,7 +274,9 @@ class Deployments:
 
     def _reports(self, *, only_voters: bool = True) -> Reports:
         headers = self._peers.reachable_headers(only_voters=only_voters).items()
-        reports = {i: Report.decode(each.release) for i, each in headers if each.id or each.address}
+        reports = {
+            i: ReleaseReport.decode(each.release) for i, each in headers if each.id or each.address
+        }
         own = self._core.release_report()
         if self._ticked_at < self._leaving_until:
             own = own._replace(is_stopping=True)
@@ -298,7 +300,7 @@ class Deployments:
             and not self._core.fsm.restores.failure
         )
 
-    def _is_ready(self, report: Report) -> bool:
+    def _is_ready(self, report: ReleaseReport) -> bool:
         return report.state == ReleaseState.SEALED and report.progress >= self._decided_at
 
     def _rival_voters(self, voters: Reports) -> list[ServerID]:
@@ -399,7 +401,7 @@ class Deployments:
         is_new = self._is_new_cluster and len(voters) >= members.quorum()
         asked = voters if is_new else intended_voters(members)
         heard = voters | {i: each for i, each in self._reports().items() if is_staging(members, i)}
-        lacking = [i for i in asked if not heard.get(i, Report()).name]
+        lacking = [i for i in asked if not heard.get(i, ReleaseReport()).name]
         counts = Counter(each.name for each in voters.values())
         majority = next((name for name in counts if counts[name] >= members.quorum()), "")
         # A voter that is only restarting may return without a name, and would then stand by.
@@ -564,7 +566,7 @@ class Deployments:
         """
         busy = [i for i in self._peers.alive() if self._counts(i)]
         for name in sorted({each.name for each in voters.values()} - {self._release.own}):
-            expected = dict.fromkeys(busy, Report(name, ReleaseState.STANDBY)) | voters
+            expected = dict.fromkeys(busy, ReleaseReport(name, ReleaseState.STANDBY)) | voters
             if self._majority_release(expected) == name:
                 return expected
         return voters

@@ -13,7 +13,7 @@ from raft.consensus.replication.peers import Peers
 from raft.consensus.transfer import LeadershipTransfers
 from raft.encoding import sql_control
 from raft.engine.releases.effects import Effects
-from raft.engine.releases.labels import SEALED, Report
+from raft.engine.releases.labels import SEALED, ReleaseReport
 from raft.messages import RPCHeader
 from raft.runtime import Throttle
 from raft.status.release_state import ReleaseState
@@ -57,7 +57,7 @@ class EffectLog:
 
     def on_read(self, sender: RPCHeader) -> None:
         """Notice a new guest before the next tick, because its reader waits."""
-        if sender.id not in self._guests and self._is_guest(Report.decode(sender.release)):
+        if sender.id not in self._guests and self._is_guest(ReleaseReport.decode(sender.release)):
             self.welcomes(sender)
 
     def on_tick(self) -> None:
@@ -65,7 +65,7 @@ class EffectLog:
         if not self._release.is_used:
             return
         headers = self._peers.reachable_headers().items()
-        reports = {i: Report.decode(each.release) for i, each in headers}
+        reports = {i: ReleaseReport.decode(each.release) for i, each in headers}
         self._guests = {i: None for i, each in reports.items() if self._is_guest(each)}
         self.append_if_due()
         if self._effects.is_awaited and not self._is_busy():
@@ -79,7 +79,7 @@ class EffectLog:
                 self._peers.announce_commit(guest, index)
             self.append_if_due()
 
-    def _is_guest(self, report: Report) -> bool:
+    def _is_guest(self, report: ReleaseReport) -> bool:
         label = self._release.label
         has_other_code = bool(report.state and label not in ("", SEALED, report.name))
         return report.state == ReleaseState.GUEST or (has_other_code and report.can_apply())
@@ -107,10 +107,10 @@ class EffectLog:
         entry = Apply(LogType.BARRIER, *self._effects.encode(after, upto))
         self._covered_index, self._uncommitted_index = max(after, upto), self._dispatch(entry)
 
-    def _hand_over(self, reports: dict[ServerID, Report]) -> None:
+    def _hand_over(self, reports: dict[ServerID, ReleaseReport]) -> None:
         """Make way for a voter that has applied the commands for which this guest waits."""
         for peer in self._core.peers():
-            report = reports.get(peer.id, Report())
+            report = reports.get(peer.id, ReleaseReport())
             is_host = report.state == ReleaseState.ACTIVE and report.name == self._release.label
             is_ahead = report.progress > self._core.state.applied_index
             can_lead = self._core.membership.latest.has_vote(peer.id) and not peer.failures
@@ -121,4 +121,4 @@ class EffectLog:
 
 
 def _sqlite_of(header: RPCHeader) -> int:
-    return sql_control.Report.decode(header.sql).sqlite_version // _PATCH_LEVELS
+    return sql_control.SQLReport.decode(header.sql).sqlite_version // _PATCH_LEVELS

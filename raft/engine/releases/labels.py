@@ -53,8 +53,8 @@ FORKED_KEY = b"ForkedAt"  # holds `takes_over_upto` of a takeover that may fork 
 _UNKNOWN_TERM = NO_TERM - 1  # of a leader from before this start
 _RECORD_OF_0_4_0 = b"1"  # that version also labelled the state of neutral servers
 _MAX_LABEL_BYTES = 130
-RESTORE_PENDING, RESTORE_FAILED = "pending", "failed"  # values of `Report.restore`
-REFRESH_WANTED, REFRESH_AWAITED = "wanted", "awaited"  # values of `Report.refresh`
+RESTORE_PENDING, RESTORE_FAILED = "pending", "failed"  # values of `ReleaseReport.restore`
+REFRESH_WANTED, REFRESH_AWAITED = "wanted", "awaited"  # values of `ReleaseReport.refresh`
 COMPARE_NAMES = (
     "If these hosts have the same commit, the state machine uses a setting or package that differs"
     " between them. To find it, compare the lines `release covers` of `raft status` on each host."
@@ -92,7 +92,7 @@ class OutvotedError(OtherReleaseError):
         self.index = index
 
 
-class Report(NamedTuple):
+class ReleaseReport(NamedTuple):
     """The content of `RPCHeader.release`. `state` is as in `Raft.stats`, or "" without releases."""
 
     name: str = ""
@@ -118,7 +118,7 @@ class Report(NamedTuple):
         return text.encode() if self.state or self.restore else b""
 
     @classmethod
-    def decode(cls, data: bytes) -> Report:
+    def decode(cls, data: bytes) -> ReleaseReport:
         """Parse a report, and ignore any fields that later versions have added."""
         if not (found := _REPORT.match(data)):
             return cls()
@@ -144,7 +144,7 @@ class Opening:
     index: int
     label: str
     sealed_at: int  # 0 if this is the first release
-    sealed: str  # as in `Report`
+    sealed: str  # as in `ReleaseReport`
 
 
 class FailedSwitch(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from raft.consensus.core import Core
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
-from raft.engine.releases.labels import REFRESH_AWAITED, REFRESH_WANTED, Report
+from raft.engine.releases.labels import REFRESH_AWAITED, REFRESH_WANTED, ReleaseReport
 
 # The shortest pause after a snapshot: in seconds, and as a multiple of the time that it took.
 _PAUSES = {REFRESH_WANTED: (1.0, 20), REFRESH_AWAITED: (0.05, 5)}
@@ -21,7 +21,7 @@ class Refreshes:
         self._core = core
         self._began_at = self._ended_at = -math.inf  # the snapshot thread sets the latter
 
-    def on_tick(self, unserved: Iterable[Report]) -> None:
+    def on_tick(self, unserved: Iterable[ReleaseReport]) -> None:
         """Take a snapshot if one is due for a server that already has the newest."""
         core = self._core
         pauses = [_PAUSES[each.refresh] for each in unserved if each.refresh in _PAUSES]

@@ -22,16 +22,16 @@ _MAX_GROWING_RESTORES = 10
 _log = get_logger("raft.engine.lifecycle.rehearsal")  # users may filter by this name
 
 
-def needs_rehearsal(program: VersionTracker) -> bool:
+def needs_rehearsal(features: VersionTracker) -> bool:
     """Return False if none of the user's code takes part in snapshots, as with most dataclasses."""
-    *wrappers, application = fsm_layers(program.fsm)
+    *wrappers, application = fsm_layers(features.fsm)
     has_own_wrapper = any(not type(each).__module__.startswith("raft.") for each in wrappers)
     return has_own_wrapper or status_of(application).needs_rehearsal
 
 
-def _save(program: VersionTracker) -> bytes:
+def _save(features: VersionTracker) -> bytes:
     try:
-        view = program.add_version_header(take_fsm_snapshot(program.fsm))
+        view = features.add_version_header(take_fsm_snapshot(features.fsm))
     except Exception as error:
         raise SnapshotError(f"snapshot() raised {safe_repr(error)}") from error
     try:
@@ -41,23 +41,23 @@ def _save(program: VersionTracker) -> bytes:
     return sink.getvalue()
 
 
-def _load(program: VersionTracker, meta: SnapshotMeta, data: bytes, runtime: Runtime) -> None:
+def _load(features: VersionTracker, meta: SnapshotMeta, data: bytes, runtime: Runtime) -> None:
     reader = RestoreReader(runtime, BytesIO(data), replace(meta, size=len(data)), _log)
     try:
         with reader:
             versions = read_versions(reader)
-            program.fsm.restore(reader)
-        program.use(versions)
+            features.fsm.restore(reader)
+        features.use(versions)
     except Exception as error:
         raise SnapshotError(f"restore() raised {safe_repr(error)} on its own snapshot") from error
 
 
-def rehearse(program: VersionTracker, meta: SnapshotMeta, runtime: Runtime) -> None:
+def rehearse(features: VersionTracker, meta: SnapshotMeta, runtime: Runtime) -> None:
     """Take a snapshot of the restored state, and restore that. Raise `SnapshotError` on failure."""
-    size = len(data := _save(program))
+    size = len(data := _save(features))
     for _ in range(_MAX_GROWING_RESTORES):
-        _load(program, meta, data, runtime)
-        before, size = size, len(_save(program))
+        _load(features, meta, data, runtime)
+        before, size = size, len(_save(features))
         if size <= before:
             return
     raise SnapshotError("each restore() makes the state larger, but must replace it")

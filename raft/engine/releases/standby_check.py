@@ -16,7 +16,7 @@ from raft.consensus.state import NodeState
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.engine.releases.code_name import is_derived_name
-from raft.engine.releases.labels import COMPARE_NAMES, STALE_OBJECT, ReleaseTracker, Report
+from raft.engine.releases.labels import COMPARE_NAMES, STALE_OBJECT, ReleaseReport, ReleaseTracker
 from raft.errors import RaftError
 from raft.status.release_state import ReleaseState
 from raft.types import NO_INDEX
@@ -35,7 +35,7 @@ class StandbyCheck:
         state: NodeState,
         leader: LeaderClient,
         release: ReleaseTracker,
-        report: Callable[[], Report],
+        report: Callable[[], ReleaseReport],
     ) -> None:
         self._config, self._now = context.config, context.runtime.monotonic
         self._state, self._leader, self._release, self._report = state, leader, release, report
@@ -70,7 +70,7 @@ class StandbyCheck:
         fraction = _POLL_FRACTION if is_voter else _NONVOTER_POLL_FRACTION
         return fraction * self._config.heartbeat_timeout
 
-    def _warn_if_overdue(self, report: Report) -> None:
+    def _warn_if_overdue(self, report: ReleaseReport) -> None:
         if report.state != ReleaseState.STANDBY:
             self._warn_at = None
         elif self._warn_at is None:
@@ -98,5 +98,5 @@ def may_get_effects(state: NodeState, leader: LeaderClient) -> bool:
     if not state.leader()[1]:
         return True  # the next one may, and until then any follower waits
     applying = ReleaseState.ACTIVE, ReleaseState.SEALED, ReleaseState.PENDING
-    is_applying = Report.decode(leader.leader_header.release).state in applying
+    is_applying = ReleaseReport.decode(leader.leader_header.release).state in applying
     return is_applying and not leader.is_local_leader()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from raft.consensus.core import Core
 from raft.consensus.disk_loss.own_vote import intended_voters
 from raft.consensus.replication.peers import Peers
-from raft.encoding.sql_control import PAUSING_RULES, Action, Report, SQLControl
+from raft.encoding.sql_control import PAUSING_RULES, Action, SQLControl, SQLReport
 from raft.engine.releases import labels
 from raft.messages import RPCHeader
 from raft.runtime import Throttle
@@ -42,7 +42,7 @@ class SQLAborts:
     def on_tick(self, rules: int) -> None:
         """Append the entry that is due under the `rules` at the end of the log."""
         core, own, headers = self._core, self._core.sql_report(), self._headers()
-        reports = {p.id: Report.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
+        reports = {p.id: SQLReport.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
         reports[core.local_id], self.finding = own, None
         # A stored log may end in a stuck command under earlier rules, which keeps a leader with a
         # release from raising them. Those rules detect no missed abort, so all voters take part.
@@ -65,7 +65,7 @@ class SQLAborts:
             elif {each.stuck for each in voters} == {own.stuck}:
                 self._decide(Action.ABORT, own.stuck)
 
-    def _able_voters(self, reports: dict[ServerID, Report]) -> list[Report]:
+    def _able_voters(self, reports: dict[ServerID, SQLReport]) -> list[SQLReport]:
         """Return the reports of all voters, or none unless each responds and can pause."""
         able = {i for i, each in reports.items() if each.rules >= PAUSING_RULES}
         voters = set(intended_voters(self._core.membership.latest))
@@ -80,26 +80,26 @@ class SQLAborts:
         """Implement `SQLControl.find_absent`. Any thread may call this."""
         return [peer.id for peer, _ in self._unpaused_peers(index) if peer.failures]
 
-    def _unpaused_peers(self, index: int) -> Iterator[tuple[Peer, Report]]:
+    def _unpaused_peers(self, index: int) -> Iterator[tuple[Peer, SQLReport]]:
         """Yield the peers that may be running the command at `index`, or may have completed it."""
         headers = self._headers()
         for peer in self._core.peers():
             if peer.failures and max(peer.match_index or NO_INDEX, self._start_index) < index:
                 continue  # only this leader could have sent it the command
             if (header := headers.get(peer.id)) is None:
-                yield peer, Report()
-            elif self._runs_new_commands(labels.Report.decode(header.release)):
-                report = Report.decode(header.sql)
+                yield peer, SQLReport()
+            elif self._runs_new_commands(labels.ReleaseReport.decode(header.release)):
+                report = SQLReport.decode(header.sql)
                 if report.stuck != index and not report.needs and report.rules >= PAUSING_RULES:
                     yield peer, report
 
-    def _runs_new_commands(self, report: labels.Report) -> bool:
+    def _runs_new_commands(self, report: labels.ReleaseReport) -> bool:
         """Return False for a server that stands by, or that waits for this leader's effects."""
         label = self._core.features.release.label
         is_guest = report.state == ReleaseState.GUEST and label not in ("", report.name)
         return report.can_apply() and not is_guest
 
-    def _abort_if_safe(self, own: Report) -> None:
+    def _abort_if_safe(self, own: SQLReport) -> None:
         index, now = own.stuck, self._core.runtime.monotonic()
         if self._awaited != index:
             self._awaited, self._grace_ends_at = index, now + self._grace
@@ -120,7 +120,7 @@ class SQLAborts:
                 servers=awaited,
             )
 
-    def _must_wait(self, own: Report, peer: Peer, report: Report, is_late: bool) -> bool:
+    def _must_wait(self, own: SQLReport, peer: Peer, report: SQLReport, is_late: bool) -> bool:
         """Return True if the abort must wait for a peer that has not paused the command."""
         index, control = own.stuck, self._control
         if peer.failures and control.forced_abort == index:
@@ -137,7 +137,7 @@ class SQLAborts:
         if action is Action.ABORT:
             self._core.logger.warning("aborting a SQL command index=%d", index)
 
-    def _send_snapshots(self, reports: dict[ServerID, Report]) -> None:
+    def _send_snapshots(self, reports: dict[ServerID, SQLReport]) -> None:
         for server_id, each in reports.items():
             is_missing = not self._peers.send_snapshot(server_id, each.needs)
             can_take = each.needs <= self._core.state.applied_index

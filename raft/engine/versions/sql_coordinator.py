@@ -24,8 +24,8 @@ from raft.encoding.sql_control import (
     RULES_VERSION,
     SEEDED_RULES,
     Action,
-    Report,
     SQLControl,
+    SQLReport,
 )
 from raft.engine.diagnostics.sql_checks import compare_sql_reports
 from raft.engine.releases import labels
@@ -60,7 +60,7 @@ class _Rehearsal:
 
 
 def _can_rehearse(header: RPCHeader | None) -> bool:
-    return header is not None and labels.Report.decode(header.release).can_apply()
+    return header is not None and labels.ReleaseReport.decode(header.release).can_apply()
 
 
 class SQLCoordinator:
@@ -147,7 +147,7 @@ class SQLCoordinator:
             if is_import and rules > self._active().rules:
                 self._activate(Versions(rules=rules))
             if is_import and budget:
-                self._update_budget([Report(max_steps=budget)])
+                self._update_budget([SQLReport(max_steps=budget)])
 
         return rehearse, forget_former_state
 
@@ -155,7 +155,9 @@ class SQLCoordinator:
         """Append the entries that are due."""
         self._next_check_at = self._core.runtime.monotonic() + _POLL_INTERVAL
         headers = self._consent.voter_headers()
-        reports = {i: Report.decode(header.sql if header else b"") for i, header in headers.items()}
+        reports = {
+            i: SQLReport.decode(header.sql if header else b"") for i, header in headers.items()
+        }
         if self._core.local_id in reports:
             reports[self._core.local_id] = self._core.sql_report()
         if self._is_new_cluster:
@@ -179,7 +181,7 @@ class SQLCoordinator:
         return min(advertised_versions(each).own for each in known)
 
     def _append_due_entries(
-        self, rules: int, version: int, reports: dict[ServerID, Report]
+        self, rules: int, version: int, reports: dict[ServerID, SQLReport]
     ) -> None:
         """Raise the rules, the budget and the version to what all voters support."""
         if self._rehearsal is not None and self.is_holding():
@@ -207,7 +209,7 @@ class SQLCoordinator:
         is_heard = has_majority and all(each.id or each.address for each in responding.values())
         return is_heard and self._core.state.applied_index >= self._start_index
 
-    def _update_budget(self, reports: list[Report]) -> None:
+    def _update_budget(self, reports: list[SQLReport]) -> None:
         wanted, *others = {each.max_steps for each in reports or [self._control.report()]}
         in_use = self._control.budget_in_use() if self._budget is None else self._budget
         if not others and wanted != in_use:
@@ -229,7 +231,7 @@ class SQLCoordinator:
 
     # ---- migrations ----
 
-    def _rehearse_if_due(self, version: int, reports: dict[ServerID, Report]) -> None:
+    def _rehearse_if_due(self, version: int, reports: dict[ServerID, SQLReport]) -> None:
         core, last, now = self._core, self._rehearsal, self._core.runtime.monotonic()
         if version <= self._active().own:
             self._catch_up_index = self._rehearsal = None
@@ -246,7 +248,7 @@ class SQLCoordinator:
             self._catch_up_index = None
             self._rehearsal = _Rehearsal(self._append(Action.REHEARSE, version), version, now)
 
-    def _await_verdicts(self, rehearsal: _Rehearsal, reports: dict[ServerID, Report]) -> None:
+    def _await_verdicts(self, rehearsal: _Rehearsal, reports: dict[ServerID, SQLReport]) -> None:
         core, now = self._core, self._core.runtime.monotonic()
         verdicts = {i: r.verdict for i, r in reports.items() if r.rehearsed == rehearsal.index}
         elapsed = now - rehearsal.started_at

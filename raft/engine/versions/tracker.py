@@ -25,7 +25,7 @@ from raft.encoding.shared_format import (
     VERSION_ENTRY_DATA,
     describe_shared_version,
 )
-from raft.encoding.sql_control import ENTRY_PREFIX, RULES_VERSION, Report
+from raft.encoding.sql_control import ENTRY_PREFIX, RULES_VERSION, SQLReport
 from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.streams import RestoreReader
 from raft.engine.fsm.thread import Caller, call_directly
@@ -112,7 +112,7 @@ def advertised_versions(header: RPCHeader) -> Versions:
     """
     is_reported = header.incarnation or header.lacks_sessions
     shared, own = header.versions[:2] or (0 if is_reported else BASE_SHARED_VERSION, 0)
-    return Versions(not header.lacks_sessions, shared, own, Report.decode(header.sql).rules)
+    return Versions(not header.lacks_sessions, shared, own, SQLReport.decode(header.sql).rules)
 
 
 def reports_application(header: RPCHeader) -> bool:

@@ -118,14 +118,14 @@ class Upgrades:
         if self.sql is not None:
             self.sql.on_tick()
             return
-        program = self._core.features
-        if program.supported.own > (used := self._active().own):
+        features = self._core.features
+        if features.supported.own > (used := self._active().own):
             known = min(
                 advertised_versions(said).own if said else 0
                 for said in self.consent.voter_headers().values()
             )
             if known > used:
-                self._append_version_entry(Versions(own=min(known, program.supported.own)))
+                self._append_version_entry(Versions(own=min(known, features.supported.own)))
 
     def _update_blocker(self) -> None:
         """Publish why the latest rejected command would still be rejected, for `Raft.explain`."""
@@ -151,13 +151,13 @@ class Upgrades:
         refusal = "" if self.sql is None else self.sql.refusal()
         if refusal and not (is_library_command(command) or opens_session(extensions)):
             return refusal
-        appended, program = self._appended_versions, self._core.features
-        has_shared_fsm = program.shared_fsm is not None or any(sender.versions[:1])
+        appended, features = self._appended_versions, self._core.features
+        has_shared_fsm = features.shared_fsm is not None or any(sender.versions[:1])
         sessions = extensions.startswith(OPERATION_PREFIX)
         shared = has_shared_fsm and shared_version_of(command)
         if sessions <= appended.sessions and shared <= appended.shared:
             return ""
-        used = program.in_use()
+        used = features.in_use()
         if self._core.state.applied_index < self._start_index:
             # Entries from earlier terms are still unapplied, and a restore among them could lower
             # the version.
@@ -165,7 +165,7 @@ class Upgrades:
         needed = Versions(sessions, shared)
         if reason := self.consent.find_objection(needed.newer_than(used).newer_than(appended)):
             self._rejected, self._rejected_at = needed, self._core.runtime.monotonic()
-            if self._core.required_shared_version < shared <= program.supported.shared:
+            if self._core.required_shared_version < shared <= features.supported.shared:
                 self._core.required_shared_version = shared
             return reason
         # Each leader appends an entry that marks `raft.shared` as in use, because a log written by

@@ -161,7 +161,7 @@ class Run:
 
 def _matters(request: Request) -> bool:
     """Return False for heartbeats and announcements of commits, which change no disk."""
-    return not isinstance(request, AppendEntriesRequest) or bool(request.entries or request.notes)
+    return not isinstance(request, AppendEntriesRequest) or bool(request.entries or request.records)
 
 
 def _targets(run: Run) -> list[tuple[str, str]]:

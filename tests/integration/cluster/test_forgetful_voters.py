@@ -314,7 +314,7 @@ def test_a_server_is_not_ready_when_the_record_of_its_disk_overtakes_its_promoti
 
     def await_record(core, logs, commit):
         if logs and not core.membership.latest.has_vote(core.local_id):
-            if core.incarnations.admission.offered is None:
+            if core.incarnations.proof.offered is None:
                 raise RemoteError("the promotion was corrupted in transit")
             readiness.append(is_ready(core))
         store_entries(core, logs, commit)

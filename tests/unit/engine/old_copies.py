@@ -1,7 +1,7 @@
 """Helpers for tests of a server that starts on an old copy of its disk."""
 
 from raft.consensus.disk_loss.incarnations import EPOCHS_KEY
-from raft.messages import AppendEntriesRequest, Note
+from raft.messages import AppendEntriesRequest, IncarnationRecord
 from raft.testing.script import ScriptedNode, entries, header
 
 
@@ -28,8 +28,8 @@ def copy_and_later_run():
 
 
 def note_on(node, run, has=0):
-    return Note("n1", node.core.header.incarnation, 1, run, has)
+    return IncarnationRecord("n1", node.core.header.incarnation, 1, run, has)
 
 
 def probe(note, leader="n2"):
-    return AppendEntriesRequest(header(leader), 1, 3, 1, notes=(note,))
+    return AppendEntriesRequest(header(leader), 1, 3, 1, records=(note,))

@@ -4,7 +4,7 @@ import pytest
 
 from raft.consensus.inbox_messages import ReportChanged
 from raft.engine.releases.clean_stop import ask_to_stop, save_state
-from raft.engine.releases.labels import SEALED, Report
+from raft.engine.releases.labels import SEALED, ReleaseReport
 from raft.errors import PeerUnreachableError, SnapshotError
 from raft.futures import SnapshotFuture
 from raft.testing.script import servers
@@ -19,7 +19,7 @@ class Stopping(FakeCore):
         super().__init__(release="old")
         self.release, self.began = self.features.release, self.runtime.now
         self.release.applied(label, "old", self.raft_log.last_index())
-        self.report = Report("old", "sealed" if label == SEALED else "active")
+        self.report = ReleaseReport("old", "sealed" if label == SEALED else "active")
         self.inbox, self.main_exited = Fake(post=self.emit), self.runtime.event()
         self.leader_client.is_local_leader = lambda: leads and not self.waited()
         self.storage_error = None

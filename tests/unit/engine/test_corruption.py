@@ -16,8 +16,8 @@ from raft.errors import LogCorruptError, RaftInternalError, StorageFailedError
 from raft.futures import Future
 from raft.messages import (
     AppendEntriesRequest,
+    IncarnationRecord,
     InstallSnapshotRequest,
-    Note,
     TimeoutNowRequest,
 )
 from raft.testing.fsm import RecordedSnapshot
@@ -139,7 +139,10 @@ def store_with_second_voter(runtime):
     store.store_logs([configuration_entry(1, 1, servers("n1"))])
     store.store_logs([configuration_entry(2, 1, servers("n1", "n2"))])
     HardState(1).save(store)
-    store.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records([Note("n2", "disk", 2)])))
+    store.set(
+        INCARNATION_RECORDS_KEY,
+        dumps(pack_incarnation_records([IncarnationRecord("n2", "disk", 2)])),
+    )
     return store
 
 

@@ -12,7 +12,7 @@ from raft.consensus.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.messages import (
     RPC,
     AppendEntriesRequest,
-    Note,
+    IncarnationRecord,
     RequestPreVoteResponse,
     RequestVoteResponse,
 )
@@ -38,7 +38,7 @@ def test_a_run_begins_with_each_start_and_each_leader_but_not_without_one():
 
     for term, restarts in [(1, False), (1, False), (2, False), (2, True)]:
         node = node.restarted() if restarts else node
-        records = AppendEntriesRequest(header("n2"), term, notes=(note_on(node, seen[-1]),))
+        records = AppendEntriesRequest(header("n2"), term, records=(note_on(node, seen[-1]),))
         node.play(Follower, Asked(records), DEADLINE)
         node.runtime.run()
         seen.append(node.core.epochs.latest())
@@ -66,7 +66,7 @@ def test_no_run_begins_under_a_non_member_whose_records_were_ignored():
     """Its records may reveal an old copy, but are not checked until it is a known voter."""
     node = ScriptedNode(config={"heartbeat_timeout": 0.1})
     node.runtime.advance((LEADERLESS_TRUST_TIMEOUTS + 1) * node.core.config.heartbeat_timeout)
-    asked = Asked(AppendEntriesRequest(header("n9"), 2, notes=(note_on(node, 0),)))
+    asked = Asked(AppendEntriesRequest(header("n9"), 2, records=(note_on(node, 0),)))
 
     node.play(Follower, asked, DEADLINE)
     node.runtime.run()
@@ -120,8 +120,8 @@ def test_a_directory_knows_its_own_runs_however_old_they_are():
     "ask",
     [
         probe,
-        lambda note: replace(vote(2), known=(note,)),
-        lambda note: replace(pre_vote(2), known=(note,)),
+        lambda note: replace(vote(2), records=(note,)),
+        lambda note: replace(pre_vote(2), records=(note,)),
     ],
 )
 def test_a_request_with_a_later_epoch_reveals_a_stale_data_directory(ask):
@@ -135,20 +135,20 @@ def test_a_request_with_a_later_epoch_reveals_a_stale_data_directory(ask):
     )
 
 
-@pytest.mark.parametrize(("has", "is_copy"), [(3, False), (4, True)])
-def test_a_copy_within_one_run_lacks_what_it_has_acknowledged(has, is_copy):
+@pytest.mark.parametrize(("has", "is_rolled_back"), [(3, False), (4, True)])
+def test_a_copy_within_one_run_lacks_what_it_has_acknowledged(has, is_rolled_back):
     node = node_with_a_run()
 
     node.ask(probe(note_on(node, node.core.epochs.latest(), has)))
 
-    assert node.core.epochs.is_rolled_back is is_copy
+    assert node.core.epochs.is_rolled_back is is_rolled_back
 
 
 def test_a_note_on_another_directory_or_of_a_stranger_accuses_nobody():
     node, note = copy_and_later_run()
 
     node.ask(probe(note._replace(incarnation="0b0b")))
-    node.ask(replace(pre_vote(2, "n9"), known=(note,)))
+    node.ask(replace(pre_vote(2, "n9"), records=(note,)))
 
     assert not node.core.epochs.is_rolled_back
 
@@ -158,24 +158,24 @@ def test_an_old_copy_refuses_a_non_member_that_reveals_it_but_stays_unmarked(req
     """That is a voter that joined after the copy, or a leftover after all servers were restored."""
     node, note = copy_and_later_run()
     node.runtime.advance((LEADERLESS_TRUST_TIMEOUTS + 1) * node.core.config.heartbeat_timeout)
-    known_run = note._replace(run=node.core.epochs.latest())
+    known_run = note._replace(epoch=node.core.epochs.latest())
 
-    response = node.ask(replace(request_of(2, "n9"), known=(note,))).response
+    response = node.ask(replace(request_of(2, "n9"), records=(note,))).response
 
     assert not response.granted
     assert "old copy" in response.reason
     assert (node.core.epochs.is_rolled_back, node.core.state.term) == (False, 1)
-    assert node.ask(replace(request_of(2, "n9"), known=(known_run,))).response.granted
+    assert node.ask(replace(request_of(2, "n9"), records=(known_run,))).response.granted
 
 
 @pytest.mark.parametrize(
-    ("has_leader", "is_copy", "is_reported"),
+    ("has_leader", "is_rolled_back", "is_reported"),
     [(True, True, True), (True, False, False), (False, True, False)],
 )
-def test_a_copy_in_a_second_cluster_says_so_to_both_sides(has_leader, is_copy, is_reported):
+def test_a_copy_in_a_second_cluster_says_so_to_both_sides(has_leader, is_rolled_back, is_reported):
     """It does not know n9, which has joined later, and it is never leaderless for long."""
     node, note = copy_and_later_run()
-    if not is_copy:
+    if not is_rolled_back:
         note = note_on(node, node.core.epochs.latest())
     if has_leader:
         node.ask(AppendEntriesRequest(header("n2"), 1))
@@ -204,10 +204,16 @@ def test_a_second_cluster_is_logged_once_even_right_after_another_refusal(caplog
 def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():
     """Leaders of earlier releases name none."""
     node = node_with_a_run()
-    for note in (Note("n3", "0b0b", 1, 7 << 32), Note("n3", "0b0b", 2), Note("n3", "0b0b", 1, 5)):
+    for note in (
+        IncarnationRecord("n3", "0b0b", 1, 7 << 32),
+        IncarnationRecord("n3", "0b0b", 2),
+        IncarnationRecord("n3", "0b0b", 1, 5),
+    ):
         node.ask(probe(note))
 
-    assert node.ask(pre_vote(2, "n3")).response.known == (Note("n3", "0b0b", 2, 7 << 32),)
+    assert node.ask(pre_vote(2, "n3")).response.records == (
+        IncarnationRecord("n3", "0b0b", 2, 7 << 32),
+    )
 
 
 # ---- its vote ----
@@ -225,7 +231,7 @@ def test_a_copy_answers_from_another_incarnation_at_once_and_for_good():
     again = node.restarted()
 
     assert note.incarnation != answer.header.incarnation == again.core.header.incarnation
-    assert again.core.epochs.latest() > note.run
+    assert again.core.epochs.latest() > note.epoch
     assert again.core.incarnations.records == (), "n3 may have been added again since"
 
 
@@ -241,7 +247,7 @@ def test_a_copy_does_not_campaign_until_somebody_counts_on_it():
 def test_a_copy_that_campaigns_hears_what_it_is_and_gives_up():
     node, note = copy_and_later_run()
     node.transport.respond = lambda call: RequestPreVoteResponse(
-        header(call.server_id), 2, granted=True, known=(note,)
+        header(call.server_id), 2, granted=True, records=(note,)
     )
 
     node.start(Candidate)
@@ -262,7 +268,7 @@ def test_copies_help_only_where_all_agree_and_count_from_then_on(n2, n3, wins):
 
     def respond(call):
         kind, sender = kinds[call.server_id], replace(header(call.server_id), incarnation="new")
-        answer = RequestVoteResponse(sender, 2, granted=True, is_copy=kind == "copy")
+        answer = RequestVoteResponse(sender, 2, granted=True, is_rolled_back=kind == "copy")
         return None if kind == "silent" else answer
 
     node.transport.respond = respond
@@ -297,17 +303,17 @@ def test_a_leader_spreads_runs_and_reminds_each_voter_of_what_it_has():
     harness.runtime.advance(0.3)
 
     told = [
-        call for call in harness.transport.calls if call.server_id == "n2" and call.request.notes
+        call for call in harness.transport.calls if call.server_id == "n2" and call.request.records
     ]
-    assert set(told[-1].request.notes) == {
-        Note("n1", harness.core.header.incarnation, 1, harness.core.epochs.latest()),
-        Note("n2", "b", 1, 7, has=last),
-        Note("n3", "c", 1, 9),
+    assert set(told[-1].request.records) == {
+        IncarnationRecord("n1", harness.core.header.incarnation, 1, harness.core.epochs.latest()),
+        IncarnationRecord("n2", "b", 1, 7, has=last),
+        IncarnationRecord("n3", "c", 1, 9),
     }
     assert harness.core.epochs.latest()
     harness.runtime.advance(1.0)
     assert sum(
-        call.server_id == "n2" and bool(call.request.notes) for call in harness.transport.calls
+        call.server_id == "n2" and bool(call.request.records) for call in harness.transport.calls
     ) == len(told)
 
 
@@ -321,7 +327,7 @@ def test_a_leader_repeats_its_records_to_a_follower_that_has_restarted_unnoticed
     harness.runs["n2"] = 0
     harness.runtime.advance(1.0)
 
-    assert [call.server_id for call in harness.transport.calls if call.request.notes] == ["n2"]
+    assert [call.server_id for call in harness.transport.calls if call.request.records] == ["n2"]
 
 
 def test_a_follower_names_its_run_only_once_it_has_the_records_of_its_leader():
@@ -333,7 +339,7 @@ def test_a_follower_names_its_run_only_once_it_has_the_records_of_its_leader():
     def named_run():
         responses = []
         receive_heartbeat(node.core, RPC(heartbeat, lambda response, _: responses.append(response)))
-        return responses[0].run
+        return responses[0].epoch
 
     assert named_run() == 0
     node.ask(records)

@@ -32,7 +32,7 @@ from tests.unit.engine.cores import explain, leader_with
 )
 def test_the_tolerance_leaves_a_quorum_and_a_server_that_applies_commands(n5, unfit, tolerance):
     core = leader_with(n2={}, n3={}, n4={}, n5=n5)
-    core.leadership.headers = [RPCHeader(each, lacks_room=True) for each in unfit]
+    core.leadership.headers = [RPCHeader(each, is_unhealthy=True) for each in unfit]
 
     assert assess_health(core)["failure_tolerance"] == tolerance
 

@@ -10,7 +10,7 @@ from raft.consensus.disk_loss.incarnations import (
 )
 from raft.consensus.leader import Leader
 from raft.consensus.state import HardState
-from raft.messages import AppendEntriesRequest, Note, RequestVoteRequest, RPCHeader
+from raft.messages import AppendEntriesRequest, IncarnationRecord, RequestVoteRequest, RPCHeader
 from raft.observer import VoterReplacedObservation
 from raft.testing.script import ScriptedNode, configuration_entry, entries, header, servers
 
@@ -131,14 +131,14 @@ def test_a_change_to_two_voters_that_is_not_committed_is_not_enough():
 
 def told(node, *notes, logs=(), term=2):
     last, leader = node.core.raft_log.last(), from_directory("", "n3")
-    request = AppendEntriesRequest(leader, term, last.index, last.term, logs, notes=notes)
+    request = AppendEntriesRequest(leader, term, last.index, last.term, logs, records=notes)
     assert node.ask(request).response.success
 
 
 def test_a_follower_takes_a_leaders_notes_over_before_it_answers():
     node = node_with()
 
-    told(node, Note("n2", B, 1))
+    told(node, IncarnationRecord("n2", B, 1))
 
     assert verdict(node.restarted(), OTHER) is IncarnationVerdict.ANOTHER
 
@@ -147,10 +147,10 @@ def test_a_follower_believes_its_own_note_unless_the_leaders_is_newer():
     node = node_with()
     note(node)
 
-    told(node, Note("n2", OTHER, 1))
+    told(node, IncarnationRecord("n2", OTHER, 1))
     assert verdict(node, B) is IncarnationVerdict.KNOWN
-    told(node, Note("n2", OTHER, 3), logs=(configuration_entry(3, 2, THREE),))
-    told(node, Note("n2", OTHER, 3))
+    told(node, IncarnationRecord("n2", OTHER, 3), logs=(configuration_entry(3, 2, THREE),))
+    told(node, IncarnationRecord("n2", OTHER, 3))
     assert verdict(node, B) is IncarnationVerdict.ANOTHER
 
 
@@ -159,7 +159,7 @@ def test_a_follower_does_not_count_a_new_disk_before_it_has_the_configuration_th
     node = node_with()
     note(node)
 
-    told(node, Note("n2", OTHER, 3))
+    told(node, IncarnationRecord("n2", OTHER, 3))
 
     assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
 
@@ -168,10 +168,10 @@ def test_a_follower_does_not_count_a_new_disk_before_it_has_the_configuration_th
 def test_a_follower_counts_a_new_disk_only_once_its_log_matches_up_to_the_record(previous):
     """Its own configuration at index 4 never commits, and the leader's at index 3 is another."""
     node = ScriptedNode(log=[*entries(2, terms=(1, 1)), configuration_entry(4, 1, THREE)])
-    node.core.incarnations.prepare_merge([Note("n2", B, 1)])()
-    record = Note("n2", OTHER, 3)
+    node.core.incarnations.prepare_merge([IncarnationRecord("n2", B, 1)])()
+    record = IncarnationRecord("n2", OTHER, 3)
 
-    node.ask(AppendEntriesRequest(header("n3"), 2, *previous, notes=(record,)))
+    node.ask(AppendEntriesRequest(header("n3"), 2, *previous, records=(record,)))
     assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
 
     node.ask(AppendEntriesRequest(header("n3"), 2, 2, 1, (configuration_entry(3, 2, THREE),)))
@@ -182,31 +182,31 @@ def test_a_follower_counts_a_new_disk_only_once_its_log_matches_up_to_the_record
 def test_a_record_from_a_configuration_that_never_committed_yields_to_a_later_leader():
     """The first leader had a configuration at index 9. The next readmits n2 at index 4."""
     node = node_with()
-    told(node, Note("n2", B, 9))
+    told(node, IncarnationRecord("n2", B, 9))
     demotion = configuration_entry(3, 3, servers("n1", "n3", nonvoters=["n2"]))
     told(node, logs=(demotion, configuration_entry(4, 3, THREE)), term=3)
 
-    told(node, Note("n2", OTHER, 4), Note("n3", "leader", 4), term=3)
+    told(node, IncarnationRecord("n2", OTHER, 4), IncarnationRecord("n3", "leader", 4), term=3)
 
     assert verdict(node, OTHER) is IncarnationVerdict.KNOWN
     assert verdict(node, B) is IncarnationVerdict.ANOTHER
 
 
-@pytest.mark.parametrize("leaders_own", [(Note("n3", "leader", 9),), ()])
+@pytest.mark.parametrize("leaders_own", [(IncarnationRecord("n3", "leader", 9),), ()])
 def test_a_record_ahead_of_the_log_is_kept_while_the_leader_may_have_its_entry(leaders_own):
     node = node_with()
-    told(node, Note("n2", OTHER, 9))
+    told(node, IncarnationRecord("n2", OTHER, 9))
 
-    told(node, Note("n2", B, 1), *leaders_own, term=3)
+    told(node, IncarnationRecord("n2", B, 1), *leaders_own, term=3)
 
     assert verdict(node, B) is IncarnationVerdict.ANOTHER
 
 
 def test_a_delayed_request_does_not_bring_back_a_former_disk():
     node = node_with()
-    told(node, Note("n2", OTHER, 3), logs=(configuration_entry(3, 2, THREE),))
+    told(node, IncarnationRecord("n2", OTHER, 3), logs=(configuration_entry(3, 2, THREE),))
 
-    told(node, Note("n2", B, 1), Note("n3", "leader", 1))
+    told(node, IncarnationRecord("n2", B, 1), IncarnationRecord("n3", "leader", 1))
 
     assert verdict(node, B) is IncarnationVerdict.ANOTHER
 
@@ -214,29 +214,29 @@ def test_a_delayed_request_does_not_bring_back_a_former_disk():
 def test_a_leader_has_no_record_from_beyond_its_log():
     """Such a record would outrank the entry that readmits its server."""
     node = node_with()
-    told(node, Note("n2", B, 9))
+    told(node, IncarnationRecord("n2", B, 9))
     HardState(3, "n1", "n1:1").save(node.store)
     node = node.restarted()
 
     node.start(Leader)
 
-    assert node.core.incarnations.records == (Note("n2", B, 2),)
+    assert node.core.incarnations.records == (IncarnationRecord("n2", B, 2),)
 
 
 def test_nobody_is_told_about_himself():
     node = node_with()
 
-    told(node, Note("n1", OTHER, 9))
+    told(node, IncarnationRecord("n1", OTHER, 9))
 
     assert node.core.incarnations.records == ()
 
 
 def test_a_known_incarnation_is_not_stored_again():
     node = node_with()
-    told(node, Note("n2", B, 1))
+    told(node, IncarnationRecord("n2", B, 1))
     node.store.writes.clear()
 
-    told(node, Note("n2", B, 1))
+    told(node, IncarnationRecord("n2", B, 1))
 
     assert node.store.writes == []
 
@@ -244,7 +244,7 @@ def test_a_known_incarnation_is_not_stored_again():
 def test_a_note_is_void_once_the_removal_of_its_server_is_committed():
     """It may come from a server that lied, and claim to be newer than anything."""
     node = node_with()
-    told(node, Note("n2", OTHER, 2**63))
+    told(node, IncarnationRecord("n2", OTHER, 2**63))
     assert verdict(node, B) is IncarnationVerdict.ANOTHER
 
     node.core.membership.append(3, servers("n1", "n3"))
@@ -267,7 +267,7 @@ def test_others_do_not_hear_of_a_disowned_leader_and_cannot_speak_for_it():
     node = node_with()
     disown(node)
 
-    told(node, Note("n2", B, 9))
+    told(node, IncarnationRecord("n2", B, 9))
 
     assert verdict(node, B) is verdict(node, "") is IncarnationVerdict.ANOTHER
     assert "n2" not in {
@@ -283,7 +283,7 @@ def test_a_disowned_leader_counts_once_it_was_removed_and_added_again():
     told(node, logs=(configuration_entry(4, 2, THREE),))
 
     assert verdict(node, OTHER) is IncarnationVerdict.NEW
-    told(node, Note("n2", B, 4))
+    told(node, IncarnationRecord("n2", B, 4))
     assert verdict(node, B) is IncarnationVerdict.KNOWN
 
 
@@ -426,7 +426,7 @@ def test_a_pin_goes_with_its_entry():
 
 def test_a_truncation_lowers_the_records_of_its_entries_at_once_and_on_disk():
     node = node_with()
-    told(node, Note("n2", B, 2))
+    told(node, IncarnationRecord("n2", B, 2))
 
     node.core.incarnations.truncate(2)
     assert [each.since for each in node.core.incarnations.records] == [1]
@@ -437,20 +437,20 @@ def test_a_truncation_lowers_the_records_of_its_entries_at_once_and_on_disk():
 
 def test_a_later_epoch_does_not_make_an_earlier_record_of_another_disk_win():
     node = node_with()
-    told(node, Note("n2", B, 1, run=5))
+    told(node, IncarnationRecord("n2", B, 1, epoch=5))
 
-    told(node, Note("n2", OTHER, 0, run=9))
+    told(node, IncarnationRecord("n2", OTHER, 0, epoch=9))
 
     assert verdict(node, B) is IncarnationVerdict.KNOWN
 
 
 def test_no_record_of_a_leader_begins_or_ends_a_distrust():
     node = node_with()
-    told(node, Note("n2", "disowned", 1))
+    told(node, IncarnationRecord("n2", "disowned", 1))
     assert not node.core.incarnations.is_distrusted("n2")
 
     disown(node)
-    told(node, Note("n2", B, 1, run=9))
+    told(node, IncarnationRecord("n2", B, 1, epoch=9))
     assert node.core.incarnations.is_distrusted("n2")
 
 

@@ -4,14 +4,14 @@ import math
 
 import pytest
 
-from raft.engine.overload.line import Line, Waiting
+from raft.engine.overload.line import Waiting, WaitingLine
 
 NEEDED = 0.25  # seconds from the log to a result
 
 
 @pytest.fixture
 def line():
-    return Line()
+    return WaitingLine()
 
 
 def add(line, names, host="n1", at=0.0, timeout=10.0, step=0.001, **options):

@@ -7,7 +7,7 @@ import pytest
 
 from raft.encoding import sql_control
 from raft.engine.diagnostics.explain import is_ready, update_advertised_health
-from raft.engine.releases.labels import OtherReleaseError, Report, UnreadableStateError
+from raft.engine.releases.labels import OtherReleaseError, ReleaseReport, UnreadableStateError
 from raft.engine.versions.sql_entries import MissedAbortError
 from raft.engine.versions.tracker import Versions
 from raft.errors import TooOldError
@@ -18,7 +18,7 @@ from tests.unit.fake_node import Fake
 
 STANDBY = {"fsm.restores.failure": OtherReleaseError("other code"), "standby_check.objection": ""}
 STANDBY["standby_check.is_current"] = True
-CARETAKER = replace(header("n2"), release=Report("new", "standby").encode())
+CARETAKER = replace(header("n2"), release=ReleaseReport("new", "standby").encode())
 FULL_DISK = Fake(
     is_full=True, is_healthy=lambda: True, is_stalled=lambda: False, average_write_seconds=0
 )
@@ -55,7 +55,7 @@ def follower(facts, *, has_applied=True):
         ({"failed_endpoints": {"raft.sock": "broken"}}, "serves no clients"),
         ({"leader_client.describe_failure": lambda: "cannot connect"}, "but cannot connect"),
         ({"replication_lag.is_far_behind": lambda: True}, "catching up"),
-        ({"incarnations.admission.is_refused": True}, "vote does not count"),
+        ({"incarnations.proof.is_refused": True}, "vote does not count"),
         ({"epochs.is_rolled_back": True}, "older copy"),
         (STANDBY | {"standby_check.objection": "the switch waits"}, "Deploy to no other host"),
         (STANDBY | {"standby_check.objection": None}, "passes calls"),
@@ -111,7 +111,7 @@ def test_a_server_is_not_ready_until_it_knows_whether_its_release_applies(
 )
 def test_an_empty_database_is_not_ready_during_its_first_migration(facts, expected):
     core = follower({}, has_applied="replaying" not in facts)
-    report = sql_control.Report(rehearsed="rehearsed" in facts)
+    report = sql_control.SQLReport(rehearsed="rehearsed" in facts)
     core.features.sql = Fake(has_tables="tables" in facts, report=lambda: report)
     core.features.supported = Versions(own="no migrations" not in facts)
     core.features.in_use = lambda: Versions(own="migrated" in facts, rules="no rules" not in facts)
@@ -137,7 +137,7 @@ def test_a_leader_is_not_ready_during_its_replay(is_replaying):
 )
 def test_a_server_that_should_not_lead_tells_the_leader(facts):
     update_advertised_health(core := follower(facts | {"config.priority": 5}))
-    assert (core.header.lacks_room, core.header.priority) == ((True, 0) if facts else (False, 5))
+    assert (core.header.is_unhealthy, core.header.priority) == ((True, 0) if facts else (False, 5))
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,9 @@ def test_the_finding_of_each_component_reaches_the_operator(path):
 def test_a_server_reports_its_part_in_a_switch(facts, report):
     core = follower(facts | {"features.release.own": "new"})
     core.advertise_release()
-    assert Report.decode(core.header.release)._replace(restore="") == Report("new", *report)
+    assert ReleaseReport.decode(core.header.release)._replace(restore="") == ReleaseReport(
+        "new", *report
+    )
 
 
 @pytest.mark.parametrize("release", ["", "new"])
@@ -204,4 +206,4 @@ def test_a_server_reports_whether_it_has_restored_its_snapshot(release, failure,
     facts = {"fsm.restores.failure": failure, "fsm.restores.requested": requested}
     core = follower(facts | {"features.release.own": release})
     core.advertise_release()
-    assert Report.decode(core.header.release).restore == state
+    assert ReleaseReport.decode(core.header.release).restore == state

@@ -5,7 +5,7 @@ import pytest
 from raft.encoding.results import Raised, dump_answer
 from raft.engine.forwarding import relay
 from raft.engine.overload.tickets import Tickets
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.engine.releases.standby_check import StandbyCheck
 from raft.errors import (
     AnswerLostError,
@@ -252,14 +252,14 @@ def test_queries_and_answers_are_split_into_bounded_messages(host, monkeypatch, 
     ],
 )
 @pytest.mark.parametrize(
-    "later", [Report("new", "active"), Report("new", "standby", is_stopping=True)]
+    "later", [ReleaseReport("new", "active"), ReleaseReport("new", "standby", is_stopping=True)]
 )
 def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
     host, index, reason, objection, later
 ):
     host.read_index = lambda _: ReadIndexResponse(RPCHeader("n2"), 1, index, reason)
     host.core.state.has_vote = lambda _: True
-    reports = [later, Report("new", "standby")]
+    reports = [later, ReleaseReport("new", "standby")]
     check = StandbyCheck(host.core, host.core.state, host, host.core.features.release, reports.pop)
     assert check.poll()
     assert check.objection == objection
@@ -269,7 +269,7 @@ def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
 def test_a_server_that_stands_by_for_long_warns_once(host, caplog):
     host.read_index = lambda _: ReadIndexResponse(RPCHeader("n2"), 1, 1)
     host.core.state.has_vote = lambda _: True
-    report, release = Report("0123456789ab+py3.15", "standby"), host.core.features.release
+    report, release = ReleaseReport("0123456789ab+py3.15", "standby"), host.core.features.release
     check = StandbyCheck(host.core, host.core.state, host, release, lambda: report)
     for seconds, count in (0, 0), (599, 0), (2, 1), (601, 1):
         host.core.runtime.advance(seconds)

@@ -14,9 +14,9 @@ from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError, 
 from raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
+    IncarnationRecord,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
-    Note,
 )
 from raft.metrics import Metrics
 from raft.testing.fsm import RecordedSnapshot
@@ -964,14 +964,14 @@ def test_a_window_may_be_looked_at_while_others_send():
 def test_new_records_travel_on_the_open_pipeline_ahead_of_waiting_entries():
     harness = ReplicatorHarness(1, max_inflight_appends=1).into_pipeline()
     harness.append(TERM)
-    harness.records = (Note("n3", "abc", 1),)
+    harness.records = (IncarnationRecord("n3", "abc", 1),)
 
     harness.peer.send_records()
     harness.answer_pipeline(yes())
     harness.answer_pipeline(yes())
 
     (pipeline,) = harness.transport.pipelines
-    assert [(each.notes, sent(each)) for each in pipeline.requests[1:3]] == [
+    assert [(each.records, sent(each)) for each in pipeline.requests[1:3]] == [
         (harness.records, ((1, 1), [])),
         ((), ((1, 1), [TERM])),
     ]
@@ -979,23 +979,23 @@ def test_new_records_travel_on_the_open_pipeline_ahead_of_waiting_entries():
 
 def test_records_that_change_during_a_probe_are_sent_after_it():
     harness = ReplicatorHarness(1)
-    harness.records = (Note("n3", "abc", 1),)
+    harness.records = (IncarnationRecord("n3", "abc", 1),)
 
     harness.peer.send_records()
     harness.into_pipeline()
 
-    assert [each.notes for each in harness.pipeline.requests][:1] == [harness.records]
+    assert [each.records for each in harness.pipeline.requests][:1] == [harness.records]
 
 
 def test_records_are_sent_again_after_the_configuration_that_they_belong_to():
     """Until then, a server that is catching up may not know the leader as a voter."""
     harness = ReplicatorHarness(1, 1, 1, next_index=2, start=False, max_append_entries=1)
-    harness.records = (Note("n2", "abc", 2),)
+    harness.records = (IncarnationRecord("n2", "abc", 2),)
     harness.start()
 
     harness.into_pipeline()
     for _ in range(3):
         harness.answer_pipeline(yes())
 
-    sent_records = [(each.notes, len(each.entries)) for each in harness.pipeline.requests]
+    sent_records = [(each.records, len(each.entries)) for each in harness.pipeline.requests]
     assert sent_records == [((), 1), (harness.records, 0), ((), 1)]

@@ -3,7 +3,7 @@
 import pytest
 
 from raft.engine.diagnostics.explain import is_ready
-from raft.messages import AppendEntriesRequest, Note
+from raft.messages import AppendEntriesRequest, IncarnationRecord
 from raft.testing.script import ScriptedNode, header
 from raft.types import Log, LogType
 from tests.unit.engine.cores import explain
@@ -15,10 +15,12 @@ def send(node, count, leader_commit):
     node.ask(AppendEntriesRequest(header("n2"), 1, last.index, last.term, logs, leader_commit))
 
 
-@pytest.mark.parametrize("notes", [(), (Note("n2", "disk", 1),)], ids=["heartbeat", "probe"])
+@pytest.mark.parametrize(
+    "notes", [(), (IncarnationRecord("n2", "disk", 1),)], ids=["heartbeat", "probe"]
+)
 def test_a_request_without_an_index_does_not_show_that_the_log_is_current(notes):
     node = ScriptedNode()
-    node.ask(AppendEntriesRequest(header("n2"), 1, notes=notes))
+    node.ask(AppendEntriesRequest(header("n2"), 1, records=notes))
     assert not is_ready(node.core)
     send(node, 0, 1)
     assert is_ready(node.core)

@@ -36,7 +36,9 @@ def test_the_size_limit_grows_with_trailing_logs(trailing, entry_kib, is_full, e
         sizes.add(32 * entry_kib * 1024, index)
     config = Config(trailing_logs=trailing)
     compaction = Compaction(
-        world=SimpleNamespace(runtime=None, config=config, logger=get_logger("raft"), metrics=None),
+        context=SimpleNamespace(
+            runtime=None, config=config, logger=get_logger("raft"), metrics=None
+        ),
         state=None,
         disk=SimpleNamespace(is_full=is_full, submit_background=lambda step: step()),
         raft_log=SimpleNamespace(

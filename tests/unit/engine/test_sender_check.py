@@ -12,8 +12,8 @@ from raft.consensus.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.errors import RemoteError
 from raft.messages import (
     AppendEntriesRequest,
+    IncarnationRecord,
     InstallSnapshotRequest,
-    Note,
     RPCHeader,
     TimeoutNowRequest,
 )
@@ -40,9 +40,9 @@ def without_a_leader(heartbeat_timeouts=LEADERLESS_TRUST_TIMEOUTS + 0.1):
     return node
 
 
-def entries_of(leader, term=7, commit=2, notes=()):
+def entries_of(leader, term=7, commit=2, records=()):
     logs = tuple(entries(3, terms=(term,)))
-    return AppendEntriesRequest(header(leader), term, 2, 1, logs, commit, notes)
+    return AppendEntriesRequest(header(leader), term, 2, 1, logs, commit, records)
 
 
 def snapshot_of(leader, term=7):
@@ -141,7 +141,7 @@ def test_a_stranger_that_is_believed_cannot_take_a_vote_for_good():
     """By a note on the data directory of another."""
     node = without_a_leader()
 
-    asked = node.deliver(entries_of("x", notes=(Note("n3", "another", 2**63),)))
+    asked = node.deliver(entries_of("x", records=(IncarnationRecord("n3", "another", 2**63),)))
 
     assert asked.response.success
     assert node.core.incarnations.records == ()

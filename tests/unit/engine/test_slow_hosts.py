@@ -6,7 +6,7 @@ import pytest
 
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.slow_hosts import DelayMeter
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.messages import RPCHeader
 from raft.status.findings import Kind, problem_texts
 from tests.unit.engine.cores import leader_with
@@ -63,7 +63,7 @@ def test_a_slow_host_is_a_forecast_and_only_a_leader_is_advised_to_transfer():
 
 
 def test_a_slow_leader_is_not_advised_to_transfer_while_all_others_stand_by():
-    core, standby = leader_of(THROTTLED, QUICK, QUICK), Report("new", "standby").encode()
+    core, standby = leader_of(THROTTLED, QUICK, QUICK), ReleaseReport("new", "standby").encode()
     headers = [RPCHeader(id=name, release=standby) for name in ("n2", "n3")]
     core.leadership.peer_headers = lambda: headers
 

@@ -84,7 +84,7 @@ def applied(fsm, *entries):
     """Apply entries as a node does; return the machine, and the answers."""
     machine, answers, logs = Applier(fsm, InmemSnapshotStore(), None), [], log_of(*entries)
     while len(answers) < len(logs):
-        answers += machine.apply(machine.program.next_batch(logs[len(answers) :]))
+        answers += machine.apply(machine.features.next_batch(logs[len(answers) :]))
     return machine, answers
 
 

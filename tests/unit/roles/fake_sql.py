@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from raft import LogType
-from raft.encoding.sql_control import PAUSING_RULES, Report, parse_control_entry
+from raft.encoding.sql_control import PAUSING_RULES, SQLReport, parse_control_entry
 from raft.engine.versions.tracker import parse_version_entry
 from raft.persistent import PersistentFSM
 from tests.unit.roles.mixed_versions import Versioned, program
@@ -22,7 +22,7 @@ class Machine(Versioned, PersistentFSM):
         self.version, self._sql_control, self.own = (
             version,
             self,
-            Report(rules=1)._replace(**fields),
+            SQLReport(rules=1)._replace(**fields),
         )
 
     def report(self):
@@ -45,7 +45,7 @@ class Machine(Versioned, PersistentFSM):
 
 
 def upgraded(name, own=0, **fields):
-    report = Report(rules=1, applied=10**6)._replace(**fields)
+    report = SQLReport(rules=1, applied=10**6)._replace(**fields)
     return replace(program(name, 0, own), sql=report.encode())
 
 
@@ -56,7 +56,7 @@ def in_command(name, **fields):
 
 def stick_under_the_first_rules(monkeypatch):
     """Let the leader be stuck in the command at index 2, in a log that keeps the first rules."""
-    report = Report(rules=PAUSING_RULES, applied=1, stuck=2)
+    report = SQLReport(rules=PAUSING_RULES, applied=1, stuck=2)
     monkeypatch.setattr("raft.consensus.core.Core.sql_report", lambda _: report)
     monkeypatch.setattr("raft.engine.versions.sql_coordinator.RULES_VERSION", 1)
 

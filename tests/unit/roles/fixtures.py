@@ -71,7 +71,7 @@ class LeaderHarness:
             header(call.server_id),
             incarnation=self.incarnations.get(call.server_id, ""),
             priority=self.priorities.get(call.server_id, 0),
-            lacks_room=call.server_id in self.lagging,
+            is_unhealthy=call.server_id in self.lagging,
         )
         return AppendEntriesResponse(
             peer,
@@ -79,7 +79,7 @@ class LeaderHarness:
             last,
             success=self.term == TERM,
             promise=promise,
-            run=self.runs.get(call.server_id, 0),
+            epoch=self.runs.get(call.server_id, 0),
         )
 
     def store(self, *peers):

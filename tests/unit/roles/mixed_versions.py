@@ -6,14 +6,14 @@ from raft import VersionedFSM
 from raft.consensus.inbox_messages import ChangeConfiguration
 from raft.consensus.leader import Leader
 from raft.consensus.state import HardState
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from raft.engine.versions.tracker import Versions, parse_version_entry
 from raft.errors import PeerUnreachableError
 from raft.futures import IndexFuture
 from raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
-    Note,
+    IncarnationRecord,
     RPCHeader,
 )
 from raft.runtime import Deadline
@@ -41,8 +41,8 @@ def program(name, shared=FUNCTIONS, own=0, disk=""):
 
 def probe(term):
     """Return the first request of leader n2, which knows the data directories of all servers."""
-    notes = tuple(Note(f"n{i}", f"disk-n{i}", 1) for i in range(2, 6))
-    return AppendEntriesRequest(program("n2"), term, 1, 1, notes=notes)
+    notes = tuple(IncarnationRecord(f"n{i}", f"disk-n{i}", 1) for i in range(2, 6))
+    return AppendEntriesRequest(program("n2"), term, 1, 1, records=notes)
 
 
 def follower(configuration=THREE, last_term=3):
@@ -108,4 +108,4 @@ class Led:
 
 
 def running(name, release, state, disk=""):
-    return replace(program(name, disk=disk), release=Report(release, state).encode())
+    return replace(program(name, disk=disk), release=ReleaseReport(release, state).encode())

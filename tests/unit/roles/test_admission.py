@@ -7,7 +7,7 @@ import pytest
 
 from raft._deadlines import ExpiringFuture
 from raft.consensus.inbox_messages import Apply
-from raft.encoding.line import LineRequest, Progress
+from raft.encoding.line import ApplyProgress, LineRequest
 from raft.errors import EnqueueTimeoutError
 from raft.futures import STANDALONE
 from raft.messages import ForwardRequest
@@ -57,7 +57,9 @@ class StuckLeader(LeaderHarness):
         """Send so many commands from a member, or the given ones. Return the response."""
         calls = [b"call"] * calls if isinstance(calls, int) else calls
         commands = tuple((b"call/n2/%d" % next(self._numbers), each) for each in calls)
-        line = LineRequest(shedding, progress or Progress(), (), [timeout] * len(calls)).encode()
+        line = LineRequest(
+            shedding, progress or ApplyProgress(), (), [timeout] * len(calls)
+        ).encode()
         request = ForwardRequest(header("n2"), commands, line=line)
         asked = self.node.deliver(request)
         self.runtime.advance(0.011)
@@ -65,7 +67,7 @@ class StuckLeader(LeaderHarness):
 
     def report(self, size, cost, shedding=0.0):
         """Let a member report that it has applied the whole log."""
-        self.forward(0, Progress(self.core.state.commit_index, size, cost), shedding=shedding)
+        self.forward(0, ApplyProgress(self.core.state.commit_index, size, cost), shedding=shedding)
 
 
 @pytest.fixture
@@ -95,7 +97,7 @@ def test_the_librarys_commands_neither_wait_nor_count(stuck):
 def test_a_member_that_is_ahead_of_the_leader_opens_the_window(stuck):
     stuck.forward(100)
 
-    stuck.forward(0, Progress(stuck.core.state.commit_index, 30.0))
+    stuck.forward(0, ApplyProgress(stuck.core.state.commit_index, 30.0))
 
     assert stuck.appended() == stuck.window + 30
 
@@ -104,7 +106,7 @@ def test_a_member_that_is_ahead_of_the_leader_opens_the_window(stuck):
 def test_a_member_that_is_not_ahead_does_not_change_the_window(stuck, index):
     stuck.forward(100)
 
-    stuck.forward(0, Progress(index, 30.0))
+    stuck.forward(0, ApplyProgress(index, 30.0))
 
     assert stuck.appended() == stuck.window
 
@@ -112,7 +114,7 @@ def test_a_member_that_is_not_ahead_does_not_change_the_window(stuck, index):
 def test_the_window_has_room_for_two_commands_however_slow_they_are(stuck):
     stuck.forward(100)
 
-    stuck.forward(0, Progress(stuck.core.state.commit_index, 0.01, 25.0))
+    stuck.forward(0, ApplyProgress(stuck.core.state.commit_index, 0.01, 25.0))
 
     assert stuck.appended() == stuck.window + 2
 

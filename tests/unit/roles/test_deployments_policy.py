@@ -7,7 +7,7 @@ import pytest
 from raft.client import _MAX_RETRY_DELAY
 from raft.consensus.current_leadership import HeartbeatReport
 from raft.engine.releases.deployments import Deployments
-from raft.engine.releases.labels import ENTRY_PREFIX, FENCE, SEALED, Report
+from raft.engine.releases.labels import ENTRY_PREFIX, FENCE, SEALED, ReleaseReport
 from raft.messages import RPCHeader
 from raft.testing.script import servers
 from raft.types import EntryID
@@ -16,13 +16,13 @@ from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore, FakeTransfers
 STALL = 30  # seconds without progress, after which a switch is given up
 DELAY = 0.6  # seconds between a majority for another release and the seal
 SEAL, SEAL_INDEX = "- old", 11
-OLD, NEW = Report("old", "active"), Report("new", "standby")
-PENDING = Report("old", "pending")
+OLD, NEW = ReleaseReport("old", "active"), ReleaseReport("new", "standby")
+PENDING = ReleaseReport("old", "pending")
 UNHEARD, SILENT, DOWN = "unheard", "silent", "down"
 
 
 def ready(name, **fields):
-    return Report(name, "sealed", progress=SEAL_INDEX)._replace(**fields)
+    return ReleaseReport(name, "sealed", progress=SEAL_INDEX)._replace(**fields)
 
 
 def derived(number):
@@ -102,7 +102,7 @@ def test_the_first_release_opens_once_behind_a_fence():
     assert cluster.tick() == []
 
 
-@pytest.mark.parametrize("third", [SILENT, UNHEARD, Report()])
+@pytest.mark.parametrize("third", [SILENT, UNHEARD, ReleaseReport()])
 def test_the_first_release_waits_for_every_voter_and_holds_no_command(third):
     cluster = Cluster(PENDING, PENDING, third, label="")
     assert cluster.tick() == []
@@ -110,7 +110,7 @@ def test_the_first_release_waits_for_every_voter_and_holds_no_command(third):
     assert not cluster.policy.delays_commands()
 
 
-@pytest.mark.parametrize(("third", "opens"), [(SILENT, True), (Report(), False)])
+@pytest.mark.parametrize(("third", "opens"), [(SILENT, True), (ReleaseReport(), False)])
 def test_the_first_release_waits_for_a_silent_voter_only_as_long_as_a_restart_takes(third, opens):
     cluster = Cluster(PENDING, PENDING, third, label="")
     assert cluster.tick() == cluster.tick(STALL - 1) == []
@@ -121,7 +121,9 @@ def test_the_first_release_waits_for_a_silent_voter_only_as_long_as_a_restart_ta
     ("second", "third", "opened"), [("old", "x", "old"), ("x", "y", "old"), ("x", "x", "x")]
 )
 def test_the_first_release_is_that_of_a_majority_or_else_of_the_leader(second, third, opened):
-    cluster = Cluster(PENDING, Report(second, "pending"), Report(third, "pending"), label="")
+    cluster = Cluster(
+        PENDING, ReleaseReport(second, "pending"), ReleaseReport(third, "pending"), label=""
+    )
     assert cluster.tick() == [FENCE.decode(), opened]
     assert bool(cluster.transfers.asked) == (opened != "old")
 
@@ -132,7 +134,7 @@ def test_a_new_cluster_needs_only_a_majority_for_its_first_release(second, opens
 
 
 def test_a_leader_without_a_name_opens_nothing():
-    cluster = Cluster(Report(), PENDING, PENDING, label="")
+    cluster = Cluster(ReleaseReport(), PENDING, PENDING, label="")
     assert (cluster.tick(), cluster.release_finding) == ([], None)
 
 
@@ -146,7 +148,14 @@ def test_only_a_neutral_leader_of_a_neutral_majority_ends_releases_without_a_sea
 
 @pytest.mark.parametrize(
     "third",
-    [OLD, SILENT, UNHEARD, Report("new", "failed"), stopping(NEW), Report("next", "standby")],
+    [
+        OLD,
+        SILENT,
+        UNHEARD,
+        ReleaseReport("new", "failed"),
+        stopping(NEW),
+        ReleaseReport("next", "standby"),
+    ],
 )
 def test_a_release_stays_open_until_a_majority_can_serve_with_another(third):
     cluster = Cluster(OLD, NEW, third)
@@ -176,7 +185,7 @@ def test_the_stop_of_the_last_old_host_ends_the_delay():
 
 
 def test_a_server_that_catches_up_with_the_open_release_is_no_deployment():
-    cluster = Cluster(OLD, OLD, Report("old", "standby"))
+    cluster = Cluster(OLD, OLD, ReleaseReport("old", "standby"))
     assert (cluster.tick(), cluster.release_finding, cluster.others.kicks) == ([], None, 0)
 
 
@@ -208,8 +217,8 @@ def test_a_leader_decides_only_with_current_state_and_an_open_gate(cause):
         ((OLD, SILENT, stopping(OLD)), True),
         ((OLD, UNHEARD, stopping(OLD)), False),
         ((stopping(OLD), OLD, NEW), False),
-        ((stopping(OLD), Report("old", "standby"), NEW), True),
-        ((stopping(OLD), Report("older", "active"), NEW), True),
+        ((stopping(OLD), ReleaseReport("old", "standby"), NEW), True),
+        ((stopping(OLD), ReleaseReport("older", "active"), NEW), True),
     ],
 )
 def test_a_stop_seals_if_it_removes_the_quorum_or_the_last_server_that_applies(reports, seals):
@@ -275,7 +284,7 @@ def test_commands_wait_through_a_transfer_only_under_a_release(label):
     [
         ("old", OLD, False),
         ("old", NEW, False),
-        ("old", Report("new", "pending"), True),
+        ("old", ReleaseReport("new", "pending"), True),
         ("", PENDING, False),
     ],
 )
@@ -349,7 +358,7 @@ def test_a_leader_of_sealed_state_opens_its_release_with_a_majority():
 
 def test_the_release_of_a_minority_never_opens_and_commands_fail_in_the_end():
     cluster = Cluster(
-        ready("older", sealed="old"), Report("new", "failed"), stopping(NEW), label=SEALED
+        ready("older", sealed="old"), ReleaseReport("new", "failed"), stopping(NEW), label=SEALED
     )
     assert cluster.tick() == cluster.tick(STALL - 1) == cluster.failures == []
     assert cluster.tick(2) == []
@@ -391,7 +400,7 @@ def test_nothing_opens_while_the_leader_or_the_quorum_is_stopping(stoppers):
 
 
 def test_the_old_release_reopens_if_the_new_one_cannot_restore(switching):
-    assert switching.tick(n3=Report("new", "failed")) == ["old"]
+    assert switching.tick(n3=ReleaseReport("new", "failed")) == ["old"]
 
 
 def test_a_stalled_switch_is_undone_and_later_retried_with_twice_the_time(switching):
@@ -443,7 +452,9 @@ def test_a_failed_switch_does_not_delay_the_release_that_fixes_it(switching):
     switching.apply_all()
     switching.tick(n2=OLD, n3=OLD)
     assert switching.release_finding is None
-    assert switching.tick(n2=Report("fix", "standby"), n3=Report("fix", "standby")) == []
+    assert (
+        switching.tick(n2=ReleaseReport("fix", "standby"), n3=ReleaseReport("fix", "standby")) == []
+    )
     assert switching.tick(DELAY) == [SEAL]
 
 
@@ -484,7 +495,7 @@ def test_no_snapshot_is_sent_or_taken_before_the_seal_is_applied():
     ("name", "is_busy", "count"), [("old", False, 1), ("old", True, 0), ("new", False, 0)]
 )
 def test_a_snapshot_is_taken_only_for_a_server_that_could_go_on_from_it(name, is_busy, count):
-    cluster = Cluster(OLD, OLD, Report(name, "standby", needs=5))
+    cluster = Cluster(OLD, OLD, ReleaseReport(name, "standby", needs=5))
     cluster.snapshotter.busy = is_busy
     cluster.tick()
     cluster.tick()
@@ -530,7 +541,8 @@ def test_any_server_may_stop_or_leave_before_the_first_release(is_used):
 
 
 @pytest.mark.parametrize(
-    ("third", "may_stop"), [(NEW, False), (ready("new"), True), (Report("new", "failed"), True)]
+    ("third", "may_stop"),
+    [(NEW, False), (ready("new"), True), (ReleaseReport("new", "failed"), True)],
 )
 def test_the_last_old_server_stays_until_all_have_the_state_that_can(third, may_stop):
     cluster = sealed_by(stopping(OLD), NEW, NEW)
@@ -565,8 +577,8 @@ def test_a_caretaker_keeps_a_server_that_could_seal(asker, may_stop):
     [
         (OLD, False),
         (ready("new"), False),
-        (Report("old", "standby"), True),
-        (Report("older", "active"), True),
+        (ReleaseReport("old", "standby"), True),
+        (ReleaseReport("older", "active"), True),
     ],
 )
 def test_the_only_voter_with_the_state_keeps_its_vote(second, must_stay):
@@ -579,7 +591,7 @@ def test_the_only_voter_with_the_state_keeps_its_vote(second, must_stay):
     ("second", "name", "reason"),
     [
         (OLD, "new", ""),
-        (Report(), "", ""),
+        (ReleaseReport(), "", ""),
         (UNHEARD, "new", None),
         (NEW, "new", "the switch to release new is not complete"),
         (SILENT, "old", "the switch to release old is not complete"),
@@ -590,12 +602,12 @@ def test_a_standby_server_is_ready_only_while_its_release_is_not_due(second, nam
         OLD,
         second,
         SILENT,
-        Report(name, "standby") if name != "old" else SILENT,
+        ReleaseReport(name, "standby") if name != "old" else SILENT,
         SILENT,
         configuration=FIVE,
     )
     cluster.tick()
-    assert cluster.policy.reason_not_ready("n3", Report(name, "standby")) == reason
+    assert cluster.policy.reason_not_ready("n3", ReleaseReport(name, "standby")) == reason
 
 
 @pytest.mark.parametrize(
@@ -603,8 +615,8 @@ def test_a_standby_server_is_ready_only_while_its_release_is_not_due(second, nam
     [(derived(2), False, False), (derived(2), True, True), ("given", False, True)],
 )
 def test_two_new_derived_names_stop_a_rollout(second, was_run_here, is_ready):
-    third = Report(derived(3), "standby")
-    cluster = Cluster(OLD, Report(second, "standby"), third)
+    third = ReleaseReport(derived(3), "standby")
+    cluster = Cluster(OLD, ReleaseReport(second, "standby"), third)
     cluster.release.changes = {second: "shop.py"} if was_run_here else {}
     cluster.tick()
     assert (cluster.policy.reason_not_ready("n3", third) == "") == is_ready
@@ -612,11 +624,11 @@ def test_two_new_derived_names_stop_a_rollout(second, was_run_here, is_ready):
 
 
 def test_two_new_names_stop_no_rollout_while_the_open_release_has_a_majority():
-    second, third = (Report(derived(each), "standby") for each in (2, 3))
+    second, third = (ReleaseReport(derived(each), "standby") for each in (2, 3))
     cluster = Cluster(OLD, second, third, OLD, OLD, configuration=FIVE)
     cluster.tick()
     assert cluster.policy.reason_not_ready("n3", third) == ""
 
 
 def test_no_standby_server_is_told_that_it_is_ready_during_a_switch(switching):
-    assert switching.policy.reason_not_ready("n3", Report("other", "standby")) is None
+    assert switching.policy.reason_not_ready("n3", ReleaseReport("other", "standby")) is None

@@ -3,18 +3,18 @@
 import pytest
 
 from raft.engine.autopilot.handover import CaretakerHandover, HealthHandover
-from raft.engine.releases.labels import Report
+from raft.engine.releases.labels import ReleaseReport
 from tests.unit.fake_node import Fake, FakeCore, FakeTransfers
 
 
 def standby(needs):
-    return Report("new", "standby", needs)
+    return ReleaseReport("new", "standby", needs)
 
 
 @pytest.mark.parametrize(
     ("own", "second", "third", "asked"),
     [
-        (5, standby(9), Report("old", "active"), ["n3"]),
+        (5, standby(9), ReleaseReport("old", "active"), ["n3"]),
         (5, standby(5), standby(6), ["n3"]),
         (5, standby(5), standby(4), []),
         (0, standby(5), standby(6), []),

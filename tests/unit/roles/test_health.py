@@ -90,7 +90,7 @@ def test_a_server_with_room_is_asked_before_another_full_one():
     harness = full()
     heart = harness.leader.peers._replicators["n2"].heartbeats
     heart.record_contact = lambda peer, at: type(heart).touch(
-        heart, replace(peer, lacks_room=True), at
+        heart, replace(peer, is_unhealthy=True), at
     )
 
     harness.runtime.advance(1.1)
@@ -172,7 +172,7 @@ def test_a_leader_with_a_lagging_fsm_transfers_leadership():
     harness.runtime.advance(0.9)
     assert asked(harness) == []
     update_advertised_health(harness.core)
-    assert (harness.core.header.lacks_room, harness.core.header.priority) == (True, 0)
+    assert (harness.core.header.is_unhealthy, harness.core.header.priority) == (True, 0)
     harness.runtime.advance(0.3)
 
     assert asked(harness) == ["n2"]
@@ -183,7 +183,7 @@ def test_where_all_are_late_the_leader_stays():
     harness = LeaderHarness(storing=["n2", "n3"], election_timeout=0.1, disk_stall_timeout=1.0)
     for replicator in harness.leader.peers._replicators.values():
         replicator.heartbeats.record_contact(
-            replace(replicator.heartbeats.peer_header, lacks_room=True), harness.runtime.now
+            replace(replicator.heartbeats.peer_header, is_unhealthy=True), harness.runtime.now
         )
         replicator.heartbeats.record_contact = lambda *_: None
     harness.node.fsm.watch(lambda _: harness.runtime.event().wait(), lambda _: None)

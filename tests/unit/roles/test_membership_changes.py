@@ -20,7 +20,7 @@ from raft.errors import (
     NotLeaderError,
     OutcomeUnknownError,
 )
-from raft.messages import Note
+from raft.messages import IncarnationRecord
 from raft.testing.script import servers
 from raft.types import ChangeKind, ServerSuffrage
 from tests.unit.roles.fixtures import NOOP, TERM, THREE, LeaderHarness
@@ -390,7 +390,7 @@ def test_a_third_voter_is_told_which_directories_of_the_other_two_count():
 
     pins = loads(leader.node.store.get_log(index).extensions)
     assert pins == [["n1", leader.core.header.incarnation, 0], ["n2", "new", 0]]
-    assert leader.core.incarnations.records == (Note("n2", "new", index),)
+    assert leader.core.incarnations.records == (IncarnationRecord("n2", "new", index),)
 
 
 # ---- changes that nobody could undo ----

@@ -84,7 +84,7 @@ def test_the_next_leader_finishes_a_readmission(configuration, pending):
 
 
 def server(facts, latest=THREE, committed=THREE):
-    admission = Fake(
+    proof = Fake(
         is_refused="refused" in facts,
         was_refused="once ignored" in facts,
         was_recorded="once recorded" in facts,
@@ -95,7 +95,7 @@ def server(facts, latest=THREE, committed=THREE):
         state=Fake(role=RaftState.LEADER if "leads" in facts else RaftState.FOLLOWER),
         membership=Fake(latest=latest, committed=committed),
         incarnations=Fake(
-            admission=admission, pending_readmission=lambda: "n3" if "marked" in facts else ""
+            proof=proof, pending_readmission=lambda: "n3" if "marked" in facts else ""
         ),
         replication_lag=Fake(is_far_behind=lambda: "behind" in facts),
         fsm=Fake(

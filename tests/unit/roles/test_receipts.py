@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse, Progress
+from raft.encoding.line import TOO_LATE, TRY_AGAIN, ApplyProgress, LineRequest, LineResponse
 from raft.errors import ProtocolError
 from raft.messages import AppendEntriesRequest, ForwardRequest, RelayRequest
 from raft.testing.script import header
@@ -31,7 +31,7 @@ class BusyLeader(LeaderHarness):
 
     def send(self, *commands, timeout=math.inf, acknowledged=(), sender="n2", kind=ForwardRequest):
         """Send a request, and return the field `line` of its response."""
-        line = LineRequest(0.0, Progress(), acknowledged, [timeout] * len(commands)).encode()
+        line = LineRequest(0.0, ApplyProgress(), acknowledged, [timeout] * len(commands)).encode()
         named = tuple((b"call/%b/%d" % (sender.encode(), next(self._numbers)), i) for i in commands)
         more = {"channel": b"c", "sequence": 1} if kind is RelayRequest else {}
         self.response = self.answer(kind(header(sender), named, line=line, **more)).response
@@ -89,7 +89,7 @@ def test_a_deposed_leader_tells_a_member_to_send_its_command_again(busy):
     busy.node.deliver(AppendEntriesRequest(header("n3"), TERM + 1))
     assert not busy.is_leading()
 
-    line = LineRequest(0.0, Progress(), (), ()).encode()
+    line = LineRequest(0.0, ApplyProgress(), (), ()).encode()
     response = busy.node.ask(ForwardRequest(header("n2"), (), line=line)).response
 
     assert LineResponse.decode(response.line).receipts == [(ticket, TRY_AGAIN)]
@@ -124,9 +124,9 @@ def test_a_server_that_is_no_member_gets_no_ticket(busy):
     "line",
     [
         b"?",
-        LineRequest(0.0, Progress(), (), ()).encode(),
-        LineRequest(0.0, Progress(), (), (math.nan,)).encode(),
-        LineRequest(0.0, Progress(size=math.inf), (), (1.0,)).encode(),
+        LineRequest(0.0, ApplyProgress(), (), ()).encode(),
+        LineRequest(0.0, ApplyProgress(), (), (math.nan,)).encode(),
+        LineRequest(0.0, ApplyProgress(size=math.inf), (), (1.0,)).encode(),
     ],
     ids=["garbage", "no timeout", "timeout is no number", "infinite window"],
 )
@@ -149,7 +149,10 @@ def test_an_extreme_timeout_does_no_harm(busy, timeout):
 
 
 def test_a_member_that_reports_an_uncommitted_index_as_applied_opens_no_window(busy):
-    before, line = busy.core.raft_log.last_index(), LineRequest(0.0, Progress(2**63, 1e6), (), ())
+    before, line = (
+        busy.core.raft_log.last_index(),
+        LineRequest(0.0, ApplyProgress(2**63, 1e6), (), ()),
+    )
 
     busy.answer(ForwardRequest(header("n2"), (), line=line.encode()))
 

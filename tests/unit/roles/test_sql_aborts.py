@@ -2,14 +2,14 @@
 
 import pytest
 
-from raft.encoding.sql_control import Action, Report
+from raft.encoding.sql_control import Action, SQLReport
 from raft.engine.releases import labels
 from raft.engine.versions.sql_aborts import SQLAborts
 from raft.messages import RPCHeader
 from tests.unit.fake_node import Fake, FakeCore
 
 COMMAND, GRACE = 9, 5
-RUNNING = Report(rules=2, sqlite_version=1, max_steps=100, applied=COMMAND - 1)
+RUNNING = SQLReport(rules=2, sqlite_version=1, max_steps=100, applied=COMMAND - 1)
 PAUSED, UNLIKE = RUNNING._replace(stuck=COMMAND), RUNNING._replace(sqlite_version=2)
 ABORT, PAUSE = (Action.ABORT, COMMAND), (Action.PAUSE, COMMAND)
 
@@ -91,7 +91,9 @@ def test_an_absent_server_that_never_got_the_command_is_not_awaited(
 def test_a_server_that_applies_nothing_is_not_awaited(fields, state):
     led = Paused(UNLIKE)
     led.others.say(
-        "n3", sql=UNLIKE._replace(**fields).encode(), release=labels.Report("new", state).encode()
+        "n3",
+        sql=UNLIKE._replace(**fields).encode(),
+        release=labels.ReleaseReport("new", state).encode(),
     )
     assert led.decide(0) == [ABORT]
 
@@ -106,7 +108,7 @@ def test_an_operators_request_waits_for_each_running_server_that_has_the_command
 
 @pytest.mark.parametrize("rules", [0, 1])
 class TestOlderRules:
-    @pytest.mark.parametrize(("third", "is_down"), [(Report(), False), (PAUSED, True)])
+    @pytest.mark.parametrize(("third", "is_down"), [(SQLReport(), False), (PAUSED, True)])
     def test_nothing_pauses_or_fails_without_all_voters(self, rules, third, is_down):
         led = Paused(third, is_down=is_down)
         led.control.abort_request = led.control.forced_abort = COMMAND

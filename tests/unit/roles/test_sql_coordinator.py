@@ -9,7 +9,7 @@ from raft import LogType
 from raft.codec import decode_message, encode_message
 from raft.consensus.follower import Follower
 from raft.consensus.inbox_messages import Apply, NewerTermSeen, TransferLeadership
-from raft.encoding.sql_control import FAILED, Action, Report
+from raft.encoding.sql_control import FAILED, Action, SQLReport
 from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
 from raft.errors import LeadershipTransferInProgressError, NotLeaderError
 from raft.futures import Future, IndexFuture
@@ -203,7 +203,7 @@ def test_a_paused_command_is_aborted_only_if_no_server_may_have_completed_it(
     led = lead(upgraded("n2", **fields), upgraded("n3", **fields | third | {"stuck": 0}), **fields)
     if is_down:
         led.silence("n3", seconds=0.05)
-    monkeypatch.setattr(type(led.core), "sql_report", lambda _: Report(**fields, stuck=2))
+    monkeypatch.setattr(type(led.core), "sql_report", lambda _: SQLReport(**fields, stuck=2))
     control = led.core.features.sql
     control.is_over_budget = cause == "budget"
     control.abort_request = 2 * cause.endswith("request")
@@ -221,7 +221,7 @@ def test_a_paused_command_is_aborted_only_if_no_server_may_have_completed_it(
 def test_a_request_that_no_server_has_seen_in_time_gets_a_decision(monkeypatch):
     fields = {"rules": 2, "applied": 1}
     led = lead(upgraded("n2", **fields), upgraded("n3", **fields), **fields)
-    monkeypatch.setattr(type(led.core), "sql_report", lambda _: Report(**fields))
+    monkeypatch.setattr(type(led.core), "sql_report", lambda _: SQLReport(**fields))
     led.core.features.sql.abort_request = 2
     led.runtime.advance(0.3)
 
@@ -239,9 +239,9 @@ def test_a_large_version_of_the_application_is_not_taken_for_rules(own):
 
 @pytest.mark.parametrize("versions", [(0, 0), (0, 3, 64), (4, 3, 1024, 1)])
 def test_a_report_survives_the_wire(versions):
-    report = Report(1, 3_040_001, 2**63 - 1, 5, 3, 2**32 - 1, 2)
+    report = SQLReport(1, 3_040_001, 2**63 - 1, 5, 3, 2**32 - 1, 2)
     header = replace(program("n2"), versions=versions, sql=report.encode())
     message = AppendEntriesResponse(header, 1, 1, True)
 
     assert decode_message(*encode_message(message)) == message
-    assert Report.decode(header.sql + b"later fields") == report
+    assert SQLReport.decode(header.sql + b"later fields") == report

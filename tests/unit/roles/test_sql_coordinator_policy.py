@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raft.consensus.inbox_messages import Apply
-from raft.encoding.sql_control import FAILED, Action, Report, parse_control_entry
+from raft.encoding.sql_control import FAILED, Action, SQLReport, parse_control_entry
 from raft.engine.releases import labels
 from raft.engine.versions import sql_coordinator
 from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
@@ -58,7 +58,7 @@ class Database(FakeCore):
         return dict.fromkeys(ALL) | {"n1": self.header} | self.others.reachable_headers()
 
     def hear(self, *names, release=b"", **fields):
-        report = Report(rules=3, applied=99)._replace(**fields)
+        report = SQLReport(rules=3, applied=99)._replace(**fields)
         if "n1" in names:
             self.sql = report
         for name in set(names) - {"n1"}:
@@ -197,7 +197,7 @@ def test_a_database_whose_replay_creates_tables_is_not_migrated_like_a_new_one()
 
 def test_the_first_migration_does_not_wait_for_a_server_that_stands_by():
     led = Database(is_new=True)
-    led.hear("n3", release=labels.Report("new", "standby").encode())
+    led.hear("n3", release=labels.ReleaseReport("new", "standby").encode())
     led.tick()
     led.rehearse("n1", "n2")
     assert led.tick() == [MIGRATE]

@@ -5,13 +5,13 @@ import struct
 
 import pytest
 
-from raft.encoding.line import LineRequest, LineResponse, Progress
+from raft.encoding.line import ApplyProgress, LineRequest, LineResponse
 from raft.errors import ProtocolError
 from tests.unit.transport.wire_vectors import MAY_WAIT, TICKETS
 
 
 def test_a_request_survives_its_encoding():
-    request = LineRequest(0.0, Progress(2**63, 8.5, 0.1), (1, 2**56), (0.0, 2.5, math.inf))
+    request = LineRequest(0.0, ApplyProgress(2**63, 8.5, 0.1), (1, 2**56), (0.0, 2.5, math.inf))
 
     assert LineRequest.decode(request.encode(), 3) == request
 
@@ -34,12 +34,12 @@ def test_a_request_that_claims_more_tickets_than_it_has_is_refused():
 @pytest.mark.parametrize("number", [math.nan, -1.0, math.inf, 1e300])
 def test_a_request_with_an_invalid_number_is_refused(number):
     requests = [
-        LineRequest(number, Progress(), (), (1.0,)),
-        LineRequest(0.0, Progress(size=number), (), (1.0,)),
-        LineRequest(0.0, Progress(cost=number), (), (1.0,)),
+        LineRequest(number, ApplyProgress(), (), (1.0,)),
+        LineRequest(0.0, ApplyProgress(size=number), (), (1.0,)),
+        LineRequest(0.0, ApplyProgress(cost=number), (), (1.0,)),
     ]
     if not number > 0.0:  # a timeout has no upper limit
-        requests.append(LineRequest(0.0, Progress(), (), (number,)))
+        requests.append(LineRequest(0.0, ApplyProgress(), (), (number,)))
 
     for request in requests:
         with pytest.raises(ProtocolError, match="invalid number"):

@@ -15,7 +15,7 @@ BUGS = (
     bug(
         "admission is lost in a restart",
         "the entry that added the server was compacted, or never named its data directory",
-        "Admission.reset",
+        "ReadmissionProof.reset",
         "= stored, None, stored is not None",
         "= None, None, False",
         caught_by="tests/unit/engine/test_admission.py::test_it_presents_the_leaders_record_after_a_restart",

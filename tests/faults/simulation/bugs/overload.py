@@ -14,7 +14,7 @@ BUGS = (
     bug(
         "forwarded call bypasses the line",
         "0.8.0: the leader appended all that a standby host relayed, and the cluster stopped",
-        "Admission.admit_requests",
+        "CommandAdmission.admit_requests",
         "self._issue_tickets(each.rpc, each.request)",
         "[each]",
         caught_by="tests/unit/roles/test_receipts.py::test_each_waiting_command_gets_a_ticket_and_later_the_index_of_its_entry",
@@ -22,7 +22,7 @@ BUGS = (
     bug(
         "waiting call outlives its deadline",
         "only the client would end the call, and a frozen one never does",
-        "Admission._issue_tickets",
+        "CommandAdmission._issue_tickets",
         "now + timeouts[place]",
         "math.inf",
         caught_by="tests/unit/roles/test_receipts.py::test_a_command_whose_receipt_says_too_late_is_never_appended",
@@ -30,7 +30,7 @@ BUGS = (
     bug(
         "lock waits in the line",
         "a lease would expire behind the application's commands",
-        "Admission._issue_tickets",
+        "CommandAdmission._issue_tickets",
         "is_library_command(data) or opens_session(i)",
         "opens_session(i)",
         caught_by="tests/integration/cluster/test_overload.py::test_a_lock_does_not_wait_behind_the_line",
@@ -54,7 +54,7 @@ BUGS = (
     bug(
         "appended command is withdrawn at its deadline",
         "the caller of apply(within=...) would get a false NotAppliedError",
-        "Admission._claim",
+        "CommandAdmission._claim",
         " and future.claim():",
         ":",
         caught_by="tests/integration/cluster/test_apply_within.py::test_a_command_in_the_log_of_a_hanging_state_machine_has_an_unknown_outcome",
@@ -102,7 +102,7 @@ BUGS = (
     bug(
         "newest request goes first after the overload",
         "a fixed number of workers never empties the line, so its oldest requests keep timing out",
-        "Line.take_next",
+        "WaitingLine.take_next",
         "0 if keeps_order else -1",
         "-1 if needed else 0",
         caught_by="tests/unit/engine/test_query_line.py::test_a_fixed_number_of_callers_gets_its_order_back_after_an_overload",

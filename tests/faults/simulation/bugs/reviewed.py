@@ -69,7 +69,7 @@ BUGS = (
         "sessions are not read with a state that was kept",
         "2236290: `ExactlyOnce` refuses on one server what the others apply",
         "Applier.resume_at",
-        "        if any(self.program.supported) or self.program.release.is_used:\n",
+        "        if any(self.features.supported) or self.features.release.is_used:\n",
         "        if False:\n",
         caught_by="tests/unit/engine/test_state_machine.py::test_the_sessions_of_one_that_keeps_its_state_come_from_the_snapshot",
     ),

@@ -110,8 +110,8 @@ BUGS = (
         "old replica stops all writes",
         "the leader refused commands of sessions while any member lacked ExactlyOnce",
         "Upgrades.admit_command",
-        "        appended, program = self._appended_versions, self._core.features\n",
-        "        appended, program = self._appended_versions, self._core.features\n"
+        "        appended, features = self._appended_versions, self._core.features\n",
+        "        appended, features = self._appended_versions, self._core.features\n"
         "        if extensions.startswith(OPERATION_PREFIX) and any(\n"
         "            said.lacks_sessions for said in self._core.peer_headers()\n"
         "        ):\n"
@@ -170,8 +170,8 @@ BUGS = (
         "kept state forgets its version",
         "a start that restores no snapshot does not read the version in it",
         "Applier.resume_at",
-        "if any(self.program.supported) or self.program.release.is_used:",
-        "if self.program.sessions:",
+        "if any(self.features.supported) or self.features.release.is_used:",
+        "if self.features.sessions:",
         caught_by="tests/unit/engine/test_versions.py::test_a_snapshot_brings_its_version",
     ),
 )

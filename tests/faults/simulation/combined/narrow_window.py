@@ -6,7 +6,7 @@ from functools import partial
 from itertools import count
 from unittest.mock import patch
 
-from raft.engine.overload.admission import Admission
+from raft.engine.overload.admission import CommandAdmission
 from raft.futures import ApplyFuture
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
@@ -28,16 +28,16 @@ _MAX_STRIKE_DELAY = 0.02  # seconds after the commands, in which the line is rar
 
 def window_of_one(is_active: Callable[[], bool]) -> AbstractContextManager[object]:
     """While `is_active`, leaders keep one command unapplied, and most join even an empty line."""
-    usual_room = Admission._room
+    usual_room = CommandAdmission._room
 
-    def room(self: Admission) -> int:
+    def room(self: CommandAdmission) -> int:
         usual = usual_room(self)  # which also stops counting the applied commands
         if not is_active():
             return usual
         is_open = self.line.count or self._core.raft_log.last_index() % _DIRECT_PERIOD == 0
         return 1 - len(self._unapplied) if is_open else 0
 
-    return patch.object(Admission, "_room", room)
+    return patch.object(CommandAdmission, "_room", room)
 
 
 class Volleys:

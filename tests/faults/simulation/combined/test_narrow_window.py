@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from raft._deadlines import DeadlineTimer, ExpiringFuture
-from raft.engine.overload.admission import Admission
-from raft.engine.overload.line import Line
+from raft.engine.overload.admission import CommandAdmission
+from raft.engine.overload.line import WaitingLine
 from tests.faults.simulation.campaign.scenario import SeedFailedError, run_scenario
 from tests.faults.simulation.combined.scenario import CombinedScenario
 
@@ -16,13 +16,13 @@ def run_seeds(count):
 
 
 def test_most_commands_wait_in_the_line(monkeypatch):
-    add, waiting = Line.add, Counter()
+    add, waiting = WaitingLine.add, Counter()
 
     def count_and_add(self, host, each):
         waiting[type(each.command).__name__] += 1
         add(self, host, each)
 
-    monkeypatch.setattr(Line, "add", count_and_add)
+    monkeypatch.setattr(WaitingLine, "add", count_and_add)
 
     acknowledged = sum(each.acknowledged for each in run_seeds(3))
 
@@ -45,8 +45,8 @@ def test_a_future_that_outlives_its_deadline_fails_the_run(monkeypatch):
 
 
 def test_a_command_that_a_former_leader_forgets_fails_the_run(monkeypatch):
-    clear = Admission.clear
-    monkeypatch.setattr(Admission, "clear", lambda self: clear(self)[:0])
+    clear = CommandAdmission.clear
+    monkeypatch.setattr(CommandAdmission, "clear", lambda self: clear(self)[:0])
 
     with pytest.raises(SeedFailedError, match="the futures of apply"):
         run_seeds(30)

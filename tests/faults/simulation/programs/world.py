@@ -60,7 +60,7 @@ Send = Callable[[Raft, bytes, float | None], object]
 @contextmanager
 def without_pacing() -> Iterator[None]:
     """Let the leaders append every command at once."""
-    with patch("raft.engine.overload.admission.Admission._room", lambda _: 2**30):
+    with patch("raft.engine.overload.admission.CommandAdmission._room", lambda _: 2**30):
         yield
 
 
