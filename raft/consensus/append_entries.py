@@ -6,20 +6,18 @@ verifies checksums.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 from raft.consensus.configurations import configuration_of
 from raft.consensus.core import Core
-from raft.consensus.disk_loss.lost_writes import check_leader_history, is_in_effect, reject_leader
+from raft.consensus.disk_loss import leader_records
+from raft.consensus.disk_loss.lost_writes import is_in_effect, reject_leader
 from raft.consensus.disk_loss.own_vote import wants_vote
-from raft.consensus.disk_loss.rollback_check import check_for_rollback
-from raft.consensus.sender_check import is_known_voter
-from raft.engine.diagnostics.own_status import RESTORING
+from raft.consensus.restore.restoring_leader import record_announcement
 from raft.errors import LogNotFoundError, RemoteError, StorageFailedError
 from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Request
 from raft.metrics import timed
-from raft.types import NO_ENTRY, NO_INDEX, PROTOCOL_VERSION, Log, LogType, RaftState
+from raft.types import PROTOCOL_VERSION, Log, LogType, RaftState
 
 
 def receive_heartbeat(core: Core, rpc: RPC) -> None:
@@ -44,9 +42,8 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
     ):
         last = core.raft_log.last_index()
         epoch = core.epochs.latest() if core.epochs.compared_term == request.term else 0
-        at = _exchange_backup_times(core, request)
-        _record_leader_status(core, request)
-        replay, wants_snapshot = core.startup_replay.report()
+        _record_heartbeat(core, request)
+        report = core.hooks.answer_heartbeat(request)
         rpc.respond(
             AppendEntriesResponse(
                 core.header,
@@ -55,11 +52,8 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
                 True,
                 promise=promise,
                 epoch=epoch,
-                backed_up_at=at,
                 wants_vote=wants_vote(core),
-                status=core.status.for_leader(core.fsm.pending()),
-                replay=replay,
-                wants_snapshot=wants_snapshot,
+                **report,
             )
         )
     elif _is_stalled_before_term(core, request):
@@ -68,12 +62,10 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
         core.inbox.deliver(rpc)
 
 
-def _record_leader_status(core: Core, heartbeat: AppendEntriesRequest) -> None:
-    core.status.of_leader = heartbeat.status
+def _record_heartbeat(core: Core, heartbeat: AppendEntriesRequest) -> None:
+    core.hooks.on_heartbeat(heartbeat)
     core.silences.learn(heartbeat.silences)
-    is_restoring = heartbeat.header.release.endswith(RESTORING)
-    previous = core.status.restoring_terms[-1]
-    core.status.restoring_terms = previous, heartbeat.term if is_restoring else None
+    record_announcement(core, heartbeat)
 
 
 def _is_stalled_before_term(core: Core, request: Request) -> bool:
@@ -94,11 +86,11 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
         rpc.respond(None, StorageFailedError(f"the disk of {core.local_id} failed: {error}"))
         return
     _follow(core, rpc, request)
-    _take_records(core, request)
+    leader_records.take_records(core, request)
 
     # 2. Reject the entries unless the log has the one before them (§5.3).
     has_previous = _matches_previous_entry(core, request)
-    _raise_commit_floor(core, request, has_previous)
+    leader_records.raise_commit_floor(core, request, has_previous)
     if not has_previous:
         core.logger.debug("refusing entries prev_index=%d", request.prev_log_index)
         last = core.raft_log.last_index()
@@ -110,7 +102,7 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
     _store_entries(core, _new_entries(core, request), commit)
     if not request.is_heartbeat():
         core.mark_configuration()
-    _store_admission(core, request)
+    leader_records.store_admission(core, request)
 
     # 5. Commit, but only entries that this request has shown to match the leader's log.
     if commit > core.state.commit_index:
@@ -118,13 +110,11 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
         apply(core, rpc, commit)
     elif request.entries:  # the commit index can be ahead of this log, so they may be committed
         core.fsm.commit(core.state.commit_index)
-    _clear_commit_floor(core, request, commit)
+    leader_records.clear_commit_floor(core, request, commit)
 
     core.state.set_last_contact(core.runtime.monotonic())
-    last, at = core.raft_log.last_index(), _exchange_backup_times(core, request)
-    rpc.respond(
-        AppendEntriesResponse(core.header, request.term, last, success=True, backed_up_at=at)
-    )
+    last, report = core.raft_log.last_index(), core.hooks.answer_entries(request)
+    rpc.respond(AppendEntriesResponse(core.header, request.term, last, success=True, **report))
 
 
 def _follow(core: Core, rpc: RPC, request: AppendEntriesRequest) -> None:
@@ -132,7 +122,7 @@ def _follow(core: Core, rpc: RPC, request: AppendEntriesRequest) -> None:
     if request.term > core.state.term or core.state.role is not RaftState.FOLLOWER:
         core.become_follower(request.term)
     if is_heartbeat := request.is_heartbeat():
-        _record_leader_status(core, request)
+        _record_heartbeat(core, request)
     else:
         _learn_from_leader(core, request)
     core.follow_leader(request.header)
@@ -232,7 +222,7 @@ def _store_entries(core: Core, logs: Sequence[Log], commit: int) -> None:
         core.save_hard_state(core.hard_state, keeps_log=False)
     write = timed(core.metrics, "raft.rpc.appendEntries.storeLogs", core.write)
     write("entries", partial(core.raft_log.replace_suffix, first, logs, commit))
-    if core.fsm.standby():  # otherwise the FSM thread counts the entries, as it applies them
+    if core.hooks.is_standby():  # otherwise the FSM thread counts the entries, as it applies them
         core.fsm.size_index.add(sum(log.size() for log in logs), logs[-1].index)
     if first <= members.latest_index:
         core.incarnations.truncate(max(first, members.committed_index + 1))
@@ -247,76 +237,10 @@ def _store_entries(core: Core, logs: Sequence[Log], commit: int) -> None:
     core.publish_log()
 
 
-# ---- not in the paper: lost disks, mixed versions, readiness and the age of backups ----
-
-
 def _learn_from_leader(core: Core, request: AppendEntriesRequest) -> None:
-    """Note what readiness must know before the leader is published."""
+    """Note how far this server is behind. Call this before the leader is published."""
     if request.records:
         core.incarnations.proof.compare(request.records, core.header)
     if index := max(request.leader_commit, request.prev_log_index):  # a `VoterProbe` names none
         core.replication_lag.observe(index)
-        core.startup_replay.observe(request.leader_commit)
-
-
-def _exchange_backup_times(core: Core, request: AppendEntriesRequest) -> int:
-    """Take over a heartbeat's time of the last backup. Return this server's if that is later."""
-    core.last_backup.merge(request.backed_up_at)
-    own = core.last_backup.time()
-    return own if own > request.backed_up_at and request.is_heartbeat() else 0
-
-
-def _take_records(core: Core, request: AppendEntriesRequest) -> None:
-    """Take over the leader's incarnation records, and check its history."""
-    # Incarnation records say which data directory of each voter may count toward a quorum. Accept
-    # them only from known voters. Otherwise a non-member that is accepted as leader could
-    # permanently disqualify any server's vote.
-    if request.records and is_known_voter(core, request.header.id):
-        check_for_rollback(core, request.records)
-        core.epochs.compared_term = request.term
-        core.incarnations.proof.offer(request.records, core.header)
-        leader, matched = request.header.id, _matched_index(core, request)
-        if write := core.incarnations.prepare_merge(
-            request.records, leader=leader, matched=matched
-        ):
-            core.write("incarnations", write)
-    check_leader_history(core, request)
-
-
-def _matched_index(core: Core, request: AppendEntriesRequest) -> int:
-    """Return an index up to which the log is known to match the leader's, before any change."""
-    committed = core.membership.committed_index
-    with suppress(LogNotFoundError):
-        if core.raft_log.term_at(request.prev_log_index) == request.prev_log_term:
-            return max(committed, request.prev_log_index)
-    return committed
-
-
-def _store_admission(core: Core, request: AppendEntriesRequest) -> None:
-    """Store the leader's admission of this data directory, once the log has come far enough."""
-    if core.incarnations.proof.offered is not None and (
-        write := core.incarnations.prepare_admission(request.prev_log_index + len(request.entries))
-    ):
-        core.write("incarnations", write)
-
-
-def _raise_commit_floor(core: Core, request: AppendEntriesRequest, has_previous: bool) -> None:
-    """Remember that the leader has committed entries which this log lacks."""
-    is_behind = request.leader_commit > request.prev_log_index + len(request.entries)
-    if (is_behind or not has_previous) and (write := core.commit_floor.observe_request(request)):
-        core.write("committed as told", write)
-
-
-def _clear_commit_floor(core: Core, request: AppendEntriesRequest, commit: int) -> None:
-    """Forget the floor once the log contains every entry that was committed before this term.
-
-    That holds as soon as the log has a committed entry of this term (§5.4.2).
-    """
-    is_caught_up = commit == request.leader_commit != NO_INDEX
-    if (
-        is_caught_up
-        and core.commit_floor.floor != NO_ENTRY
-        and core.raft_log.is_cached(commit)
-        and core.raft_log.term_at(commit) == request.term
-    ):
-        core.commit_floor.clear(core.write)
+        core.hooks.on_leader_commit(request.leader_commit)

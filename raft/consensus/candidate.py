@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from raft.consensus.core import Core
+from raft.consensus.disk_loss import votes
 from raft.consensus.disk_loss.incarnations import IncarnationVerdict
-from raft.consensus.disk_loss.rollback_check import check_for_rollback
 from raft.consensus.disk_loss.startup_probe import NO_ROUND, StartupProbe
 from raft.consensus.inbox_messages import ConfigReloaded, VoteReceived
 from raft.consensus.install_snapshot import SnapshotReceiver
@@ -22,7 +22,7 @@ from raft.consensus.request_vote import reason_not_to_campaign
 from raft.consensus.role import Role
 from raft.consensus.state import HardState
 from raft.consensus.vote_sender import VoteSender
-from raft.encoding.refusals import DISK_LOSS_REASON, Cause, Refusal
+from raft.encoding.refusals import Refusal
 from raft.errors import StorageFailedError
 from raft.interfaces import WithPreVote
 from raft.messages import RPC, RequestPreVoteRequest, RequestVoteRequest
@@ -149,7 +149,7 @@ class Candidate(Role):
         candidate has yielded, because the rival then retries.
         """
         core, tally = self.core, self.tally
-        awaited = self._pending_peers - {core.leader_client.leader_header.id}
+        awaited = self._pending_peers - {core.state.leader_header.id}
         heard = {each for each, number in self._heard_in.items() if number == self.round}
         if not self._may_retry_early or awaited or len(heard | tally.granted) < tally.quorum:
             return
@@ -280,7 +280,7 @@ class Candidate(Role):
         self._record_response(vote)
         if vote.round != self.round:
             return
-        if (verdict := self._identify_voter(vote)) is None:
+        if (verdict := votes.identify_voter(self.core, vote, self.refusals)) is None:
             return
         if vote.term > self.campaign_term:
             self.core.logger.info(
@@ -296,28 +296,6 @@ class Candidate(Role):
             if self._is_first_election():  # a majority may have waited for this response
                 self._advance_if_won(has_majority=len(self.tally.granted) >= self.tally.quorum)
         self._retry_early_if_lost()
-
-    def _identify_voter(self, vote: VoteReceived) -> IncarnationVerdict | None:
-        """Check the voter's data directory. Return None to ignore both its vote and its term.
-
-        That is the case if the voter has lost its data (disk-loss detection).
-        """
-        core, incarnations = self.core, self.core.incarnations
-        if vote.header is not None and core.membership.latest.has_vote(vote.header.id):
-            core.elections.votes[vote.header.id] = core.state.term, vote.header
-        check_for_rollback(core, vote.incarnation_records)
-        verdict = incarnations.verdict(vote.server_id, vote.incarnation)
-        # A voter that was rebuilt without this server's knowledge refuses it like any other voter.
-        # Its vote would not count, because only a leader may replace this server's record.
-        is_ordinary_refusal = not vote.granted and incarnations.was_readmitted(
-            vote.server_id, vote.incarnation, vote.incarnation_records
-        )
-        if verdict is IncarnationVerdict.ANOTHER and not is_ordinary_refusal:
-            incarnations.report_excluded_voter(vote.server_id, vote.incarnation)
-            self.refusals[vote.server_id] = Refusal(DISK_LOSS_REASON, Cause.VOTER_LOST_DISK)
-            if not vote.is_rolled_back or incarnations.is_distrusted(vote.server_id):
-                return None
-        return verdict
 
     def _count_peer_vote(self, vote: VoteReceived, verdict: IncarnationVerdict) -> None:
         """Count a granted vote. Disk-loss detection adds two rules:

@@ -1,19 +1,17 @@
-"""`Core`: the components of one node, and the state transitions that the roles share.
+"""`Core`: Raft's components in one node, and the state transitions that the roles share.
 
-Role loops, RPC handlers and anything that only one role needs live elsewhere. The main thread owns
-`Core`, except for the components that document their own threading rules.
+Role loops, RPC handlers and anything that only one role needs live elsewhere. This package reaches
+the library's additions only through `Core.hooks` and `Leader.hooks`.
 """
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from raft._deadlines import DeadlineTimer
 from raft.consensus.backpressure import ByteBudget
 from raft.consensus.configurations import Membership
 from raft.consensus.context import NodeContext
-from raft.consensus.current_leadership import Leadership
 from raft.consensus.disk_loss.commit_history import CommitHistory
 from raft.consensus.disk_loss.first_election import FirstElection
 from raft.consensus.disk_loss.incarnations import CommitFloor, Epochs, Incarnations
@@ -30,70 +28,32 @@ from raft.consensus.inbox_messages import (
 from raft.consensus.lease_promise import LeasePromise
 from raft.consensus.replication.replication_lag import ReplicationLag
 from raft.consensus.replication.silences import Silences
-from raft.consensus.state import (
-    CLUSTER_ID_KEY,
-    HardState,
-    NodeState,
-    save_committed_configuration,
-)
+from raft.consensus.state import CLUSTER_ID_KEY, HardState, NodeState, save_committed_configuration
 from raft.consensus.storage.compaction import Compaction
 from raft.consensus.storage.corruption import CorruptionTracker
 from raft.consensus.storage.pending_restore import PendingRestore
 from raft.consensus.storage.raft_log import RaftLog
 from raft.consensus.storage.writer import DiskWriter, Write
 from raft.consensus.validation import check_term
-from raft.encoding.sql_control import SQLReport
-from raft.engine.autopilot.startup_replay import StartupReplay
-from raft.engine.diagnostics.apply_lag import ApplyLag
-from raft.engine.diagnostics.last_backup import LastBackup
-from raft.engine.diagnostics.own_status import OwnStatus
-from raft.engine.forwarding.forwarder import Forwarder
-from raft.engine.forwarding.leader_client import LeaderClient
-from raft.engine.forwarding.peer_answers import PeerAnswers
-from raft.engine.forwarding.read_index import FollowerReads
-from raft.engine.forwarding.relay import RelayServer
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.snapshotter import Snapshotter
-from raft.engine.lifecycle.settings import SettingsUpdater
-from raft.engine.overload.tickets import Receipts
-from raft.engine.releases import labels
-from raft.engine.releases.code_name import CodeName
-from raft.engine.releases.standby_check import StandbyCheck
-from raft.engine.versions.sql_entries import MissedAbortError
-from raft.engine.versions.tracker import VersionTracker
 from raft.errors import (
     ClusterMismatchError,
     NotLeaderError,
     ShutdownOutcomeUnknownError,
     StorageFailedError,
 )
-from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore, Transport
+from raft.interfaces import LogStore, SnapshotStore, StableStore, Transport
 from raft.logs import Logger
 from raft.messages import RPC, RequestVoteRequest, RPCHeader
 from raft.metrics import Saturation, timed
 from raft.observer import LatestValue, LeaderObservation
 from raft.runtime import Event, ThreadGroup, Throttle
-from raft.status.apply_marker import ApplyMarker
-from raft.status.expiry import Expiry
-from raft.status.findings import Finding
-from raft.status.release_state import ReleaseState
-from raft.types import (
-    NO_ENTRY,
-    EntryID,
-    LogType,
-    Peer,
-    RaftState,
-    ServerAddress,
-    ServerID,
-    SnapshotMeta,
-)
+from raft.types import NO_ENTRY, EntryID, RaftState, ServerAddress, ServerID, SnapshotMeta
 
-# Advice to add to `NotLeaderError`, by entry type. Retrying on the same follower cannot help, so
-# the advice names the method that does work on a follower.
-_FOLLOWER_ADVICE = {
-    LogType.COMMAND: "`apply` works only on the leader: use `call`, which forwards the command",
-    LogType.BARRIER: "`barrier` works only on the leader: use `read_barrier` before a read",
-}
+if TYPE_CHECKING:
+    from raft.consensus.leader import Leader
+    from raft.engine.hooks import NodeHooks
 
 
 class StoppingError(ShutdownOutcomeUnknownError):
@@ -127,7 +87,7 @@ class NodeLogger(Logger):
 
 @dataclass(slots=True)
 class Core(NodeContext):
-    """The components of one node, and the state transitions that any role may make.
+    """Raft's components in one node, and the state transitions that any role may make.
 
     Main thread only, unless noted otherwise. Throughout the engine, "main thread" means the thread
     that holds the role lock (see `role_lock.py`).
@@ -147,26 +107,11 @@ class Core(NodeContext):
     stable: StableStore
     snapshots: SnapshotStore
     transport: Transport
-    # The application's state machine and every state machine that it wraps. Any thread may use them
-    # for their optional, thread-safe interfaces.
-    fsm_layers: tuple[FSM, ...]
-    features: VersionTracker  # the features that this server supports, and the versions in use
     fsm: FsmRunner
     silences: Silences  # how long no leader has heard from each member
-    apply_lag: ApplyLag  # measures how far the state machine lags behind the commit index
-    apply_marker: ApplyMarker  # names the entry that is being applied
     replication_lag: ReplicationLag
-    startup_replay: StartupReplay
     snapshotter: Snapshotter
     compaction: Compaction
-    leader_client: LeaderClient  # sends requests to the current leader
-    forwarder: Forwarder  # forwards client commands to the leader
-    relay_server: RelayServer  # keeps the answers for the members that stand by
-    receipts: Receipts  # tell the members what has become of their waiting calls
-    deadline_timer: DeadlineTimer
-    peer_answers: PeerAnswers  # serves clients during a snapshot
-    follower_reads: FollowerReads  # requests a read index from the leader for local reads
-    standby_check: StandbyCheck
     leader_ch: LatestValue
     local_id: ServerID
     header: RPCHeader  # identifies this server in every message that it sends
@@ -180,20 +125,17 @@ class Core(NodeContext):
     # The highest commit index that leaders have reported. The local log may not reach it yet.
     commit_floor: CommitFloor
     commit_history: CommitHistory  # summarizes the committed entries, to detect lost writes
-    last_backup: LastBackup
-    status: OwnStatus
     elections: ElectionHistory
     first_election: FirstElection
     # This server's promise not to elect another leader for a while, which lease reads rely on.
     lease_promise: LeasePromise
     # Limits the rate of log messages about peer requests, which can be very frequent.
     rpc_log_throttle: Throttle
-    settings: SettingsUpdater
     # The member addresses passed to `open_node`. The configuration in the log may have different
     # addresses, or omit some of these servers.
     seed_addresses: Mapping[ServerID, ServerAddress]
     request_shutdown: Callable[[], None]  # never blocks
-    code: CodeName | None = None  # None unless the node has derived the name of its release
+    hooks: NodeHooks = field(init=False)  # set once, at the end of the assembly
     hard_state: HardState = field(default_factory=HardState)  # the term and vote as stored on disk
     cluster_id: str | None = None  # None until the node is bootstrapped or adopts a leader's id
     # The storage error that made the stores untrustworthy, if any. Until they are reloaded, the
@@ -201,36 +143,16 @@ class Core(NodeContext):
     # entries.
     storage_error: BaseException | None = None
     last_pause: ProcessPause | None = None
-    # The index of the entry at which the state machine halted in the node's previous run.
-    halted_index: int = 0
-    leadership: Leadership | None = None  # None unless this server leads; any thread may read it
-    # The highest `raft.shared` version that was required by a command that this leader rejected.
-    required_shared_version: int = 0
-    # Why this leader is rejecting commands that need a new feature, or "" if it is not.
-    activation_blocker: str = ""
+    # The terms of the last two heartbeats, or None for one that announced no user restore.
+    # The last one alone would not do, because it may be an older one that has arrived late.
+    restoring_terms: tuple[int | None, int | None] = None, None
+    leadership: Leader | None = None  # None unless this server leads; any thread may read it
     held_changes: tuple[str, ...] = ()  # what each held membership change of a leader waits for
-    sql_findings: tuple[Finding, ...] = ()  # the problems of `SQLiteFSM` that only a leader can see
-    release_finding: Finding | None = None  # on a leader, what a switch of releases waits for
-    result_finding: Finding | None = None  # on a leader, names the servers whose results differ
-    # Handles admin requests from peers, and never blocks. It is None until the node serves clients.
-    admin_request_handler: Callable[[RPC, bool], None] | None = None
-    # The endpoint of each client connection that has a session of this server.
-    session_holders: dict[object, object] = field(default_factory=dict)
-    failed_endpoints: dict[str, str] = field(default_factory=dict)  # the error, by address
-    # When the certificates of each TLS endpoint, and of each of its connections, expire.
-    endpoint_expiries: dict[object, list[Expiry]] = field(default_factory=dict)
-    # Why the latest reload of the TLS certificates failed, or "" if it succeeded.
-    certificate_reload_error: str = ""
     saturation: Saturation | None = None  # measures how busy the main thread is
 
     def is_alone(self) -> bool:
         """Return True if no other server has a vote in the latest configuration."""
         return not self.membership.latest.has_other_voter(self.local_id)
-
-    def is_apply_lagging(self, fraction: float = 1.0) -> bool:
-        """Return True if the apply lag exceeds `fraction` times `disk_stall_timeout`."""
-        seconds = self.apply_lag.measure(self.state.commit_index, self.state.applied_index)
-        return seconds > fraction * self.config.disk_stall_timeout
 
     def seconds_since_contact(self, last_contact: float) -> float:
         """Return the seconds since a peer's last contact. Thread-safe.
@@ -240,113 +162,15 @@ class Core(NodeContext):
         resumed_at = 0.0 if self.last_pause is None else self.last_pause.ended_at
         return max(0.0, self.runtime.monotonic() - max(last_contact, resumed_at))
 
-    # ---- the current leadership (thread-safe: each method reads the field only once) ----
-
-    def peers(self) -> tuple[Peer, ...]:
-        """Return the replication state of each peer; empty unless this server leads."""
-        leadership = self.leadership
-        return () if leadership is None else leadership.peer_states()
-
-    def peer_headers(self) -> list[RPCHeader]:
-        """Return the header of each peer's latest response; empty unless this server leads."""
-        leadership = self.leadership
-        return [] if leadership is None else leadership.peer_headers()
-
-    # ---- the header of outgoing messages ----
+    def peer_indexes(self) -> list[int]:
+        """Return the last log index of each reachable peer; empty unless this server leads."""
+        return [] if self.leadership is None else self.leadership.peers.indexes()
 
     def advertise_incarnation(self, incarnation: str) -> None:
         """Put the data directory's new id in future message headers. The id must be durable."""
         self.header = replace(self.header, incarnation=incarnation)
-        self.leader_client.header = replace(self.leader_client.header, incarnation=incarnation)
+        self.hooks.on_new_incarnation(incarnation)
         self.commit_history.set_incarnation(incarnation)
-
-    def advertise_digest(self, index: int, digest: bytes) -> None:
-        """Put the state machine's digest at `index` in the header of future messages."""
-        self.header = replace(self.header, digest=(index, digest))
-
-    def advertise_health(self, *, is_unhealthy: bool) -> None:
-        """Report this server's health in future messages. An unhealthy server has priority 0."""
-        # The last results of an outvoted server show the operator which server has differed.
-        has_results = self.features.release.is_outvoted or not self.fsm.standby()
-        self.header = replace(
-            self.header,
-            priority=0 if is_unhealthy else self.config.priority,
-            is_unhealthy=is_unhealthy,
-            results=self.fsm.checks.encoded_report() if has_results else b"",
-            release=self.release_report().encode(),
-            sql=b"" if self.features.sql is None else self.sql_report().encode(),
-        )
-        if self.features.release.is_neutral and self.features.release.is_used:
-            # The leader checks the name in forwarded commands, and this one follows the label.
-            name = labels.ReleaseReport(self.features.release.own, ReleaseState.PENDING).encode()
-            self.leader_client.header = replace(self.leader_client.header, release=name)
-
-    def advertise_release(self) -> None:
-        """Put the current report of the release in the header of future messages."""
-        self.header = replace(self.header, release=self.release_report().encode())
-
-    def release_report(self) -> labels.ReleaseReport:
-        """Return the state of this server's release. Thread-safe."""
-        release, restores, standby = self.features.release, self.fsm.restores, self.fsm.standby()
-        if not (release.own or release.label or standby):
-            return labels.ReleaseReport(restore=self._restore_state())
-        state = {"": ReleaseState.PENDING, labels.SEALED: ReleaseState.SEALED}.get(
-            release.label, ReleaseState.ACTIVE
-        )
-        needs, progress = 0, self.state.applied_index if state == ReleaseState.SEALED else 0
-        if release.is_guest():
-            state, progress = ReleaseState.GUEST, self.state.applied_index
-        if standby or restores.failure is not None:
-            state = ReleaseState.STANDBY if standby and not release.failure else ReleaseState.FAILED
-            progress = 0 if release.reader is None else release.reader.count()
-        if standby and release.is_outvoted:
-            state = ReleaseState.OUTVOTED
-        # A leader's snapshot must wait until the outvoted state has been saved.
-        is_saving = self._needs_majority_state() and self.snapshotter.is_busy()
-        if standby and restores.requested is None and not is_saving:
-            needs = max(standby.index, self.state.published().last_snapshot.index)
-        return labels.ReleaseReport(
-            release.own,
-            state,
-            needs,
-            progress,
-            release.is_stopping,
-            release.sealed,
-            release.is_neutral,
-            self._restore_state(),
-            self._refresh_urgency() if standby else "",
-        )
-
-    def _needs_majority_state(self) -> bool:
-        release = self.features.release
-        return release.is_outvoted or isinstance(self.fsm.standby(), labels.OutvotedError)
-
-    def _refresh_urgency(self) -> str:
-        """Return the value of `ReleaseReport.refresh` for a server that stands by."""
-        release = self.features.release
-        is_contradicted = self.state.published().last_snapshot.index <= release.outvoted_at
-        if self._needs_majority_state() and is_contradicted:
-            return labels.REFRESH_AWAITED  # a restart or a recovery then needs no other server
-        if not self.fsm.is_following():
-            return ""
-        is_awaited = self.fsm.has_readers() or not self.standby_check.is_current
-        return labels.REFRESH_AWAITED if is_awaited else labels.REFRESH_WANTED
-
-    def _restore_state(self) -> str:
-        """Return the value of `ReleaseReport.restore`, for which a leader delays a promotion."""
-        # A failed restore sets `failure` before it clears `requested`, so read them in this order.
-        is_requested, failure = self.fsm.restores.requested is not None, self.fsm.restores.failure
-        if isinstance(failure, MissedAbortError):  # the leader will send a snapshot
-            return labels.RESTORE_PENDING
-        if failure is None or type(failure) in (labels.OtherReleaseError, labels.OutvotedError):
-            return labels.RESTORE_PENDING if is_requested else ""
-        return labels.RESTORE_FAILED
-
-    def sql_report(self) -> SQLReport:
-        """Return the current report of this server's `SQLiteFSM`, or an empty one. Thread-safe."""
-        sql = self.features.sql
-        report = SQLReport() if sql is None else sql.report()
-        return report._replace(applied=self.state.applied_index, needs=self.fsm.missed_abort())
 
     # ---- state transitions ----
 
@@ -399,8 +223,7 @@ class Core(NodeContext):
             if server_id:
                 self.elections.record_leader()
                 self.state.record_event(f"{server_id} leads, at {address}")
-                self.forwarder.wake()
-                self.follower_reads.wake()
+                self.hooks.on_leader_known()
 
     def follow_leader(self, leader: RPCHeader) -> None:
         """Record the sender of a request in the current term as the leader.
@@ -410,7 +233,7 @@ class Core(NodeContext):
         """
         if write := self.commit_floor.observe_leader(self.state.term):
             self.write("first leader", write)
-        self.leader_client.leader_header = leader
+        self.state.leader_header = leader
         self.set_leader(leader.id, leader.address)
         self.state.set_last_contact(self.runtime.monotonic())
 
@@ -549,7 +372,7 @@ class Core(NodeContext):
             # belong to someone else.
             self.set_leader("", "")
         if (restored := self.pending_restore.meta) and upto >= restored.index:
-            self.status.restored_at = self.runtime.wall_time_ns() / 1e9
+            self.hooks.on_restore_committed()
             self.state.record_event(f"a restore has replaced the state, at entry {restored.index}")
         self.pending_restore.on_commit(upto)
         self.fsm.commit(upto, applies, wake=wake)
@@ -584,38 +407,21 @@ class Core(NodeContext):
         # A sole voter compacts only up to the previous snapshot. If the newest snapshot turns out
         # to be corrupt, no other server could supply the data.
         upto = older if older and self.is_alone() and not self.disk.is_full else meta.index
-        self.compaction.compact(upto, self.leadership)
+        self.compaction.compact(upto, self.peer_indexes())
 
     # ---- rejecting requests ----
 
     def not_leader_error(self, advice: str = "") -> NotLeaderError:
         """Return a `NotLeaderError` that names the current leader, if one is known."""
         address, server_id = self.state.leader()
-        if problem := self.describe_missing_release():
+        if problem := self.hooks.describe_outage():
             return NotLeaderError(problem)
         return NotLeaderError(leader_id=server_id, leader_address=address, advice=advice)
 
-    def describe_missing_release(self) -> str:
-        """Return the problem if this server stands by, and no other applies commands."""
-        standby, leader_id = self.fsm.standby(), self.state.leader()[1]
-        if standby is None or not standby.label:
-            return ""
-        if leader_id:
-            leader = labels.ReleaseReport.decode(self.leader_client.leader_header.release)
-            is_missing = leader_id == self.local_id or not leader.can_apply()
-        else:
-            is_missing = self.state.leaderless_seconds() > 2 * self.config.election_timeout
-        return f"no server that runs the cluster's code is in service: {standby}" * is_missing
-
-    def describe_blocked_switch(self) -> str:
-        """Return why a leader holds commands back for a switch of releases, or "". Any thread."""
-        is_sealed = self.leadership is not None and self.features.release.label == labels.SEALED
-        return str(self.release_finding or "") if is_sealed else ""
-
     def reject_not_leader(self, message: Message) -> None:
         """Fail a client request with `NotLeaderError`. Other kinds of message are ignored."""
-        if isinstance(message, Apply) and self.leader_client.supports_forwarding():
-            message.fail(self.not_leader_error(_FOLLOWER_ADVICE.get(message.type, "")))
+        if isinstance(message, Apply):
+            message.fail(self.not_leader_error(self.hooks.advise_caller(message)))
         elif isinstance(message, ClientMessage):
             message.fail(self.not_leader_error())
 

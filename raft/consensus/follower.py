@@ -14,8 +14,6 @@ from raft.consensus.request_vote import reason_not_to_campaign
 from raft.consensus.restore.restoring_leader import RestoringLeader
 from raft.consensus.role import Role
 from raft.consensus.storage.store_recovery import recover_disk
-from raft.engine.diagnostics.explain import publish_status, update_advertised_health
-from raft.engine.releases.labels import SEALED
 from raft.interfaces import WithPreVote
 from raft.messages import RPC, RequestPreVoteRequest
 from raft.metrics import count
@@ -75,8 +73,7 @@ class Follower(Role):
 
     def _reset_election_timer(self, since: float) -> None:
         core = self.core
-        # A switch of releases changes the leader, which may die before this server has heard it.
-        is_switching = core.features.release.label == SEALED or core.fsm.standby()
+        is_switching = core.hooks.expects_new_leader()
         is_early = self._has_pre_vote() if is_switching else self._may_replace_leader_early()
         jitter = _SILENT_LEADER_JITTER if is_early else 1.0
         timeout = core.config.heartbeat_timeout * (1.0 + jitter * core.runtime.random())
@@ -111,7 +108,7 @@ class Follower(Role):
         leader = self.core.state.leader()
         super().handle(message)
         if self.core.state.leader() != leader:
-            publish_status(self.core)  # some findings hold only while no leader is known
+            self.core.hooks.on_leader_changed()
         self._update_deadline()
 
     def on_deadline(self) -> None:
@@ -157,12 +154,11 @@ class Follower(Role):
     def _run_housekeeping(self) -> None:
         """Do the periodic work that has nothing to do with elections."""
         core = self.core
-        core.compaction.free_disk_space(core.leadership)
+        core.compaction.free_disk_space()
         is_compared = core.state.leader()[1] and core.epochs.compared_term == core.state.term
         if is_compared and core.storage_error is None and core.disk.is_healthy():
             core.epochs.advance_if_due(core.state.term, core.state.commit_index)
-        update_advertised_health(core)
-        core.relay_server.expire()
+        core.hooks.on_follower_tick()
 
     def _postpone_after_pause(self, late: float, contact: float | None) -> bool:
         """Return True if the election must wait, because the timer fired `late` seconds late.
@@ -194,21 +190,14 @@ class Follower(Role):
             core.become(RaftState.CANDIDATE)
 
     def on_rpc(self, rpc: RPC) -> None:
-        """Respond to an RPC. A standby node campaigns at once if its log obstructs a candidate.
-
-        Otherwise it leaves the election to the others, because it would only have to hand over.
-        """
+        """Respond to an RPC. After a pre-vote, a hook may give a reason to campaign at once."""
         super().on_rpc(rpc)
-        core, elections = self.core, self.core.elections
-        if not (isinstance(rpc.command, RequestPreVoteRequest) and core.fsm.standby()):
+        if not isinstance(rpc.command, RequestPreVoteRequest):
             return
-        vote_age = core.runtime.monotonic() - elections.vote_stored_at
-        if core.state.leader()[1] or vote_age < core.config.election_timeout:
-            return  # the candidate that got the vote may have won
-        is_blocking = elections.has_recent_refusal(core.state.leaderless_seconds())
-        if is_blocking and self._may_campaign(is_timeout=False):
-            core.logger.info("a candidate lacks entries of this standby node, starting election")
-            core.become(RaftState.CANDIDATE)
+        reason = self.core.hooks.reason_to_campaign()
+        if reason and self._may_campaign(is_timeout=False):
+            self.core.logger.info("%s, starting election", reason)
+            self.core.become(RaftState.CANDIDATE)
 
     def _may_campaign(self, *, is_timeout: bool = True) -> bool:
         core, members = self.core, self.core.membership

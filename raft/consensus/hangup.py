@@ -17,7 +17,7 @@ def receive_hangup(core: Core, transport: WithHangups, peer: ServerID) -> None:
     contact, (address, leader_id) = core.state.last_contact, core.state.leader()
     if peer != leader_id:
         return
-    leader = core.leader_client.locate(leader_id, address)
+    leader = core.hooks.locate_leader(leader_id, address)
     for _ in range(_DIALS):
         try:
             transport.check_peer(leader.id, leader.address, core.config.heartbeat_timeout)

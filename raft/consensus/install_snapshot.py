@@ -79,10 +79,10 @@ class SnapshotReceiver:
         if not request.unsettled and (write := core.commit_floor.observe_commit(last)):
             core.write("committed as told", write)
         if self._receiving is None and not (request.unsettled or core.pending_restore.meta):
-            core.startup_replay.on_snapshot_offered(request.last_log_index)
+            core.hooks.on_snapshot_offered(request.last_log_index)
         if self._is_redundant(request):
             if self._receiving is None:  # the replay may have passed the snapshot just now
-                core.startup_replay.end_transfer()
+                core.hooks.on_snapshot_ended()
             rpc.respond(replace(refusal, term=request.term, success=True))
             return
         sender = (request.term, request.header.id)
@@ -100,7 +100,7 @@ class SnapshotReceiver:
             core.logger.info("receiving snapshot index=%d size=%d", last.index, request.size)
             core.threads.spawn("install", partial(self._receive, rpc, request, rpc.reader))
         except BaseException:
-            core.startup_replay.end_transfer()
+            core.hooks.on_snapshot_ended()
             raise
         self._receiving, self._sender, self._incoming_last_entry = rpc, sender, last
         self._started_at = core.runtime.monotonic()
@@ -116,7 +116,7 @@ class SnapshotReceiver:
             last = self._incoming_last_entry
             core.disk.submit("restore ended", lambda: mark_restore_finished(core.stable, last))
         if is_latest:
-            core.startup_replay.end_transfer()
+            core.hooks.on_snapshot_ended()
         if core.metrics is not None:
             core.metrics.measure_since("raft.rpc.installSnapshot", self._started_at)
 
@@ -177,13 +177,8 @@ class SnapshotReceiver:
             # The log may be compacted beyond this snapshot. It would then look like the log of
             # another history, and be deleted with the acknowledged entries at its end.
             return True
-        if (
-            own is None
-            and NO_INDEX < (core.release_report().needs or core.fsm.missed_abort()) <= index
-        ):
-            return False  # this node may have the entries, but cannot apply them
-        if own is None and core.startup_replay.is_replaced_by(index):
-            return False  # this node has the entries, but the snapshot is quicker
+        if own is None and core.hooks.wants_snapshot(index):
+            return False  # this node may have the entries, but cannot apply them, or only slowly
         if own is None:
             # The local log may end before the commit index, if committed entries were lost or never
             # reached this disk. A snapshot beyond the end of the log must then be installed. If it
@@ -220,7 +215,7 @@ class SnapshotReceiver:
             core.state.set_commit_index(max(core.state.commit_index, meta.index))
             core.corruption.clear_if_repaired()  # an uncommitted snapshot may still be rolled back
         core.publish_log()
-        core.advertise_release()
+        core.hooks.on_snapshot_installed()
         core.logger.info("installed snapshot id=%s index=%d", meta.id, meta.index)
 
     def _advance_to(self, meta: SnapshotMeta, *, may_go_back: bool) -> None:
@@ -234,7 +229,7 @@ class SnapshotReceiver:
         is_held = self._log_contains(last)
         # Tell the FSM to load the snapshot before deleting log entries that it has not applied yet.
         # An FSM that has already applied past the snapshot skips it, unless `may_go_back` is set.
-        skips_replay = not may_go_back and core.startup_replay.is_replaced_by(meta.index)
+        skips_replay = not may_go_back and core.hooks.skips_replay(meta.index)
         core.fsm.restore(meta, allow_rollback=may_go_back, keeps_queries=skips_replay)
         core.pending_restore.replace(meta)
         core.raft_log.set_snapshot_boundary(last)
@@ -243,7 +238,7 @@ class SnapshotReceiver:
             core.membership.restore(meta.configuration_index, meta.configuration)
             core.compaction.update_size_limit(meta)
             if not core.snapshotter.is_interim(meta):
-                core.compaction.compact(meta.index, core.leadership)
+                core.compaction.compact(meta.index)
         else:
             core.membership.reset(meta.configuration_index, meta.configuration)
             core.incarnations.clear_distrust()
@@ -301,10 +296,5 @@ class SnapshotReceiver:
             request.size,
             unsettled=request.unsettled,
         )
-        core = self._core
-
-        def mark(snapshot_id: str) -> None:
-            if core.fsm.is_following() and not meta.unsettled:  # such a server gets one each second
-                core.snapshotter.mark_received(snapshot_id, meta.index)
-
-        return copy_snapshot(core.snapshots, meta, reader, mark)
+        on_stored = partial(self._core.hooks.on_snapshot_stored, meta)
+        return copy_snapshot(self._core.snapshots, meta, reader, on_stored)

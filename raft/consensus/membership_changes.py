@@ -12,6 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from raft.codec import encode_configuration
 from raft.consensus.configurations import next_configuration
@@ -22,8 +23,6 @@ from raft.consensus.held_changes import CATCH_UP_SILENCE_TIMEOUTS, HeldChanges
 from raft.consensus.inbox_messages import Apply, ChangeConfiguration
 from raft.consensus.replication.commitment import Commitment
 from raft.consensus.replication.peers import Peers
-from raft.engine.releases.labels import RESTORE_FAILED, ReleaseReport
-from raft.engine.versions.upgrades import Upgrades
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
@@ -44,6 +43,9 @@ from raft.types import (
     ServerID,
     ServerSuffrage,
 )
+
+if TYPE_CHECKING:
+    from raft.engine.leader_hooks import LeaderHooks
 
 # A new server fails to catch up after this many rounds of replication that each took longer than an
 # election timeout.
@@ -90,19 +92,16 @@ class MembershipChanges:
         core: Core,
         commitment: Commitment,
         peers: Peers,
-        upgrades: Upgrades,
         dispatch: Callable[[Apply], int],
         may_change: Callable[[], bool],
-        reason_to_keep_vote: Callable[[], str],
-        prepare_to_leave: Callable[[], bool],
+        hooks: LeaderHooks,
     ) -> None:
         self._core = core
         self._commitment = commitment
         self._peers = peers
-        self._upgrades = upgrades
         self._dispatch = dispatch
         self._may_change = may_change
-        self._reason_to_keep_vote, self._prepare_to_leave = reason_to_keep_vote, prepare_to_leave
+        self._hooks = hooks
         self._queue: deque[ChangeConfiguration] = deque()
         self._held = HeldChanges(core, peers)
         self._readmissions = Readmissions(core, peers)
@@ -144,7 +143,7 @@ class MembershipChanges:
 
         Before it is rejected, such a change waits up to one election timeout for heartbeat
         responses, because a new leader has not heard from every peer yet. The leader's own removal
-        waits for as long as the leader is passing its state on to another release.
+        waits for as long as the hook `prepare_to_leave` asks for it.
 
         Return True if the change at the front of the queue can start.
         """
@@ -153,7 +152,8 @@ class MembershipChanges:
                 deadline = Deadline(self._core.runtime, self._core.config.election_timeout)
                 self._awaiting_quorum = message, deadline
                 self._peers.heartbeat_now()
-            is_passing_on = message.server_id == self._core.local_id and self._prepare_to_leave()
+            is_own = message.server_id == self._core.local_id
+            is_passing_on = is_own and self._hooks.prepare_to_leave()
             may_wait = is_passing_on or not self._awaiting_quorum[1].is_over()
             if may_wait and not message.deadline.is_over():
                 return False
@@ -175,7 +175,9 @@ class MembershipChanges:
         remaining = voters - {leaver}
         silent = remaining - self._peers.storing_servers()
         if not silent or 2 * len(silent) < len(remaining):
-            return self._reason_to_keep_vote() if remaining and leaver == core.local_id else ""
+            return (
+                self._hooks.reason_to_keep_vote() if remaining and leaver == core.local_id else ""
+            )
         return (
             f"without {leaver} no command would work, because {', '.join(sorted(silent))} of"
             f" {', '.join(sorted(remaining))} cannot count toward a quorum. Fix or remove those"
@@ -391,8 +393,8 @@ class MembershipChanges:
             return
         now = self._core.runtime.monotonic()
         header = self._peers.reachable_headers().get(server_id)
-        if header and (lacking := self._upgrades.missing_on_peer(header)):
-            self._fail_catch_up(server_id, f"applies nothing, because its program lacks {lacking}")
+        if header and (reason := self._hooks.reason_not_to_promote(header)):
+            self._fail_catch_up(server_id, reason)
         elif now - entry.round_started_at <= self._core.config.election_timeout:
             entry.round_ended_at = now
             self._promote_if_restored(server_id, entry, now)
@@ -421,10 +423,9 @@ class MembershipChanges:
         if header is None:
             self._peers.heartbeat_peer(server_id)
             return
-        restore = ReleaseReport.decode(header.release).restore
-        if restore == RESTORE_FAILED:
+        if self._hooks.has_failed_restore(header):
             self._fail_catch_up(server_id, "cannot restore the state", _RESTORE_ADVICE)
-        elif restore:
+        elif self._hooks.is_restoring(header):
             entry.is_restoring = True
         elif entry.is_restoring:  # the restore may have left its log behind
             self._begin_next_round(server_id, entry)

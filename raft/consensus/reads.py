@@ -10,7 +10,7 @@ explicitly asks for a lease read (see `read_lease.py`).
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import PeerIncarnationSeen, ReadBarrier, VerifyLeader
@@ -21,6 +21,9 @@ from raft.messages import RPCHeader
 from raft.metrics import Metrics
 from raft.runtime import was_stalled
 from raft.types import Configuration, ServerID
+
+if TYPE_CHECKING:
+    from raft.engine.leader_hooks import LeaderHooks
 
 MIN_CHECK_INTERVAL = 0.01  # minimum seconds between two checks of the leader lease
 # How many times per lease period the leader checks whether its process was paused.
@@ -231,13 +234,11 @@ class ReadQueue:
         peers: Peers,
         commitment: Commitment,
         verifications: Verifications,
-        prepare_read: Callable[[], int],
-        floor: Callable[[], float],
+        hooks: Callable[[], LeaderHooks],
     ) -> None:
         self._core = core
         self._start_index = start_index  # no read is answered before this entry is committed
-        self._prepare_read = prepare_read
-        self._floor = floor  # returns a further index that must be committed first
+        self._hooks = hooks
         self._peers = peers
         self._commitment = commitment
         self._confirmed: list[ReadBarrier] = []
@@ -250,7 +251,7 @@ class ReadQueue:
         Lease reads skip the heartbeat round while the read lease is valid.
         """
         reads = [message, *self._core.inbox.take_reads()]
-        self._start_index = max(self._start_index, self._prepare_read())
+        self._start_index = max(self._start_index, self._hooks().prepare_read())
         leased = [read for read in reads if isinstance(read, ReadBarrier) and read.lease]
         if leased and not self.lease.holds():
             leased = []
@@ -271,7 +272,7 @@ class ReadQueue:
 
     def add_confirmed(self, read: ReadBarrier) -> None:
         """Serve a read without heartbeats, because a majority was in this term after it began."""
-        self._start_index = max(self._start_index, self._prepare_read())
+        self._start_index = max(self._start_index, self._hooks().prepare_read())
         self._confirmed.append(read)
         self.serve_confirmed()
 
@@ -311,7 +312,7 @@ class ReadQueue:
             # returned results up to it.
             committed = max(core.state.commit_index, self._commitment.commit_index)
             is_known = committed >= self._start_index and core.pending_restore.meta is None
-            if self._confirmed and is_known and committed >= self._floor():
+            if self._confirmed and is_known and committed >= self._hooks().read_floor():
                 for read in self._confirmed:
                     if read.origin in ("", core.local_id):
                         core.fsm.notify_when_applied(committed, read.future)

@@ -3,15 +3,13 @@
 from dataclasses import replace
 
 from raft.consensus.core import Core
-from raft.consensus.disk_loss.incarnations import IncarnationVerdict
-from raft.consensus.disk_loss.rollback_check import check_for_rollback, reveals_rollback
-from raft.consensus.sender_check import is_known_voter, is_trusted_sender
+from raft.consensus.disk_loss import votes
+from raft.consensus.sender_check import is_trusted_sender
 from raft.consensus.state import HardState, load_committed_configuration
-from raft.encoding.refusals import DISK_LOSS_REASON, Cause, Refusal
+from raft.encoding.refusals import Cause, Refusal
 from raft.errors import LogCorruptError, LogNotFoundError, NotLeaderError, RemoteError, TooOldError
 from raft.messages import (
     RPC,
-    IncarnationRecord,
     KnownVoters,
     RequestPreVoteRequest,
     RequestPreVoteResponse,
@@ -22,7 +20,6 @@ from raft.messages import (
 )
 from raft.types import NO_INDEX, NO_TERM, EntryID, RaftState, ServerID
 
-_STANDBY_WAIT_TIMEOUTS = 3  # election timeouts without a leader before a standby node campaigns
 _FIRST_NOOP_INDEX = 2  # the first leader's no-op follows the bootstrap entry
 
 _Request = RequestVoteRequest | RequestPreVoteRequest
@@ -49,7 +46,8 @@ def receive_request_vote(core: Core, rpc: RPC, request: RequestVoteRequest) -> N
 
     `Role.check_sender` in `consensus/role.py` has already rejected invalid requests.
     """
-    records = _exchange_incarnation_records(core, request)
+    core.emit(request)
+    records = votes.exchange_records(core, request)
     refusal = (
         _candidate_rejection(core, request)
         or (None if request.leadership_transfer else _known_leader_rejection(core, request))
@@ -89,7 +87,8 @@ def receive_request_pre_vote(core: Core, rpc: RPC, request: RequestPreVoteReques
 
     A pre-vote changes neither the term nor the vote, and does not reset the election timer.
     """
-    records = _exchange_incarnation_records(core, request)
+    core.emit(request)
+    records = votes.exchange_records(core, request)
     refusal = (
         _candidate_rejection(core, request)
         or _known_leader_rejection(core, request)
@@ -115,22 +114,6 @@ def receive_request_pre_vote(core: Core, rpc: RPC, request: RequestPreVoteReques
     rpc.respond(replace(response, records=records, is_rolled_back=core.epochs.is_rolled_back))
 
 
-def _exchange_incarnation_records(core: Core, request: _Request) -> tuple[IncarnationRecord, ...]:
-    """Exchange with a candidate what each server remembers about the other's data directory.
-
-    Check the candidate's record of this server for evidence that this server's disk was rolled
-    back. Return this server's record of the candidate, so that the candidate can do the same, and
-    the leaders' record of this server (see `ReadmissionProof`).
-
-    Records from non-members are ignored, because they could disqualify any server's vote. A leader
-    ignores all records, and checks them only after it has stepped down.
-    """
-    core.emit(request)
-    if is_known_voter(core, request.header.id) and core.state.role is not RaftState.LEADER:
-        check_for_rollback(core, request.records)
-    return core.incarnations.records_for_election(request.header.id, core.header)
-
-
 def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> None:
     """Handle a TimeoutNow RPC: start an election at once for a leadership transfer (thesis 3.10).
 
@@ -148,9 +131,8 @@ def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> Non
             f" but {core.local_id} is in term {core.state.term}"
         )
     has_vote = core.membership.latest.has_vote(core.local_id)
-    # A leader that stands by makes way for one that does too, but has come further in the log.
-    is_further = core.release_report().is_further_than(request.header.release)
-    reason = reason_not_to_lead(core, needs_fsm=not is_further) if has_vote else "it has no vote"
+    needs_fsm = not core.hooks.may_succeed_without_fsm(request.header)
+    reason = reason_not_to_lead(core, needs_fsm=needs_fsm) if has_vote else "it has no vote"
     if reason:
         rpc.respond(None, NotLeaderError(f"{core.local_id} cannot campaign: {reason}"))
         return
@@ -158,7 +140,7 @@ def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> Non
         "received leadership transfer request, starting election by=%s", request.header.id
     )
     core.state.record_event(f"{leader_id} hands leadership to {core.local_id}")
-    core.leader_client.leader_header = request.header  # its last report may name a sealed release
+    core.state.leader_header = request.header  # the next leader needs its last report
     core.elections.transfer_candidacy = True
     core.set_leader("", "")
     core.become(RaftState.CANDIDATE)
@@ -167,7 +149,7 @@ def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> Non
 
 def _departed_leader(core: Core, request: TimeoutNowRequest) -> ServerID:
     """Return the id of this term's leader if it has lost its vote, or else ""."""
-    former = core.leader_client.leader_header.id
+    former = core.state.leader_header.id
     is_current = core.state.role is RaftState.FOLLOWER and request.ended_term == core.state.term
     return former if is_current and not core.membership.may_lead(former) else ""
 
@@ -176,16 +158,11 @@ def reason_not_to_campaign(core: Core) -> str | None:
     """Return the reason why this node must not stand for election, or None if it may.
 
     A node whose state machine has failed still has a sound log. If that log keeps the others from
-    being elected, the node campaigns in order to pass it on (see `CaretakerHandover`). A node that
-    stands by is part of every deployment, so it does that at the first refusal. It also campaigns
-    if nobody is elected, because another may need its snapshot.
+    being elected, the node campaigns in order to pass it on.
     """
     seconds = core.state.leaderless_seconds()
     is_blocking = core.elections.is_blocking_election(seconds)
-    if core.fsm.standby() and not core.is_alone():
-        is_blocking |= seconds > _STANDBY_WAIT_TIMEOUTS * core.config.election_timeout
-        is_blocking |= core.elections.transfer_candidacy
-        is_blocking |= core.elections.has_recent_refusal(seconds)
+    is_blocking |= core.hooks.may_campaign_without_fsm(seconds)
     return reason_not_to_lead(core, needs_fsm=not is_blocking)
 
 
@@ -200,7 +177,7 @@ def reason_not_to_lead(core: Core, *, needs_fsm: bool = True) -> str | None:
     floor = core.commit_floor
     if floor.is_catching_up() or (core.is_alone() and floor.is_before_first_leader()):
         return "it has yet to get entries that are committed"
-    if needs_fsm and core.fsm.standby():
+    if needs_fsm and core.hooks.is_standby():
         return "it stands by"
     failure = core.fsm.restores.failure  # read once: the FSM thread may clear it
     if needs_fsm and isinstance(failure, TooOldError):
@@ -239,28 +216,8 @@ def _candidate_rejection(core: Core, request: _Request) -> Refusal | None:
     # the responses to its own RPCs instead.
     if not is_trusted_sender(core, candidate.id):
         return Refusal("not a voter in the configuration", Cause.NOT_A_VOTER)
-    # An old copy does not know the voters that were added after it was taken. Their records cannot
-    # mark it, because one leftover server would then disqualify a cluster that was restored.
-    if reveals_rollback(core, request.records) and not is_known_voter(core, candidate.id):
-        return Refusal(
-            f"{core.local_id} runs on an old copy of its data, from before the candidate joined"
-        )
-    verdict = core.incarnations.verdict(candidate.id, candidate.incarnation)
-    if verdict is IncarnationVerdict.ANOTHER and not core.incarnations.was_readmitted(
-        candidate.id, candidate.incarnation, request.records
-    ):
-        # The candidate has lost its data, or has contradicted a committed entry as a leader.
-        reason = f"candidate has {DISK_LOSS_REASON}"
-        # If a member with this id has another address, do not report the id as having lost its
-        # data. The report would blame the real member, and not this candidate.
-        if member is not None and is_elsewhere:
-            reason += (
-                f". The cluster has {member.id} at {member.address}: if that is another machine,"
-                " stop this one"
-            )
-        else:
-            core.incarnations.report_excluded_voter(candidate.id, candidate.incarnation)
-        return Refusal(reason, Cause.CANDIDATE_LOST_DISK)
+    if refusal := votes.lost_disk_rejection(core, request, member if is_elsewhere else None):
+        return refusal
     if core.storage_error is not None or not core.disk.is_healthy():
         return Refusal("disk is not fit", Cause.UNFIT_DISK)
     return None

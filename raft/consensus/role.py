@@ -10,12 +10,10 @@ from raft.consensus.inbox_messages import (
     Bootstrap,
     ClientMessage,
     ConfigReloaded,
-    DigestComputed,
     FSMRestoreFailed,
     LogCorrupted,
     Message,
     ReadConfirmed,
-    ReportChanged,
     RestoreStored,
     SnapshotReceived,
     SnapshotTaken,
@@ -27,14 +25,11 @@ from raft.consensus.request_vote import (
     receive_request_vote,
     receive_timeout_now,
 )
-from raft.consensus.sender_check import check_leader, receive_admin_request
+from raft.consensus.sender_check import check_leader
 from raft.consensus.storage.store_recovery import CorruptionRemedy, remedy_for
 from raft.consensus.validation import check_request
-from raft.engine.diagnostics.explain import update_advertised_health
-from raft.engine.releases.labels import OtherReleaseError, OutvotedError
 from raft.errors import (
     LogCorruptError,
-    NotLeaderError,
     RaftError,
     RaftInternalError,
     RestoreInProgressError,
@@ -45,23 +40,15 @@ from raft.errors import (
 from raft.messages import (
     RPC,
     AppendEntriesRequest,
-    ErrandRequest,
-    ForwardRequest,
-    ForwardResponse,
     InstallSnapshotRequest,
     ReadIndexRequest,
     ReadIndexResponse,
-    RelayRequest,
     Request,
     RequestPreVoteRequest,
     RequestVoteRequest,
-    Response,
-    RPCHeader,
-    SettingsRequest,
-    SettingsResponse,
+    TimeoutNowRequest,
 )
 from raft.metrics import measure, timed
-from raft.status.machine_status import explain_stall
 from raft.types import NO_INDEX, PROTOCOL_VERSION, RaftState
 
 Handler = Callable[[Any], None]
@@ -94,11 +81,10 @@ class Role:
             FSMRestoreFailed: self.on_fsm_failed,
             TailWriteFailed: self.on_tail_write_failed,
             LogCorrupted: self.on_log_corrupted,
-            DigestComputed: lambda message: core.advertise_digest(message.index, message.digest),
-            ReportChanged: lambda _: update_advertised_health(core),
             RestoreStored: self.on_restore_stored,
             ConfigReloaded: self.on_reload,
             ReadConfirmed: self.on_read_confirmed,
+            **core.hooks.handlers(),
         }
 
     def run(self) -> None:
@@ -184,13 +170,13 @@ class Role:
             raise
 
     def enter(self) -> None:
-        """Set up the role before the first message is handled. Subclasses override this hook."""
+        """Set up the role before the first message is handled. Subclasses override this method."""
 
     def leave(self) -> None:
-        """Release the role's resources when its loop exits. Subclasses override this hook."""
+        """Release the role's resources when its loop exits. Subclasses override this method."""
 
     def on_deadline(self) -> None:
-        """Handle the expiry of `deadline`, and set the next one. Subclasses override this hook."""
+        """Handle the expiry of `deadline`, and set the next one. Subclasses override this."""
 
     # ---- RPCs from peers ----
 
@@ -201,13 +187,6 @@ class Role:
         if isinstance(request, AppendEntriesRequest):
             receive = timed(self.core.metrics, "raft.rpc.appendEntries", receive_append_entries)
             receive(self.core, rpc, request)
-        elif isinstance(request, ForwardRequest):
-            if request.line:
-                rpc = self.core.receipts.attach(rpc, request)
-            if isinstance(request, RelayRequest):
-                self.on_relay(rpc, request)
-            else:
-                self.on_forward(rpc, request)
         elif isinstance(request, RequestVoteRequest):
             with measure(self.core.metrics, "raft.rpc.requestVote"):
                 receive_request_vote(self.core, rpc, request)
@@ -218,58 +197,15 @@ class Role:
             self.snapshots.begin(rpc, request)
         elif isinstance(request, ReadIndexRequest):
             self.on_read_index(rpc, request)
-        elif isinstance(request, SettingsRequest):
-            self.on_settings(rpc, request)
-        elif isinstance(request, ErrandRequest):
-            receive_admin_request(self.core, rpc, request.header.id)
-        else:
+        elif isinstance(request, TimeoutNowRequest):
             receive_timeout_now(self.core, rpc, request)
-
-    def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
-        """Reject forwarded commands, because this node is not the leader."""
-        rpc.respond(ForwardResponse(*self._not_leader_fields()))
+        else:
+            self.core.hooks.on_request(self, rpc, request)
 
     def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
         """Reject a read index request, because this node is not the leader."""
-        rpc.respond(ReadIndexResponse(*self._not_leader_fields()))
-
-    def on_relay(self, rpc: RPC, request: RelayRequest) -> None:
-        """Run the commands and queries of a member that stands by, and send it the answers."""
-        core, sender = self.core, request.header.id
-        if core.membership.latest.server(sender) is None:
-            raise NotLeaderError(f"{sender} is not a member")
-        if not request.sequence:  # the member is only busy
-            core.peer_answers.serve(rpc, request)
-            return
-        forwarded, queries = core.relay_server.begin(rpc, request)
-
-        def run_queries(response: Response | None, _: Exception | None) -> None:
-            assert isinstance(response, ReadIndexResponse)
-            for question, future in queries:
-                if response.index:
-                    core.fsm.queries.submit(question, future)
-                else:
-                    future.fail(NotLeaderError(response.reason))
-
-        if queries:
-            read = ReadIndexRequest(core.leader_client.header)
-            self.on_read_index(RPC(read, run_queries), read)
-        if request.commands:
-            self.on_forward(forwarded, request)
-        else:
-            forwarded.respond(ForwardResponse(core.header, core.state.term))
-
-    def on_settings(self, rpc: RPC, request: SettingsRequest) -> None:
-        """Apply a cluster-wide settings change. Only the current leader may send one."""
-        core, sender = self.core, request.header.id
-        if sender != core.state.leader()[1]:
-            raise NotLeaderError(f"{core.local_id} does not recognize {sender} as the leader")
-        core.settings.change(dict(request.settings), may_wait=False)
-        rpc.respond(SettingsResponse(core.header))
-
-    def _not_leader_fields(self) -> tuple[RPCHeader, int, int, str]:
-        core = self.core
-        return core.header, core.state.term, NO_INDEX, f"{core.local_id} does not lead"
+        core, reason = self.core, f"{self.core.local_id} does not lead"
+        rpc.respond(ReadIndexResponse(core.header, core.state.term, NO_INDEX, reason))
 
     def check_sender(self, request: Request) -> None:
         """Raise if a request is invalid, or comes from an incompatible or untrusted sender.
@@ -321,14 +257,8 @@ class Role:
         whose FSM is too old halts, because no other server could lead in its place.
         """
         core, error = self.core, message.error
-        if isinstance(error, OtherReleaseError) and core.fsm.restores.failure is None:
-            return  # this server has taken the release over, or has got the state since
-        if isinstance(error, OtherReleaseError) and error.label:
-            core.logger.info("standing by release=%s state_of=%s", core.config.release, error.label)
-        elif not isinstance(error, OutvotedError):  # the verdict has been logged
-            core.logger.error("state machine cannot apply entries error=%s", error)
-        update_advertised_health(core)
-        core.follower_reads.wake()  # for `StandbyCheck`
+        if not core.hooks.report_fsm_failure(error):
+            return
         if isinstance(error, TooOldError) and core.is_alone() and not core.state.leader()[1]:
             core.threads.on_crash("fsm", error)
 
@@ -361,15 +291,12 @@ class Role:
             raise RaftInternalError(f"{error}, and no other voter has it: restore a backup")
 
     def on_reload(self, message: ConfigReloaded) -> None:
-        """Update the health that this node advertises after its settings were reloaded."""
-        update_advertised_health(self.core)
+        """React to reloaded settings. Subclasses extend this method."""
+        self.core.hooks.on_reload()
 
     def report_process_pause(self, seconds: float) -> None:
         """Record and log that this process was paused for `seconds`, with the likely cause."""
         core = self.core
-        if method := core.fsm.timings.blame(seconds):
-            cause = explain_stall(core.fsm_layers[-1], method)
-        else:
-            cause = "the interpreter was held, or the machine paused or is overloaded"
+        cause = core.hooks.explain_pause(seconds)
         core.last_pause = ProcessPause(core.runtime.monotonic(), seconds, cause)
         core.logger.warning("process was stalled seconds=%.3f likely_cause=%s", seconds, cause)

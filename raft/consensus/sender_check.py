@@ -12,8 +12,8 @@ transport admits, as standard Raft always does (§5.1).
 from raft.consensus.core import Core
 from raft.consensus.disk_loss.lost_writes import describe_lost_writes
 from raft.consensus.disk_loss.rollback_check import describe_rival_leader, note_rival_leader
-from raft.errors import NotAppliedError, RemoteError
-from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest
+from raft.errors import RemoteError
+from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import EMPTY_CONFIGURATION, ServerID
 from raft.util.network_errors import RemoteConflictError
 
@@ -54,16 +54,6 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
             f" non-member is accepted as leader only after {LEADERLESS_TRUST_TIMEOUTS} heartbeat"
             " timeouts without a leader"
         )
-
-
-def receive_admin_request(core: Core, rpc: RPC, sender: ServerID) -> None:
-    """Pass a peer's admin request to its handler, along with whether the sender is a voter.
-
-    A voter can be trusted with such requests, because it could lead and carry them out itself.
-    """
-    if core.admin_request_handler is None:
-        raise NotAppliedError(f"{core.local_id} does not accept client requests")
-    core.admin_request_handler(rpc, core.membership.latest.has_vote(sender))
 
 
 def _voter_id_by_address(core: Core, address: str) -> ServerID:

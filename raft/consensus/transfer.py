@@ -10,15 +10,13 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from typing import TYPE_CHECKING
 
-from raft.config import Config
 from raft.consensus.core import Core
-from raft.consensus.current_leadership import HeartbeatReport
 from raft.consensus.inbox_messages import LeaderCallback, TransferLeadership
 from raft.consensus.read_lease import ReadLease
 from raft.consensus.replication.commitment import Commitment
 from raft.consensus.replication.peers import Peers
-from raft.encoding.health import ServerStatus
 from raft.errors import (
     LeadershipLostError,
     LeadershipTransferError,
@@ -28,14 +26,12 @@ from raft.errors import (
 )
 from raft.futures import Future
 from raft.messages import TimeoutNowRequest
-from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
+from raft.types import Configuration, Peer, Server, ServerID
+
+if TYPE_CHECKING:
+    from raft.engine.leader_hooks import LeaderHooks
 
 _WRITES_PER_PHASE = 3  # for a write in progress, the awaited one, and a margin
-_SPEED_STEP = 0.01  # seconds; smaller differences between the voters' answers are noise
-# A state machine is far behind if its backlog takes more seconds than this, and more than an
-# election timeout. A voter reports none below a second, so it may be nearly as far behind as a
-# leader with just over a second.
-MIN_BACKLOG_SECONDS = 2.0
 
 
 def most_up_to_date_voter(
@@ -46,21 +42,6 @@ def most_up_to_date_voter(
     """Return the most up-to-date eligible voter, or None. Ties go to the first one listed."""
     others = [s for s in configuration.voters() if s.id in eligible and s.id in next_indexes]
     return max(others, key=lambda server: next_indexes[server.id], default=None)
-
-
-def is_ready_to_lead(peer: Peer, config: Config) -> bool:
-    """Return True if the peer counts toward a quorum, is reachable and is nearly caught up."""
-    is_reachable = not peer.failures and (peer.last_contact or 0.0) < config.heartbeat_timeout
-    is_close = (peer.lag or 0) <= 2 * config.max_append_entries
-    counts = peer.counts is True and peer.suffrage is ServerSuffrage.VOTER
-    return is_reachable and is_close and counts
-
-
-def slowness_rank(peer: Peer, report: HeartbeatReport) -> int:
-    """Rank a voter by how long it has lately needed to answer and to write. The fastest has 0."""
-    status = ServerStatus.decode(report.status)
-    write = status.delays.disk if status and status.delays else 0.0
-    return int(((peer.round_trip or 0.0) + report.delay + write) / _SPEED_STEP)
 
 
 def choose_target(
@@ -126,9 +107,9 @@ class LeadershipTransfers:
         commitment: Commitment,
         peers: Peers,
         lease: ReadLease,
-        before_transfer: Callable[[], object],
+        hooks: Callable[[], LeaderHooks],
     ) -> None:
-        self._before_transfer = before_transfer  # may append entries
+        self._hooks = hooks
         self._core = core
         self._lease = lease
         self._term = term
@@ -151,25 +132,6 @@ class LeadershipTransfers:
             return None
         return LeadershipTransferInProgressError("leadership transfer in progress")
 
-    def check_backlog(self, server_id: ServerID) -> None:
-        """Raise `LeadershipTransferError` if a voter's state machine is far behind the leader's.
-
-        That voter would win its election, and hand over again at once (`HealthHandover`). Only a
-        target that a user has named is checked. The leader's own choice is the best there is, and
-        a shutdown or a switch of releases needs a successor, however slow.
-
-        A lagging log is no reason, because a number of entries does not tell how long they take.
-        """
-        core, report = self._core, self._peers.heartbeat_reports().get(server_id)
-        if report is None or report.error or not core.membership.latest.has_vote(server_id):
-            return
-        lag = report.replay_seconds - core.startup_replay.remaining_seconds()
-        if lag > max(MIN_BACKLOG_SECONDS, core.config.election_timeout):
-            raise LeadershipTransferError(
-                f"the state machine of {server_id} is about {lag:.1f} s behind the leader's. Wait"
-                " until it has caught up, or transfer leadership without naming a server"
-            )
-
     def begin(self, message: TransferLeadership) -> None:
         """Start a transfer. Raise `LeadershipTransferError` if there is no valid target."""
         core = self._core
@@ -178,39 +140,19 @@ class LeadershipTransfers:
             core.membership.latest,
             core.local_id,
             self._peers.next_indexes(),
-            self._preferred_candidates(),
+            self._hooks().best_successors(),
         )
         if target.id in self._peers.voters.excluded:
             raise LeadershipTransferError(
                 f"{target.id} has lost data and cannot be elected: remove it and add it again"
             )
-        self._before_transfer()
+        self._hooks().before_transfer()  # may append entries
         last_index, now = core.raft_log.last_index(), core.runtime.monotonic()
         self._current = _Transfer(message, target, last_index, now, self._phase_deadline())
         self._commitment.watch(target.id, last_index)
         self._peers.kick()
         core.state.record_event(f"{core.local_id} hands leadership to {target.id}")
         core.logger.info("starting leadership transfer target=%s", target.id)
-
-    def _preferred_candidates(self) -> set[ServerID]:
-        """Return the best voters: by the shortest replay, then by priority, and then by speed.
-
-        Voters with a full disk or a lagging FSM take part only if no voter is healthy. The priority
-        and the speed of a voter whose log lags do not count, because the transfer would time out.
-        """
-        candidates = self._peers.healthy_voters() or self._peers.responsive_voters()
-        reports = self._peers.heartbeat_reports()
-
-        def rank(peer: Peer) -> tuple[float, int, float]:
-            report = reports[peer.id]
-            replay = math.ceil(report.replay_seconds)
-            if not is_ready_to_lead(peer, self._core.config):
-                return replay, 0, math.inf
-            return replay, -peer.priority, slowness_rank(peer, report)
-
-        ranks = {peer.id: rank(peer) for peer in self._peers.states() if peer.id in candidates}
-        best = min(ranks.values(), default=None)
-        return {each for each in ranks if ranks[each] == best}
 
     def hand_over(self, reason: str) -> None:
         """Start a transfer on the leader's own initiative, and log `reason`.
@@ -244,7 +186,7 @@ class LeadershipTransfers:
         """
         core = self._core
         target = most_up_to_date_voter(
-            core.membership.latest, self._peers.next_indexes(), self._preferred_candidates()
+            core.membership.latest, self._peers.next_indexes(), self._hooks().best_successors()
         )
         if target is None:
             return then()

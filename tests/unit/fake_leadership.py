@@ -2,8 +2,9 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace as Fake
 
-from raft.consensus.current_leadership import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.messages import RPCHeader
 from raft.types import Peer
 
@@ -12,33 +13,30 @@ from raft.types import Peer
 class FakeLeadership:
     """Reports the peers that a test gives it."""
 
-    peers: Sequence[Peer] = ()
+    states: Sequence[Peer] = ()
     headers: Sequence[RPCHeader] = ()
     target: str = ""
     write_obstacle: str = ""
     reports: dict[str, HeartbeatReport] = field(default_factory=dict)
     waiting: int = 0
 
-    def heartbeat_reports(self):
-        return self.reports
+    @property
+    def peers(self):
+        return Fake(
+            states=lambda: tuple(self.states),
+            headers=lambda: list(self.headers),
+            heartbeat_reports=lambda: self.reports,
+            indexes=lambda: [peer.match_index for peer in self.states if peer.match_index],
+            wait_for_nonvoters=lambda: None,
+        )
 
-    def peer_states(self):
-        return tuple(self.peers)
+    @property
+    def transfers(self):
+        return Fake(target=lambda: self.target)
 
-    def peer_headers(self):
-        return list(self.headers)
-
-    def peer_indexes(self):
-        return [peer.match_index for peer in self.peers if peer.match_index]
-
-    def transfer_target(self):
-        return self.target
-
-    def waiting_commands(self):
-        return self.waiting
-
-    def wait_for_nonvoters(self):
-        """Do nothing, because no entry is on its way."""
+    @property
+    def hooks(self):
+        return Fake(write_obstacle=self.write_obstacle, commands=Fake(waiting=lambda: self.waiting))
 
     def abandon(self):
         """Do nothing, because no request is pending."""

@@ -1,4 +1,4 @@
-"""Stand-ins for `Core` and `Peers`, for testing one policy at a time.
+"""Stand-ins for `Services` and `Peers`, for testing one policy at a time.
 
 A test sets the facts that the policy reads, and looks at what it has appended or asked for. Nothing
 runs in the background. Use `ScriptedNode` to test how components work together.
@@ -9,8 +9,8 @@ from dataclasses import replace
 from types import SimpleNamespace as Fake
 
 from raft.config import Config
-from raft.consensus.current_leadership import HeartbeatReport
 from raft.consensus.disk_loss.own_vote import intended_voters
+from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.encoding import sql_control
 from raft.engine.releases.labels import ReleaseReport, ReleaseTracker
 from raft.engine.versions.tracker import Versions
@@ -147,7 +147,7 @@ class FakeCore:
         self.fsm = Fake(restores=Fake(failure=None), standby=lambda: None, persistent=None)
         self.fsm.timings = Fake(seconds={"snapshot": 0.0, "persist": 0.0, "restore": 0.0})
         self.startup_replay = Fake(is_replaying=lambda: False)
-        self.leader_client = Fake(leader_header=RPCHeader())
+        self.leader_client, self.state.leader_header = Fake(), RPCHeader()
         self.snapshotter, self.others = FakeSnapshotter(), FakePeers(self)
         self.peers = self.others.states
         self.report, self.sql = ReleaseReport(), sql_control.SQLReport()

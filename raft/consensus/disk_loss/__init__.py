@@ -7,6 +7,7 @@ committed entries. hashicorp/raft does not detect this.
 - `incarnations` stores the identity and history of data directories. `Core` holds this state.
 - `readmission_proof` shows that a rebuilt voter was added again, to servers that missed that.
 - `voters` is the leader's side: it decides which voters count toward a quorum.
+- `leader_records` is a follower's side of AppendEntries, and `votes` has the checks in elections.
 - `rollback_check` is the affected server's side: it learns from its peers that it was rolled back.
 - `startup_probe` makes a sole voter ask the configured servers before it leads alone.
 - `first_election` keeps servers that were wiped and bootstrapped again from outvoting a survivor.

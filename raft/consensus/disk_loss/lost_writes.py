@@ -21,7 +21,6 @@ from raft.consensus.disk_loss.commit_history import (
     range_at,
     ranges_of,
 )
-from raft.engine.diagnostics.entry_types import operation_id_of, scan_with_types
 from raft.errors import CommittedConflictError, LogNotFoundError, describe_error
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.status.findings import Finding, Kind
@@ -150,8 +149,8 @@ def _save(core: Core, conflict: Conflict, last_committed: int) -> bool:
 
     def save() -> None:
         nonlocal path, error
-        logs = scan_with_types(core, conflict.last_shared + 1)
-        lines = (_encode(log, _status(log, conflict, last_committed), kind) for log, kind in logs)
+        logs = core.hooks.scan_lost_entries(conflict.last_shared + 1)
+        lines = (_encode(log, _status(log, conflict, last_committed), *more) for log, *more in logs)
         try:
             path = "" if files is None else files.save_lost_entries(name, lines)
         except Exception as exc:  # noqa: BLE001 - reported; the log's own disk may be healthy
@@ -180,7 +179,7 @@ def _status(log: Log, conflict: Conflict, last_committed: int) -> str:
     return "lost" if log.index <= last_committed else "maybe_committed"
 
 
-def _encode(log: Log, status: str, kind: str) -> bytes:
+def _encode(log: Log, status: str, kind: str, operation_id: str) -> bytes:
     """Return one line of a file of lost entries.
 
     `data` and `text` are the command in hex and as text, and `appended_at` is in nanoseconds since
@@ -200,7 +199,7 @@ def _encode(log: Log, status: str, kind: str) -> bytes:
         "text": log.data.decode(errors="replace"),
         "data": log.data.hex(),
         "extensions": log.extensions.hex(),
-        "operation_id": operation_id_of(log),
+        "operation_id": operation_id,
     }
     return json.dumps(fields).encode() + b"\n"
 

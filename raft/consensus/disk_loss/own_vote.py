@@ -45,6 +45,6 @@ def wants_vote(core: Core) -> bool:
         # If this server has led to commit its own demotion, the others know its new disk already.
         (core.incarnations.proof.is_refused or _awaits_promotion(core, core.membership.latest))
         and not core.replication_lag.is_far_behind()
-        and (core.fsm.restores.failure is None or bool(core.fsm.standby()))
+        and (core.fsm.restores.failure is None or core.hooks.is_standby())
         and not (core.epochs.is_rolled_back or any(describe_lost_writes(core)))
     )

@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from raft.config import Config
-from raft.consensus.current_leadership import HeartbeatReport
 from raft.consensus.inbox_messages import (
     ControlMessage,
     HeartbeatAcknowledged,
@@ -21,9 +20,9 @@ from raft.consensus.inbox_messages import (
 from raft.consensus.replication.commitment import Commitment
 from raft.consensus.replication.silences import Silences
 from raft.consensus.replication.snapshot_slots import SnapshotSlots
+from raft.consensus.restore.restoring_leader import announce_restore
 from raft.consensus.storage.raft_log import RaftLog
 from raft.consensus.validation import check_term
-from raft.engine.diagnostics.own_status import RESTORING
 from raft.errors import PeerUnreachableError, RaftError, describe_error
 from raft.interfaces import SnapshotStore, Transport
 from raft.logs import Logger
@@ -35,11 +34,7 @@ from raft.messages import (
     TermRange,
 )
 from raft.metrics import Metrics, count
-from raft.observer import (
-    FailedHeartbeatObservation,
-    ObservationData,
-    ResumedHeartbeatObservation,
-)
+from raft.observer import FailedHeartbeatObservation, ObservationData, ResumedHeartbeatObservation
 from raft.runtime import Deadline, Event, Runtime, ThreadGroup, backoff, random_timeout
 from raft.types import Server, ServerID, ServerSuffrage
 
@@ -96,15 +91,27 @@ class ReplicationContext:
     # lease. A large value means that the main thread is stuck.
     lease_check_overdue: Callable[[], float]
     metrics: Metrics | None
-    outvoted_at: Callable[[], int]  # no snapshot up to this index may be sent
-    # Return the time of the last backup, and take over the one that a peer reports.
-    backed_up_at: Callable[[], int]
-    merge_backup_time: Callable[[int], None]
     snapshot_slots: SnapshotSlots
     silences: Silences
-    on_snapshot_wanted: Callable[[], None] = lambda: None  # by a peer that has just started
-    own_status: Callable[[], bytes] = bytes
     is_restoring: Callable[[], bool] = bool  # True if a user restore may stall this process
+    # These fields are the hooks of the same names.
+    add_report: Callable[[AppendEntriesRequest], AppendEntriesRequest] = lambda request: request
+    read_report: Callable[[AppendEntriesResponse], None] = lambda _: None
+    on_snapshot_wanted: Callable[[], None] = lambda: None
+    last_invalid_snapshot: Callable[[], int] = int
+
+
+class HeartbeatReport(NamedTuple):
+    """The outcome of the latest heartbeats to one peer."""
+
+    status: bytes = b""  # the `ServerStatus` of the latest response
+    received_at: float = 0.0  # the leader's time of day at that response
+    round_trip: float = 0.0  # of that heartbeat
+    answered_for: float = 0.0  # the seconds since heartbeats have begun to succeed
+    error: type[BaseException] | None = None  # of the latest heartbeat
+    replay_seconds: float = 0.0  # of the peer's replay since its start, or of a long backlog
+    wants_snapshot: int = 0  # see `AppendEntriesResponse`
+    delay: float = 0.0  # the mean seconds by which recent heartbeats were later than the fastest
 
 
 class PeerPromise(NamedTuple):
@@ -264,7 +271,7 @@ class HeartbeatSender:
         """Run the heartbeat thread's main loop until it is stopped or sees a newer term."""
         context = self._context
         request = AppendEntriesRequest(context.header, context.term)
-        announcement = replace(context.header, release=context.header.release + RESTORING)
+        announcement = announce_restore(context.header)
         while self._wait():
             if (
                 context.lease_check_overdue()
@@ -277,10 +284,7 @@ class HeartbeatSender:
             sequence = context.verify_sequence()
             began, sent_at = context.runtime.monotonic(), context.runtime.elapsed()
             server = self._server
-            if (backed_up_at := context.backed_up_at()) != request.backed_up_at:
-                request = replace(request, backed_up_at=backed_up_at)
-            if (status := context.own_status()) != request.status:
-                request = replace(request, status=status)
+            request = context.add_report(request)
             header = announcement if context.is_restoring() else context.header
             if header is not request.header:
                 request = replace(request, header=header)
@@ -403,7 +407,7 @@ class HeartbeatSender:
             if not was_heard:
                 self._on_resumed()
             self._context.emit(ResumedHeartbeatObservation(self._server.id))
-        self._context.merge_backup_time(response.backed_up_at)
+        self._context.read_report(response)
         self.incarnation_and_epoch = response.header.incarnation, response.epoch
         if response.success and response.promise:
             seconds = response.promise / 1000

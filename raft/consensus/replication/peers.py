@@ -5,14 +5,12 @@ from collections.abc import Callable, Container, Iterable
 from weakref import ref
 
 from raft.consensus.core import Core
-from raft.consensus.current_leadership import HeartbeatReport
 from raft.consensus.disk_loss.incarnations import IncarnationVerdict
 from raft.consensus.disk_loss.voters import VoterTracker
 from raft.consensus.replication.commitment import Commitment
-from raft.consensus.replication.heartbeat import PeerPromise, ReplicationContext
+from raft.consensus.replication.heartbeat import HeartbeatReport, PeerPromise, ReplicationContext
 from raft.consensus.replication.replicator import PeerReplicator, PeerStatus, TransferProgress
 from raft.consensus.replication.snapshot_slots import SnapshotSlots
-from raft.engine.releases.labels import ReleaseReport
 from raft.errors import NoThreadError
 from raft.messages import IncarnationRecord, RPCHeader
 from raft.observer import PeerObservation
@@ -26,7 +24,7 @@ _DISRUPTIVE_PEER_TIMEOUTS = 10.0
 _REMOVAL_GRACE_TIMEOUTS = 2.0
 _NEAR_ROUND_TRIP = 0.001  # seconds within which a peer on a fast network answers a heartbeat
 _MAX_BATCH_DELAY = 0.1  # seconds for which an entry waits to be sent to the non-voters
-_FEW_NONVOTERS = 3  # so few may be standby copies, and get each entry at once
+_FEW_NONVOTERS = 3  # so few may be spare copies, and get each entry at once
 _STOP_POLL_INTERVAL = 0.002  # seconds
 
 
@@ -71,14 +69,13 @@ def make_replication_context(
         term_ranges=lambda: core.commit_history.ranges(upto=core.state.applied_index),
         metrics=core.metrics,
         lease_check_overdue=overdue,
-        outvoted_at=lambda: core.features.release.outvoted_at,
-        backed_up_at=core.last_backup.time,
-        merge_backup_time=core.last_backup.merge,
         snapshot_slots=SnapshotSlots(core.runtime),
         silences=core.silences,
-        own_status=core.status.for_followers,
         is_restoring=is_restoring,
+        add_report=core.hooks.add_report,
+        read_report=core.hooks.read_report,
         on_snapshot_wanted=on_snapshot_wanted,
+        last_invalid_snapshot=core.hooks.last_invalid_snapshot,
     )
 
 
@@ -213,19 +210,13 @@ class Peers:
         self._core.logger.info("removed peer, stopping replication peer=%s", server.id)
 
     def on_tick(self) -> None:
-        """Retry replicators that failed to start, and check for FSM divergence and disk loss."""
+        """Retry replicators that failed to start, count silences, and check for disk loss."""
         if self._has_missing_replicators:
             self.set_configuration(self._core.membership.latest)
         self._find_distant_voters()
         self._core.silences.count(
             i for i, peer in self._replicators.items() if peer.heartbeats.is_silent()
         )
-        # This server may have joined after the cluster left releases. A peer that has stopped at
-        # one of their entries still needs a snapshot from `Deployments`.
-        if not (release := self._core.features.release).is_used:
-            reports = (peer.heartbeats.peer_header.release for peer in self._replicators.values())
-            if any(each and ReleaseReport.decode(each).needs for each in reports):
-                release.is_used = True
         self.voters.on_tick(
             {i: peer.heartbeats.incarnation_and_epoch for i, peer in self._replicators.items()}
         )

@@ -50,11 +50,7 @@ from raft.errors import (
     SnapshotError,
     describe_error,
 )
-from raft.messages import (
-    AppendEntriesRequest,
-    AppendEntriesResponse,
-    RPCHeader,
-)
+from raft.messages import AppendEntriesRequest, AppendEntriesResponse, RPCHeader
 from raft.metrics import count
 from raft.runtime import Deadline, backoff, random_timeout
 from raft.types import NO_INDEX, NO_TERM, Log, Server
@@ -62,7 +58,7 @@ from raft.types import NO_INDEX, NO_TERM, Log, Server
 _BACKOFF_BASE = 0.01  # retry delay in seconds after the first failure; doubles each time
 _BACKOFF_CAP = 10.0  # Maximum retry delay in seconds. A successful heartbeat ends the delay early.
 _NONVOTER_IDLE_TIMEOUTS = 2  # heartbeat timeouts between the requests to an idle non-voter
-_OFFER_PAUSE_TIMEOUTS = 2  # election timeouts before a standby peer gets the same snapshot again
+_OFFER_PAUSE_TIMEOUTS = 2  # election timeouts before the same snapshot is offered again
 
 
 class PeerState(Enum):

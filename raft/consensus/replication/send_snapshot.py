@@ -97,14 +97,14 @@ def _open_newest_snapshot(context: ReplicationContext) -> tuple[SnapshotMeta, Sn
 
     A newer snapshot that is only stored so far is skipped, because this node may still reject it.
     An older one is skipped if the log has lost its last term, which the next AppendEntries needs.
-    So is one of a state that a majority has contradicted.
+    So is one whose state is known to be wrong.
     If no snapshot can be opened, request a new one and raise `SnapshotError`.
     """
     log = context.log
     for meta in context.snapshots.list():
         if (
             meta.index > log.snapshot_boundary().index
-            or meta.index <= context.outvoted_at()
+            or meta.index <= context.last_invalid_snapshot()
             or not is_snapshot_usable(meta, log)
             or log.is_term_compacted(meta.index)
         ):

@@ -4,14 +4,28 @@
 every attempt. So the leader announces it beforehand (`user_restore.py`).
 """
 
+from dataclasses import replace
 from functools import partial
 
 from raft.consensus.core import Core
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.errors import NoThreadError, RaftError
 from raft.interfaces import WithHangups, WithPreVote
-from raft.messages import RequestPreVoteRequest
+from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RPCHeader
 from raft.types import NO_INDEX, NO_TERM, Server
+
+RESTORING = b" restoring"  # ends `RPCHeader.release` in heartbeats during a user restore
+
+
+def announce_restore(header: RPCHeader) -> RPCHeader:
+    """Return the header for the heartbeats of a leader that loads a user's snapshot."""
+    return replace(header, release=header.release + RESTORING)
+
+
+def record_announcement(core: Core, heartbeat: AppendEntriesRequest) -> None:
+    """Note whether a heartbeat announces a user restore."""
+    is_restoring = heartbeat.header.release.endswith(RESTORING)
+    core.restoring_terms = core.restoring_terms[-1], heartbeat.term if is_restoring else None
 
 
 class RestoringLeader:
@@ -26,14 +40,14 @@ class RestoringLeader:
         """Return True to go on waiting for a leader last heard at `contact`. Starts a probe."""
         core, now = self._core, self._core.runtime.monotonic()
         address, leader_id = core.state.leader()
-        if not leader_id or core.state.term not in core.status.restoring_terms:
+        if not leader_id or core.state.term not in core.restoring_terms:
             return False
         probed_contact, give_up_at = self._give_up
         if probed_contact == contact:
             return now < give_up_at
         if now > contact + MAX_STALL_TIMEOUTS * core.config.election_timeout:
             return False
-        leader = core.leader_client.locate(leader_id, address)
+        leader = core.hooks.locate_leader(leader_id, address)
         try:
             core.threads.spawn(f"vote-{leader_id}", partial(self._probe, leader, contact))
         except NoThreadError:

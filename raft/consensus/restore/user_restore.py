@@ -21,6 +21,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import (
@@ -39,8 +40,6 @@ from raft.consensus.storage.writer import Write
 from raft.consensus.validation import MAX_INDEX
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS, TrialRestore
 from raft.engine.fsm.streams import CountingReader
-from raft.engine.releases.labels import relabel
-from raft.engine.versions.upgrades import Upgrades
 from raft.errors import (
     NoThreadError,
     RaftError,
@@ -52,6 +51,9 @@ from raft.futures import Future
 from raft.metrics import timed
 from raft.runtime import Event
 from raft.types import NO_INDEX, SNAPSHOT_VERSION, EntryID, LogType, ServerID, SnapshotMeta
+
+if TYPE_CHECKING:
+    from raft.engine.leader_hooks import LeaderHooks
 
 # The cap on a supplied snapshot's index, so that the log has room to grow after it.
 _MAX_SOURCE_INDEX = MAX_INDEX // 2
@@ -68,7 +70,7 @@ class _Restore:
     meta: SnapshotMeta  # the planned metadata, replaced by the actual metadata once stored
     stopped: Event
     started_at: float
-    label: str  # the release that the snapshot is stored for
+    label: str  # that the hooks store in the snapshot
     is_stored: bool = False  # True once the snapshot is fully stored; commands are then rejected
     has_replaced_log: bool = False
     # Appends the entries that must directly follow the restored snapshot.
@@ -94,16 +96,14 @@ class UserRestores:
         term: int,
         dispatch: Callable[[Apply], int],
         abort_pending: Callable[[], RaftError | None],
-        upgrades: Upgrades,
-        label: Callable[[], str | None],
         verify: Callable[[VerifyLeader], None],
+        hooks: Callable[[], LeaderHooks],
     ) -> None:
         self._core = core
         self._term = term
         self._dispatch = dispatch
         self._abort_pending = abort_pending
-        self._upgrades = upgrades
-        self._label = label  # returns the open release, or None during a switch
+        self._hooks = hooks
         self._verify = verify
         self._current: _Restore | None = None
         self._stored_at = math.inf  # when the latest restore's snapshot was stored
@@ -190,8 +190,7 @@ class UserRestores:
     def begin(self, message: UserRestore) -> None:
         """Assign the snapshot an index and term, and copy it to the store on a new thread."""
         core, source = self._core, message.meta
-        if (label := self._label()) is None:
-            raise RestoreInProgressError("the cluster is switching releases. Try again")
+        label = self._hooks().label_for_restore()
         meta = SnapshotMeta(
             "",
             max(
@@ -215,7 +214,8 @@ class UserRestores:
         meta: SnapshotMeta | None = None
         error: Exception | None = None
         try:
-            meta = copy_snapshot(core.snapshots, *relabel(restore.meta, reader, restore.label))
+            labelled = self._hooks().relabel(restore.meta, reader, restore.label)
+            meta = copy_snapshot(core.snapshots, *labelled)
         except Exception as exc:  # noqa: BLE001 - stores and the user's reader: the caller's answer
             error = self._remove_failed_snapshot(restore.meta, exc)
         core.inbox.post(RestoreStored(self._term, restore, meta, error))
@@ -303,9 +303,7 @@ class UserRestores:
         if refusal is not None:
             self._fail_restore(current, refusal)
             return
-        check, current.append_followup_entries = self._upgrades.plan_restore(
-            current.message.meta.id
-        )
+        check, current.append_followup_entries = self._hooks().plan_restore(current.message.meta.id)
         trial = current.trial = TrialRestore(meta, partial(self._on_test_load_done, current), check)
 
         def begin(write: Write) -> None:
@@ -321,8 +319,8 @@ class UserRestores:
         """Return an error if membership changes or new entries have invalidated the snapshot."""
         if self._core.membership.latest_index != meta.configuration_index:
             cause = "the members have changed"
-        elif self._label() != label:
-            cause = "the release has changed"
+        elif change := self._hooks().describe_label_change(label):
+            cause = change
         elif self._core.raft_log.last_index() >= meta.index:
             cause = f"{_RESERVED_INDEXES:,} entries were written"
         else:

@@ -1,11 +1,10 @@
 """Log compaction: which entries to delete once a snapshot covers them (thesis 5.1)."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from raft.config import Config
 from raft.consensus.context import NodeContext
-from raft.consensus.current_leadership import Leadership
 from raft.consensus.state import NodeState
 from raft.consensus.storage.pending_restore import PendingRestore
 from raft.consensus.storage.raft_log import RaftLog
@@ -83,12 +82,12 @@ class Compaction:
             yield True
         self._size_index.before_start = sizes
 
-    def compact(self, snapshot_index: int, leadership: Leadership | None) -> None:
+    def compact(self, snapshot_index: int, peer_indexes: Sequence[int] = ()) -> None:
         """Schedule deletion of the entries that a snapshot covers, except the trailing ones.
 
-        Entries that a lagging peer still needs are also kept, up to a limit. Otherwise a peer that
-        is slow to install a snapshot would need another one each time. On a full disk, all covered
-        entries are deleted.
+        A leader passes its `peer_indexes`, and also keeps what a lagging peer needs, up to a limit.
+        Otherwise a peer that is slow to install a snapshot would need another one each time. On a
+        full disk, all covered entries are deleted.
         """
         config, marks = self._config, self._size_index
         # A user who asks for more entries gets as much room for each as the default has.
@@ -96,7 +95,6 @@ class Compaction:
         retained_mib = max(_MIN_RETAINED_MIB, self.snapshot_size // MIB, requested_mib)
         upto = min(snapshot_index, self._raft_log.durable_index() - config.trailing_logs)
         upto = max(upto, min(snapshot_index, marks.index_before_last_mib(retained_mib)))
-        peer_indexes = [] if leadership is None else leadership.peer_indexes()
         behind = [i for i in peer_indexes if i < self._raft_log.snapshot_boundary().index]
         if self._disk.is_full:
             upto = snapshot_index
@@ -119,7 +117,7 @@ class Compaction:
             )
             self._logger.info("compacting log first=%d last=%d", first, upto)
 
-    def free_disk_space(self, leadership: Leadership | None) -> None:
+    def free_disk_space(self, peer_indexes: Sequence[int] = ()) -> None:
         """Free space on a full disk by compacting the log and taking a new snapshot.
 
         Called periodically in every role. A small snapshot fits even on a full disk. A large one
@@ -138,6 +136,6 @@ class Compaction:
         elif self._free_space_at is None or now >= self._free_space_at:
             self._free_space_at = now + _FREE_SPACE_INTERVAL * self._config.election_timeout
             covered = self._raft_log.snapshot_boundary().index
-            self.compact(covered, leadership)
+            self.compact(covered, peer_indexes)
             if self._state.applied_index > covered and not self._snapshotter.has_requests():
                 self._snapshotter.take_now()

@@ -6,11 +6,11 @@ replayed.
 """
 
 from raft.config import Config
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import LeaderCallback
 from raft.consensus.replication.peers import Peers
 from raft.consensus.storage.size_index import MIB
 from raft.engine.autopilot.startup_replay import MAX_SNAPSHOT_SECONDS
+from raft.engine.services import Services
 from raft.types import NO_INDEX, ServerID
 
 _ASSUMED_SECONDS_PER_MIB = 0.02  # until a snapshot has been timed; about the pace of `json.dump`
@@ -20,7 +20,7 @@ _DEFAULT_THRESHOLD = Config().snapshot_threshold
 class CatchUpSnapshots:
     """Serves the requests that arrive with the responses to heartbeats. Main thread only."""
 
-    def __init__(self, core: Core, term: int, peers: Peers) -> None:
+    def __init__(self, core: Services, term: int, peers: Peers) -> None:
         self._core, self._term, self._peers = core, term, peers
         self._taken_for = NO_INDEX  # the latest request, which gets no second attempt
 

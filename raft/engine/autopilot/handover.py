@@ -14,19 +14,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import LeaderCallback, SnapshotNeeded
 from raft.consensus.replication.peers import Peers
 from raft.consensus.restore.user_restore import UserRestores
-from raft.consensus.transfer import (
-    MIN_BACKLOG_SECONDS,
-    LeadershipTransfers,
-    is_ready_to_lead,
-    slowness_rank,
-)
+from raft.consensus.transfer import LeadershipTransfers
+from raft.engine.autopilot.successors import MIN_BACKLOG_SECONDS, is_ready_to_lead, slowness_rank
 from raft.engine.fsm.timers import LeaderTimers
 from raft.engine.releases.labels import ReleaseReport
 from raft.engine.releases.takeover import take_over_as_leader
+from raft.engine.services import Services
 from raft.errors import DiskFullError, LeadershipTransferInProgressError, RaftError
 from raft.status.release_state import ReleaseState
 from raft.types import Peer, ServerID
@@ -68,7 +64,7 @@ class CaretakerHandover:
     in turn, by health and then by priority. Those that cannot lead refuse TimeoutNow.
     """
 
-    def __init__(self, core: Core, peers: Peers, transfers: LeadershipTransfers) -> None:
+    def __init__(self, core: Services, peers: Peers, transfers: LeadershipTransfers) -> None:
         self._core = core
         self._peers = peers
         self._transfers = transfers
@@ -153,7 +149,7 @@ class ClockJumpHandover:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         timers: LeaderTimers,
         transfers: LeadershipTransfers,
         vote_for_next_term: Callable[[], None],
@@ -195,7 +191,7 @@ class HealthHandover:
     fails, it is handled like any other disk failure.
     """
 
-    def __init__(self, core: Core, peers: Peers, transfers: LeadershipTransfers) -> None:
+    def __init__(self, core: Services, peers: Peers, transfers: LeadershipTransfers) -> None:
         self._core = core
         self._peers = peers
         self._transfers = transfers
@@ -226,7 +222,7 @@ class HealthHandover:
         servers that are each slow at times. Only a long replay makes it hand over at once.
         """
         core, is_late = self._core, self._core.is_apply_lagging()
-        core.compaction.free_disk_space(core.leadership)
+        core.compaction.free_disk_space(core.peer_indexes())
         if core.disk.is_full:
             core.disk.schedule_space_check()
         is_replaying = self._has_long_replay()
@@ -271,7 +267,7 @@ class LostSnapshotRecovery:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         term: int,
         peers: Peers,
         transfers: LeadershipTransfers,
@@ -316,7 +312,7 @@ class PriorityHandover:
     disrupting the cluster.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Services) -> None:
         self._core = core
         self._preferred_id: ServerID = ""
         self._preferred_since = 0.0  # when `_preferred_id` became the best healthy candidate
@@ -337,7 +333,7 @@ class PriorityHandover:
             backoff = shortest
         if now - self._preferred_since < backoff:
             return None
-        reports = {} if core.leadership is None else core.leadership.heartbeat_reports()
+        reports = {} if core.leadership is None else core.leadership.peers.heartbeat_reports()
         if best.id in reports and reports[best.id].replay_seconds:
             return None
         self._preferred_since = now

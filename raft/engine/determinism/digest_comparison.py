@@ -7,9 +7,9 @@ different state on each server. Raft itself cannot detect that, because the logs
 from collections import Counter
 from collections.abc import Callable
 
-from raft.consensus.core import Core
 from raft.engine.determinism.digests import DIGEST_REQUEST
 from raft.engine.releases.labels import ReleaseReport
+from raft.engine.services import Services
 from raft.engine.versions.tracker import advertised_versions
 from raft.errors import FSMError, RaftError
 from raft.futures import ApplyFuture
@@ -38,7 +38,7 @@ REPAIR_ADVICE = (
 Submit = Callable[[LogType, bytes, bytes, float | None], ApplyFuture]
 
 
-def find_incomparable(core: Core) -> set[ServerID]:
+def find_incomparable(core: Services) -> set[ServerID]:
     """Return the peers that run another version of a dataclass.
 
     Its digest covers the fields, so a version that adds one has another digest for the same data.
@@ -50,7 +50,7 @@ def find_incomparable(core: Core) -> set[ServerID]:
 
 
 def find_diverged(
-    core: Core, index: int, digests: dict[ServerID, bytes] | None = None
+    core: Services, index: int, digests: dict[ServerID, bytes] | None = None
 ) -> tuple[list[ServerID], list[ServerID]]:
     """Return the servers whose digest at `index` differs, and those that have not reported one.
 
@@ -74,7 +74,7 @@ def find_diverged(
 class ReplicaComparer:
     """Compares the replicas' digests. Thread-safe; comparisons may run concurrently."""
 
-    def __init__(self, core: Core, submit: Submit, has_digest: bool) -> None:
+    def __init__(self, core: Services, submit: Submit, has_digest: bool) -> None:
         self._core = core
         self._submit = submit
         self._has_digest = has_digest

@@ -6,7 +6,6 @@ from contextlib import suppress
 from itertools import combinations
 
 from raft.codec import dumps
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
 from raft.engine.determinism.digest_comparison import REPAIR_ADVICE, find_incomparable
 from raft.engine.determinism.marks import STATES_DIFFER, differ
@@ -21,6 +20,7 @@ from raft.engine.determinism.state_hash import (
 )
 from raft.engine.releases.code_name import covers_code
 from raft.engine.releases.labels import ReleaseReport
+from raft.engine.services import Services
 from raft.engine.versions.tracker import advertised_versions
 from raft.errors import RaftError
 from raft.metrics import count
@@ -47,9 +47,9 @@ Reports = dict[ServerID, ResultReport]
 
 
 class ResultComparison:
-    """Keeps `Core.result_finding` up to date during one term. Main thread only."""
+    """Keeps `Services.result_finding` up to date during one term. Main thread only."""
 
-    def __init__(self, core: Core, dispatch: Callable[[Apply], int]) -> None:
+    def __init__(self, core: Services, dispatch: Callable[[Apply], int]) -> None:
         self._core, self._checks, self._dispatch = core, core.fsm.checks, dispatch
         self.deadline = math.inf  # when `on_tick` is due, apart from the leader's usual ticks
         self._check = NO_INDEX  # the barrier whose answers are awaited
@@ -355,7 +355,7 @@ class ResultComparison:
             self._core.logger.error("%s", self._core.result_finding)
 
 
-def _uses_releases(core: Core) -> bool:
+def _uses_releases(core: Services) -> bool:
     return bool(core.features.release.own or core.features.release.label)
 
 

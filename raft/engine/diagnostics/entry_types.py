@@ -8,8 +8,8 @@ replayed into a private copy of the table, which starts from the newest snapshot
 from collections.abc import Iterator
 from contextlib import suppress
 
-from raft.consensus.core import Core
 from raft.engine.fsm.streams import RestoreReader
+from raft.engine.services import Services
 from raft.engine.versions.tracker import is_library_command, read_versions
 from raft.errors import RaftError
 from raft.interfaces import WithPartialReads
@@ -17,8 +17,8 @@ from raft.sessions import OPERATION_PREFIX, SessionReplay, parse_operation_id
 from raft.types import NO_INDEX, Log, LogType, SnapshotMeta
 
 
-def scan_with_types(core: Core, first: int) -> Iterator[tuple[Log, str]]:
-    """Yield each stored entry from `first` on, with its `type` for a file of lost entries.
+def scan_with_types(core: Services, first: int) -> Iterator[tuple[Log, str, str]]:
+    """Yield each stored entry from `first` on, with its `type` and `operation_id`.
 
     A `command` is for the application's `apply`, and `shared` is for `raft.shared`. `ExactlyOnce`
     has skipped a `retry` or a `refused` entry. An `unknown` entry is corrupt, or too old to tell
@@ -39,19 +39,14 @@ def scan_with_types(core: Core, first: int) -> Iterator[tuple[Log, str]]:
             kind = in_sessions[log.index]
         else:
             kind = "command"
-        yield log, kind
-
-
-def operation_id_of(log: Log) -> str:
-    """Return the `operation_id` with which a command was sent, or an empty string."""
-    return parse_operation_id(log.extensions) if _is_in_session(log) else ""
+        yield log, kind, parse_operation_id(log.extensions) if _is_in_session(log) else ""
 
 
 def _is_in_session(log: Log) -> bool:
     return log.type is LogType.COMMAND and log.extensions.startswith(OPERATION_PREFIX)
 
 
-def _replay_sessions(core: Core, first: int) -> dict[int, str]:
+def _replay_sessions(core: Services, first: int) -> dict[int, str]:
     """Return the type of each session entry from `first` on, by index."""
     table, covered = _load_table(core)
     replay, types = table, {}
@@ -69,7 +64,7 @@ def _replay_sessions(core: Core, first: int) -> dict[int, str]:
     return types
 
 
-def _load_table(core: Core) -> tuple[SessionReplay, int]:
+def _load_table(core: Services) -> tuple[SessionReplay, int]:
     """Return the newest snapshot's session table and index, or else an empty table and 0."""
     with suppress(RaftError, OSError):  # the entries must be saved even if the snapshot is damaged
         for meta in core.snapshots.list():
@@ -82,7 +77,7 @@ def _load_table(core: Core) -> tuple[SessionReplay, int]:
     return SessionReplay(core.features.sessions), NO_INDEX
 
 
-def _open_start(core: Core, meta: SnapshotMeta) -> RestoreReader:
+def _open_start(core: Services, meta: SnapshotMeta) -> RestoreReader:
     store = core.snapshots
     opener = store.open_partially if isinstance(store, WithPartialReads) else store.open
     opened, inside = opener(meta.id)

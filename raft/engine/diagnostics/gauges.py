@@ -8,10 +8,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raft.consensus.core import Core
 from raft.engine.diagnostics.explain import find_problems, is_ready
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.diagnostics.stats import seconds_until_tls_expiry
+from raft.engine.services import Services
 from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
 from raft.status.findings import Finding, Kind
@@ -34,7 +34,7 @@ class Gauges:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         metrics: Metrics,
         period: float = _REPORT_INTERVAL,
         *,

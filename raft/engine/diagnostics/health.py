@@ -8,18 +8,18 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from raft.consensus.core import Core
-from raft.consensus.current_leadership import Leadership
+from raft.consensus.leader import Leader
 from raft.encoding.health import Health, ServerStatus
 from raft.engine.determinism.digest_comparison import find_diverged
 from raft.engine.diagnostics.explain import is_ready
 from raft.engine.diagnostics.peer_reports import Link, PeerReports
+from raft.engine.services import Services
 from raft.status.findings import Finding, Kind
 from raft.types import ServerID
 from raft.util.version import __version__
 
 
-def assess_health(core: Core, findings: Sequence[Finding] = ()) -> Health:
+def assess_health(core: Services, findings: Sequence[Finding] = ()) -> Health:
     """Return the verdict of this server, together with its `findings`. Thread-safe."""
     found, reports = [each.reported_by(core.local_id) for each in findings], PeerReports(core)
     health = Health(
@@ -36,7 +36,7 @@ def assess_health(core: Core, findings: Sequence[Finding] = ()) -> Health:
     return health
 
 
-def _describe_servers(core: Core, reports: PeerReports) -> dict[ServerID, dict[str, Any]]:
+def _describe_servers(core: Services, reports: PeerReports) -> dict[ServerID, dict[str, Any]]:
     own = ServerStatus(
         __version__, is_ready(core), (), {}, core.status.uptime(), core.fsm.pending()
     )
@@ -53,21 +53,21 @@ def _describe_servers(core: Core, reports: PeerReports) -> dict[ServerID, dict[s
     }
 
 
-def _assess_cluster(core: Core, leadership: Leadership, reports: PeerReports) -> Health:
+def _assess_cluster(core: Services, leadership: Leader, reports: PeerReports) -> Health:
     # In an idle cluster, no request fails because of a failed disk.
     statuses = reports.statuses.items()
     failed = [i for i, each in statuses if any(f.kind == Kind.DISK_FAILED for f in each.findings)]
     absent = {*reports.silent, *failed, *(peer.id for peer in reports.peers if peer.failures)}
     voters = [peer for peer in reports.peers if peer.counts and peer.id not in absent]
     # A server that stands by still counts toward the quorum, but some survivor must apply commands.
-    unfit = {each.id for each in leadership.peer_headers() if each.is_unhealthy}
+    unfit = {each.id for each in leadership.peers.headers() if each.is_unhealthy}
     successors = [peer.id for peer in voters if peer.id not in unfit]
     # A new leader knows nothing of a peer until that has acknowledged an entry.
     counted = {core.local_id, *(peer.id for peer in voters if peer.match_index)}
     votes = len(_fully_connected(counted, reports.broken_links()))
     spare_votes = votes - core.state.published().configuration.quorum()
 
-    obstacle = leadership.write_obstacle
+    obstacle = leadership.hooks.write_obstacle
     if not successors and core.apply_lag.seconds > core.config.disk_stall_timeout / 2:
         obstacle = obstacle or "the state machine is stuck or far behind"
     disputing = finding.affected() if (finding := core.result_finding) else ()

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raft.consensus.core import Core
 from raft.consensus.state import PublishedState
 from raft.encoding.refusals import Cause
 from raft.engine.diagnostics.peer_reports import PeerReports
+from raft.engine.services import Services
 from raft.messages import RPCHeader
 from raft.status.findings import Finding, Kind
 from raft.types import Peer, ServerAddress, ServerID, ServerSuffrage
@@ -19,12 +19,12 @@ _REMOVED_ADVICE = (
 )
 
 
-def own_address(core: Core) -> ServerAddress:
+def own_address(core: Services) -> ServerAddress:
     """Return the address of this server as its operator has written it."""
     return core.seed_addresses.get(core.local_id, core.header.address)
 
 
-def explain_address(core: Core) -> Iterator[Finding]:
+def explain_address(core: Services) -> Iterator[Finding]:
     """Yield a finding if this host's name resolves to 127.0.1.1, which peers cannot reach."""
     own = core.seed_addresses.get(core.local_id, "")
     if core.header.address.startswith("127.0.1.1:") and not own.startswith("127."):
@@ -38,7 +38,7 @@ def explain_address(core: Core) -> Iterator[Finding]:
         )
 
 
-def explain_lone_seed(core: Core) -> Iterator[Finding]:
+def explain_lone_seed(core: Services) -> Iterator[Finding]:
     """Yield a finding if the cluster has grown, but `open_node` still lists only this server."""
     members = core.state.published().configuration
     if len(core.seed_addresses) == 1 and members.has_other_voter(core.local_id):
@@ -54,7 +54,7 @@ def explain_lone_seed(core: Core) -> Iterator[Finding]:
         )
 
 
-def address_problems(core: Core) -> Iterator[Finding]:
+def address_problems(core: Services) -> Iterator[Finding]:
     """Yield findings about addresses and membership.
 
     This server's address or its MEMBERS may be outdated, or a server that is not a member may keep
@@ -87,14 +87,14 @@ def address_problems(core: Core) -> Iterator[Finding]:
         )
 
 
-def _recent_outside_candidate(core: Core) -> RPCHeader | None:
+def _recent_outside_candidate(core: Services) -> RPCHeader | None:
     """Return the header of a recent vote request from a non-member's address, or None."""
     asker, at = core.elections.non_member_candidate
     is_recent = core.runtime.monotonic() - at < _CAMPAIGN_WINDOW * core.config.election_timeout
     return asker if asker.id and is_recent else None
 
 
-def duplicate_ids(core: Core, peers: list[Peer]) -> Iterator[Finding]:
+def duplicate_ids(core: Services, peers: list[Peer]) -> Iterator[Finding]:
     """Yield a finding if a second machine requests votes with the id of a healthy member.
 
     The configuration may list a host name where the server advertises an IP address. The candidate
@@ -117,7 +117,7 @@ def duplicate_ids(core: Core, peers: list[Peer]) -> Iterator[Finding]:
             )
 
 
-def servers_never_added(core: Core, now: PublishedState) -> Iterator[Finding]:
+def servers_never_added(core: Services, now: PublishedState) -> Iterator[Finding]:
     """Yield a finding for each server that `open_node` lists but the cluster never added."""
     first = 1  # log index of the bootstrap configuration
     for server_id, address in core.seed_addresses.items():
@@ -130,7 +130,7 @@ def servers_never_added(core: Core, now: PublishedState) -> Iterator[Finding]:
             )
 
 
-def servers_never_removed(core: Core) -> Iterator[Finding]:
+def servers_never_removed(core: Services) -> Iterator[Finding]:
     """Yield a finding for each silent member that `open_node` does not list."""
     reports = PeerReports(core)
     for peer in reports.peers if core.seed_addresses else ():
@@ -146,7 +146,7 @@ def servers_never_removed(core: Core) -> Iterator[Finding]:
 
 
 def advise_on_peer(
-    core: Core, server_id: ServerID, error: str, *, is_silent: bool
+    core: Services, server_id: ServerID, error: str, *, is_silent: bool
 ) -> tuple[str, list[str]]:
     """Return the error of a connection to a member as a sentence, and the steps that may fix it."""
     server = core.state.published().configuration.server(server_id)
@@ -159,7 +159,7 @@ def advise_on_peer(
     return f"{error}. MEMBERS has it at {given}.", [step]
 
 
-def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
+def election_problems(core: Services, now: PublishedState) -> Iterator[Finding]:
     """Yield findings that explain why no leader is known and this server has not been elected."""
     lost, own = core.elections.last_lost_round, core.local_id
     yield Finding(
@@ -235,7 +235,7 @@ def election_problems(core: Core, now: PublishedState) -> Iterator[Finding]:
             )
 
 
-def _incomplete_log(core: Core) -> Iterator[Finding]:
+def _incomplete_log(core: Services) -> Iterator[Finding]:
     """Yield a finding if this server lacks entries that only a leader can send it."""
     if core.commit_floor.is_catching_up() or not core.corruption.is_intact():
         yield Finding(
@@ -250,7 +250,7 @@ def _incomplete_log(core: Core) -> Iterator[Finding]:
         )
 
 
-def _describe_unheard_leader(core: Core, now: PublishedState, leader: ServerID) -> Finding:
+def _describe_unheard_leader(core: Services, now: PublishedState, leader: ServerID) -> Finding:
     own, address = core.local_id, own_address(core)
     steps = [f"Run `raft doctor` on the host of {leader}."]
     if any(each.id == own and each.address != address for each in now.configuration.servers):

@@ -9,9 +9,9 @@ import math
 import os
 from collections.abc import Callable
 
-from raft.consensus.core import Core
 from raft.engine.diagnostics.explain import describe_current_entry, publish_status
 from raft.engine.diagnostics.slow_hosts import DelayMeter
+from raft.engine.services import Services
 from raft.errors import RaftError, describe_error
 from raft.interfaces import WithHangups
 from raft.types import Server, sendable_text
@@ -23,9 +23,9 @@ _FIRST_STACK_DELAY = 5.0  # seconds until an `apply` is logged, and again whenev
 
 
 class Monitor:
-    """Keeps `Core.status` current, even while the main thread waits for a stalled disk."""
+    """Keeps `Services.status` current, even while the main thread waits for a stalled disk."""
 
-    def __init__(self, core: Core, format_stack: Callable[[], str] = str) -> None:
+    def __init__(self, core: Services, format_stack: Callable[[], str] = str) -> None:
         self._core = core
         self._format_stack = format_stack  # of the FSM thread
         self._logged_batch: float | None = None  # when it began

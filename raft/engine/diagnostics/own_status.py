@@ -4,9 +4,6 @@ from raft.encoding.health import HostDelays, ServerStatus
 from raft.runtime import Runtime
 from raft.types import Server, ServerID
 
-# Ends `RPCHeader.release` in heartbeats during a user restore.
-RESTORING = b" restoring"
-
 
 class OwnStatus:
     """Any thread may read an attribute, because each is replaced as a whole."""
@@ -17,9 +14,6 @@ class OwnStatus:
         self.encoded = b""  # the latest `ServerStatus`
         self.has_findings = False  # whether that has any
         self.of_leader = b""  # the status in the leader's latest heartbeat
-        # The terms of the last two heartbeats, or None for one that announced no user restore.
-        # The last one alone would not do, because it may be an older one that has arrived late.
-        self.restoring_terms: tuple[int | None, int | None] = None, None
         self.ready_at = 0.0  # the uptime at which this server was last seen ready
         self.failed_links: dict[ServerID, tuple[float, str]] = {}  # as in `ServerStatus`
         self.reached: frozenset[Server] = frozenset()  # those that have accepted a connection

@@ -1,8 +1,8 @@
 """The facts that the leader draws from its peers' responses to heartbeats."""
 
-from raft.consensus.core import Core
-from raft.consensus.current_leadership import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.encoding.health import MAX_CLOCK_SKEW, ServerStatus
+from raft.engine.services import Services
 from raft.types import Peer, ServerID
 from raft.util.network_errors import SILENCE
 
@@ -12,10 +12,10 @@ Link = tuple[ServerID, ServerID]  # the server that dials, and the one that it c
 class PeerReports:
     """The reports at one moment, which are empty unless this server leads. For any thread."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Services) -> None:
         self._core, leadership = core, core.leadership
         self.peers = core.peers()
-        self._reports = {} if leadership is None else leadership.heartbeat_reports()
+        self._reports = {} if leadership is None else leadership.peers.heartbeat_reports()
         decoded = {i: ServerStatus.decode(each.status) for i, each in self._reports.items()}
         self.statuses = {i: status for i, status in decoded.items() if status is not None}
         self.silent = [peer.id for peer in self.peers if self.is_silent(peer)]

@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from raft.consensus.core import Core
 from raft.encoding.health import MAX_CLOCK_SKEW, MAX_LAG_ENTRIES
 from raft.engine.determinism.digest_comparison import REPAIR_ADVICE, find_diverged
 from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.diagnostics.slow_hosts import slow_hosts
 from raft.engine.diagnostics.stats import describe_peers
+from raft.engine.services import Services
 from raft.errors import ClusterMismatchError, WrongServerError
 from raft.status.findings import Finding, Kind
 from raft.types import Peer, ServerSuffrage, sanitize_for_log
@@ -26,7 +26,7 @@ _KINDS_OF_REFUSALS: dict[type[BaseException] | None, Kind] = {
 }
 
 
-def peer_problems(core: Core, common: Finding | None) -> Iterator[Finding]:
+def peer_problems(core: Services, common: Finding | None) -> Iterator[Finding]:
     """Yield the leader's findings about its peers, but not their copies of its own `common` one."""
     peers, reports = describe_peers(core), PeerReports(core)
     silent = 0
@@ -88,7 +88,7 @@ def _has_bare_quorum(peers: list[Peer], silent: int) -> bool:
     return voters - silent == voters // 2 + 1
 
 
-def _describe_failing_peer(core: Core, peer: Peer, reports: PeerReports) -> Finding:
+def _describe_failing_peer(core: Services, peer: Peer, reports: PeerReports) -> Finding:
     """Describe a failing peer: it is in another cluster, rejects entries, or is unreachable."""
     is_silent, seconds = reports.is_silent(peer), peer.last_contact or 0.0
     kind = _KINDS_OF_REFUSALS.get(reports.of(peer.id).error, Kind.REFUSING)
@@ -115,7 +115,7 @@ def join_findings(findings: Iterable[Finding]) -> str:
 
 
 def _relayed_problems(
-    core: Core, reports: PeerReports, common: Finding | None
+    core: Services, reports: PeerReports, common: Finding | None
 ) -> Iterator[Finding]:
     """Yield what the peers report: their own findings, or a feature that they lack."""
     absent = {peer.id for peer in reports.peers if peer.failures}

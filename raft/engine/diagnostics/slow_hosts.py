@@ -8,10 +8,10 @@ a forecast, because a small host may be intended. It moves neither leadership no
 import math
 from collections.abc import Callable, Iterator
 
-from raft.consensus.core import Core
 from raft.encoding.health import SLOW_HOST, HostDelays
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.releases.labels import ReleaseReport
+from raft.engine.services import Services
 from raft.status.findings import Finding, Kind
 from raft.util.system import processor_seconds
 
@@ -33,7 +33,9 @@ _BUSY_SHARE, _BUSY_SECONDS = 0.6, 20.0
 class DelayMeter:
     """Keeps `OwnStatus.delays` current. Monitor thread only."""
 
-    def __init__(self, core: Core, processor_time: Callable[[], float] = processor_seconds) -> None:
+    def __init__(
+        self, core: Services, processor_time: Callable[[], float] = processor_seconds
+    ) -> None:
         self._core, self._processor_time = core, processor_time
         self._processor = self._disk = 0.0
         self._busy_until = -math.inf
@@ -61,7 +63,7 @@ class DelayMeter:
         return True
 
 
-def processor_advice(core: Core) -> list[str]:
+def processor_advice(core: Services) -> list[str]:
     """Return a first step against a backlog if this process waits for a processor, or none."""
     least, _, advice = _CAUSES["processor"]
     delays = core.status.delays
@@ -69,14 +71,14 @@ def processor_advice(core: Core) -> list[str]:
     return [f"Its process waits for a processor. {advice}"] if is_waiting else []
 
 
-def _has_successor(core: Core) -> bool:
+def _has_successor(core: Services) -> bool:
     """Return True if another voter applies commands, and does not stand by."""
     unable = {i.id for i in core.peer_headers() if not ReleaseReport.decode(i.release).can_apply()}
     voters = {each.id for each in core.state.published().configuration.voters()}
     return bool(voters - unable - {core.local_id})
 
 
-def slow_hosts(core: Core, reports: PeerReports) -> Iterator[Finding]:
+def slow_hosts(core: Services, reports: PeerReports) -> Iterator[Finding]:
     """Yield the leader's forecast about each slow host, with the likeliest cause."""
     hosts = {i: each.delays for i, each in reports.current().items()}
     hosts[core.local_id] = core.status.delays

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from raft.consensus.core import Core
 from raft.engine.releases.code_name import CodeName
+from raft.engine.services import Services
 from raft.interfaces import WithForwarding
 from raft.runtime import THREADS
 from raft.status.findings import Finding, Kind
@@ -17,7 +17,7 @@ _WITHOUT_RELEASES = CodeName(
 )
 
 
-def describe_unseen_code(core: Core) -> Iterator[Finding]:
+def describe_unseen_code(core: Services) -> Iterator[Finding]:
     """Yield a forecast, because nothing is wrong until somebody edits that code."""
     is_on_disk = core.runtime is THREADS and core.fsm.checks.record.path is not None
     lacks_releases = is_on_disk and not isinstance(core.transport, WithForwarding)

@@ -7,7 +7,7 @@ instrumentation.
 from collections.abc import Callable
 from contextlib import suppress
 
-from raft.consensus.core import Core
+from raft.engine.services import Services
 from raft.errors import ResultTimeoutError
 from raft.futures import IndexFuture
 from raft.runtime import Deadline
@@ -19,7 +19,7 @@ _POLL_DIVISOR = 50
 
 
 def time_write(
-    core: Core, submit: Callable[[float | None], IndexFuture[None]], timeout: float | None
+    core: Services, submit: Callable[[float | None], IndexFuture[None]], timeout: float | None
 ) -> WriteTimes:
     """Append an entry with `submit`, and return when it was logged, stored, committed and applied.
 

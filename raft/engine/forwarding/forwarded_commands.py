@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
+from raft.engine.services import Services
 from raft.engine.versions.upgrades import Upgrades
 from raft.futures import IndexFuture
 from raft.messages import ForwardRequest, RelayRequest
@@ -29,7 +29,7 @@ class ForwardRejection(NamedTuple):
 
 
 def admit_forwarded_commands(
-    core: Core, request: ForwardRequest, upgrades: Upgrades
+    core: Services, request: ForwardRequest, upgrades: Upgrades
 ) -> ForwardRejection | None:
     """Return the reason to reject a batch of forwarded commands, or None to accept it.
 
@@ -70,7 +70,7 @@ def _reject_commands(are_at_fault: list[bool], reason: str) -> ForwardRejection:
     return ForwardRejection(reason, tuple(positions[:_MAX_REPORTED_COMMANDS]))
 
 
-def to_apply_requests(core: Core, request: ForwardRequest) -> list[Apply]:
+def to_apply_requests(core: Services, request: ForwardRequest) -> list[Apply]:
     """Convert accepted forwarded commands into `Apply` requests for the leader's log."""
     if isinstance(request, RelayRequest):  # this server's state machine must give the results
         future_for = partial(core.relay_server.future_for, request)
@@ -85,7 +85,7 @@ def to_apply_requests(core: Core, request: ForwardRequest) -> list[Apply]:
 
 
 def complete_forwarded_commands(
-    core: Core, committed: Sequence[tuple[int, Apply]]
+    core: Services, committed: Sequence[tuple[int, Apply]]
 ) -> tuple[Sequence[tuple[int, Apply]], list[ServerID]]:
     """Complete the committed requests that other members forwarded.
 

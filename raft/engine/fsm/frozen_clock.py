@@ -8,9 +8,9 @@ leader appends a separate command with the elapsed time, which every server appl
 
 from collections.abc import Callable
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
 from raft.engine.fsm.timers import LeaderTimers
+from raft.engine.services import Services
 from raft.engine.versions.upgrades import Upgrades
 from raft.runtime import ThreadRuntime, frozen_time_ns
 from raft.types import NO_INDEX, LogType
@@ -23,7 +23,11 @@ class FrozenClock:
     """
 
     def __init__(
-        self, core: Core, timers: LeaderTimers, upgrades: Upgrades, dispatch: Callable[[Apply], int]
+        self,
+        core: Services,
+        timers: LeaderTimers,
+        upgrades: Upgrades,
+        dispatch: Callable[[Apply], int],
     ) -> None:
         self._core = core
         self._timers = timers

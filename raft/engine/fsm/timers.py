@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable
 from itertools import product
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
+from raft.engine.services import Services
 from raft.futures import IndexFuture
 from raft.interfaces import FarewellFSM, TimedFSM, Wake
 from raft.sessions import CLOCK_ENTRY, name_in_log
@@ -23,7 +23,7 @@ class LeaderTimers:
     Timestamps start at the wall clock and then advance monotonically, even if the clock is set.
     """
 
-    def __init__(self, core: Core, term: int, dispatch: Callable[[Apply], int]) -> None:
+    def __init__(self, core: Services, term: int, dispatch: Callable[[Apply], int]) -> None:
         self._core = core
         self._term = term
         self._dispatch = dispatch

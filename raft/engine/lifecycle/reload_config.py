@@ -2,15 +2,15 @@
 
 from collections.abc import Mapping
 
-from raft.consensus.core import Core
 from raft.engine.diagnostics.stats import describe_peers
+from raft.engine.services import Services
 from raft.errors import RaftError, describe_error
 from raft.interfaces import WithSettings
 from raft.messages import SettingsRequest
 from raft.types import Peer, RaftState, ServerID
 
 
-def reload_all_members(core: Core, changes: Mapping[str, float]) -> dict[ServerID, str]:
+def reload_all_members(core: Services, changes: Mapping[str, float]) -> dict[ServerID, str]:
     """Apply `changes` on all members. Return the error for each peer that did not confirm."""
     if core.state.role is not RaftState.LEADER:
         raise core.not_leader_error()
@@ -22,7 +22,7 @@ def reload_all_members(core: Core, changes: Mapping[str, float]) -> dict[ServerI
     return {server_id: reason for server_id, reason in errors.items() if reason}
 
 
-def _send_settings(core: Core, peer: Peer, changes: Mapping[str, float]) -> str:
+def _send_settings(core: Services, peer: Peer, changes: Mapping[str, float]) -> str:
     """Send `changes` to one peer. Return the error text, or "" if the peer confirmed them."""
     if not isinstance(core.transport, WithSettings):
         return "the transport cannot send settings to other servers"

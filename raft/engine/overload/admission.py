@@ -20,12 +20,12 @@ from typing import cast
 
 from raft._deadlines import OVERLOADED, ExpiringFuture
 from raft.consensus.backpressure import ByteBudget
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
 from raft.encoding.line import TOO_LATE, TRY_AGAIN, ApplyProgress, LineRequest, LineResponse
 from raft.engine.forwarding.forward_queue import Forwarded
 from raft.engine.overload.line import Waiting, WaitingLine
 from raft.engine.overload.window import MIN_SIZE, WINDOW_SECONDS
+from raft.engine.services import Services
 from raft.engine.versions.tracker import LIBRARY_PREFIX, is_library_command
 from raft.errors import EnqueueTimeoutError, ProtocolError
 from raft.messages import RPC, ForwardRequest, ForwardResponse, Response
@@ -46,7 +46,7 @@ type Command = Apply | Forwarded
 class CommandAdmission:
     """Decides which commands are appended now. Used only by the holder of the role lock."""
 
-    def __init__(self, core: Core, term: int) -> None:
+    def __init__(self, core: Services, term: int) -> None:
         self._core, self._term = core, term
         self._now, self._window = core.runtime.monotonic, core.fsm.window
         self.line = WaitingLine[Command]()

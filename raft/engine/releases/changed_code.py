@@ -6,7 +6,6 @@ A new release is *rehearsed*, so that bad code stops a rollout on its first host
 from collections.abc import Iterator
 from contextlib import suppress
 
-from raft.consensus.core import Core
 from raft.engine.fsm.thread import Caller
 from raft.engine.releases.code_record import CodeRecord, save_parts
 from raft.engine.releases.labels import (
@@ -16,19 +15,20 @@ from raft.engine.releases.labels import (
     parse_release_entry,
 )
 from raft.engine.releases.rehearsal import needs_rehearsal, rehearse
+from raft.engine.services import Services
 from raft.errors import RaftError, SnapshotError
 from raft.status.machine_status import WithStatus
 from raft.types import Log, SnapshotMeta
 
 
-def recall_migrations(core: Core) -> None:
+def recall_migrations(core: Services) -> None:
     """Tell a dataclass whether its migrations are new here. Call before a snapshot is restored."""
     if isinstance(machine := core.fsm_layers[-1], WithStatus):
         last = CodeRecord.load(core.stable, core.features.release.record)
         core.features.status.has_run_migrations = not last.new_migrations(machine, "")
 
 
-def check_changed_code(core: Core, call: Caller, newest: SnapshotMeta | None) -> None:
+def check_changed_code(core: Services, call: Caller, newest: SnapshotMeta | None) -> None:
     """Check the code against the restored snapshot, and record it for the next start.
 
     Raises `UnreadableStateError` if the code fails its rehearsal, and `InvalidConfigError` for a
@@ -48,23 +48,23 @@ def check_changed_code(core: Core, call: Caller, newest: SnapshotMeta | None) ->
     status.is_serving = True
 
 
-def _protecting_release(core: Core) -> str:
+def _protecting_release(core: Services) -> str:
     """Return a dataclass's release name, which protects nothing until the cluster adopts one."""
     own = core.features.release.own
     return own if own and _has_adopted_releases(core) else ""
 
 
-def _replayed_entries(core: Core) -> Iterator[Log]:
+def _replayed_entries(core: Services) -> Iterator[Log]:
     with suppress(RaftError):
         yield from core.raft_log.scan_store(core.raft_log.snapshot_boundary().index + 1)
 
 
-def _has_adopted_releases(core: Core) -> bool:
+def _has_adopted_releases(core: Services) -> bool:
     has_label = core.features.release.label or core.fsm.standby()
     return bool(has_label) or any(map(parse_release_entry, _replayed_entries(core)))
 
 
-def _check_release(core: Core, call: Caller, newest: SnapshotMeta | None) -> None:
+def _check_release(core: Services, call: Caller, newest: SnapshotMeta | None) -> None:
     release = core.features.release
     if release.is_neutral or not release.is_used:
         return
@@ -79,7 +79,7 @@ def _check_release(core: Core, call: Caller, newest: SnapshotMeta | None) -> Non
                 raise
 
 
-def _check_new_release(core: Core, newest: SnapshotMeta) -> None:
+def _check_new_release(core: Services, newest: SnapshotMeta) -> None:
     release, standby = core.features.release, core.fsm.standby()
     label = release.label if standby is None else standby.label
     writer = _writing_release(core, newest.index, label)
@@ -105,13 +105,13 @@ def _check_new_release(core: Core, newest: SnapshotMeta) -> None:
         core.snapshotter.kept_states.keep_own(newest)
 
 
-def _has_taken_over(core: Core) -> bool:
+def _has_taken_over(core: Services) -> bool:
     """Return True if this release has ended the snapshot's seal, so a majority has started it."""
     entries = filter(None, map(parse_release_entry, _replayed_entries(core)))
     label, _ = next(entries, (SEALED, ""))
     return label == core.features.release.own
 
 
-def _writing_release(core: Core, index: int, label: str) -> str:
+def _writing_release(core: Services, index: int, label: str) -> str:
     """Return the release that wrote the snapshot at `index`. Only the log names a sealed one."""
     return (find_sealed_release(core.raft_log, index) or label) if label == SEALED else label

@@ -2,10 +2,10 @@
 
 from contextlib import suppress
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import ReportChanged
 from raft.engine.fsm.application_locks import is_locked
 from raft.engine.releases.labels import SEALED
+from raft.engine.services import Services
 from raft.errors import RaftError
 from raft.futures import SnapshotFuture
 from raft.runtime import THREADS
@@ -22,7 +22,7 @@ _LOCK_SECONDS = 2.0  # longer than the handler of SIGTERM keeps the main thread
 class _Backlog:
     """The entries that a server had not applied when its stop began. A seal has to follow them."""
 
-    def __init__(self, core: Core, began: float) -> None:
+    def __init__(self, core: Services, began: float) -> None:
         self._core, self._end = core, core.state.last_log_index()
         self._applied, self._progress_at = core.state.applied_index, began
         self._latest = began + (_SEALED_FACTOR - 1) * core.config.shutdown_timeout
@@ -35,7 +35,7 @@ class _Backlog:
         return min(self._progress_at, self._latest)
 
 
-def is_stopping_under_lock(core: Core) -> bool:
+def is_stopping_under_lock(core: Services) -> bool:
     """Return True if the application keeps a lock that `snapshot` needs.
 
     It may be waiting for the stop under that lock, so the state cannot be saved.
@@ -53,7 +53,7 @@ def is_stopping_under_lock(core: Core) -> bool:
     return True
 
 
-def ask_to_stop(core: Core, began: float) -> None:
+def ask_to_stop(core: Services, began: float) -> None:
     """Wait until the others have the sealed state, or the leader has found that they need none."""
     release, runtime = core.features.release, core.runtime
     release.is_stopping = True
@@ -90,11 +90,11 @@ def ask_to_stop(core: Core, began: float) -> None:
         )
 
 
-def _has_label(core: Core) -> bool:
+def _has_label(core: Services) -> bool:
     return bool(core.features.release.label or core.fsm.standby())
 
 
-def time_spent_on_apply(core: Core, began: float) -> float:
+def time_spent_on_apply(core: Services, began: float) -> float:
     """Return the seconds for which the stop, which `began` at that time, has waited for one batch.
 
     All steps of a stop share one `shutdown_timeout` for that, because `apply` may never return.
@@ -103,7 +103,7 @@ def time_spent_on_apply(core: Core, began: float) -> float:
     return 0.0 if since is None else core.runtime.monotonic() - max(since, began)
 
 
-def _may_wait(core: Core, began: float, progress_at: float) -> bool:
+def _may_wait(core: Services, began: float, progress_at: float) -> bool:
     """Return True until the stop, which `began` at that time, has waited long enough."""
     release, timeout = core.features.release, core.config.shutdown_timeout
     if time_spent_on_apply(core, began) >= timeout:
@@ -113,7 +113,7 @@ def _may_wait(core: Core, began: float, progress_at: float) -> bool:
     return core.runtime.monotonic() < max(end, progress_at + timeout)
 
 
-def save_state(core: Core, future: SnapshotFuture, began: float) -> None:
+def save_state(core: Services, future: SnapshotFuture, began: float) -> None:
     """Take a snapshot, which the next release restores: as its state, or else as a rehearsal."""
     release, snapshotter = core.features.release, core.snapshotter
     if not release.label or core.fsm.restores.failure is not None:
@@ -133,7 +133,7 @@ def save_state(core: Core, future: SnapshotFuture, began: float) -> None:
         core.logger.warning("failed to take a snapshot at the stop error=%s", error)
 
 
-def _wait_for_snapshots(core: Core, began: float) -> None:
+def _wait_for_snapshots(core: Services, began: float) -> None:
     """Wait for the snapshot thread, until it has written nothing for too long."""
     snapshotter, written = core.snapshotter, -1
     while written != (written := snapshotter.written_bytes):

@@ -30,11 +30,11 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 
-from raft.consensus.core import Core
 from raft.consensus.disk_loss.own_vote import intended_voters, is_staging
 from raft.consensus.inbox_messages import Apply
 from raft.consensus.replication.peers import Peers
-from raft.consensus.transfer import LeadershipTransfers, slowness_rank
+from raft.consensus.transfer import LeadershipTransfers
+from raft.engine.autopilot.successors import slowness_rank
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.engine.releases.code_name import is_derived_name
 from raft.engine.releases.effect_log import EffectLog
@@ -52,6 +52,7 @@ from raft.engine.releases.labels import (
 )
 from raft.engine.releases.refreshes import Refreshes
 from raft.engine.releases.takeover import must_restore
+from raft.engine.services import Services
 from raft.engine.versions.tracker import make_release_entry
 from raft.errors import LeadershipTransferInProgressError, NotAppliedError, RaftError
 from raft.messages import RPCHeader
@@ -94,7 +95,7 @@ class Deployments:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         peers: Peers,
         transfers: LeadershipTransfers,
         dispatch: Callable[[Apply], int],
@@ -118,7 +119,7 @@ class Deployments:
         self._switch_at = math.inf  # when to seal for a majority's release, or to open the first
         self._hand_over_at = math.inf  # when to stop waiting for the slower hosts of a switch
         self._sealed = ""  # the sealed release, once it is known
-        self._predecessor = ReleaseReport.decode(core.leader_client.leader_header.release)
+        self._predecessor = ReleaseReport.decode(core.state.leader_header.release)
         core.release_finding = None
 
     # ---- for the leader's other work ----

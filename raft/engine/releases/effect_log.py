@@ -7,13 +7,13 @@ recovery, and for `raft backup --before`.
 
 from collections.abc import Callable
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply, LeaderCallback
 from raft.consensus.replication.peers import Peers
 from raft.consensus.transfer import LeadershipTransfers
 from raft.encoding import sql_control
 from raft.engine.releases.effects import Effects
 from raft.engine.releases.labels import SEALED, ReleaseReport
+from raft.engine.services import Services
 from raft.messages import RPCHeader
 from raft.runtime import Throttle
 from raft.status.release_state import ReleaseState
@@ -28,7 +28,7 @@ class EffectLog:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         effects: Effects,
         peers: Peers,
         transfers: LeadershipTransfers,

@@ -6,9 +6,9 @@ A server asks for the next snapshot only when it has restored the previous one.
 import math
 from collections.abc import Iterable
 
-from raft.consensus.core import Core
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.engine.releases.labels import REFRESH_AWAITED, REFRESH_WANTED, ReleaseReport
+from raft.engine.services import Services
 
 # The shortest pause after a snapshot: in seconds, and as a multiple of the time that it took.
 _PAUSES = {REFRESH_WANTED: (1.0, 20), REFRESH_AWAITED: (0.05, 5)}
@@ -17,7 +17,7 @@ _PAUSES = {REFRESH_WANTED: (1.0, 20), REFRESH_AWAITED: (0.05, 5)}
 class Refreshes:
     """Limits the share of the leader's time that these snapshots take. Main thread only."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Services) -> None:
         self._core = core
         self._began_at = self._ended_at = -math.inf  # the snapshot thread sets the latter
 

@@ -16,7 +16,6 @@ from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
 
-from raft.consensus.core import Core
 from raft.consensus.state import mark_restore_started, read_value
 from raft.consensus.storage.corruption import read_former_log_end
 from raft.engine.fsm.thread import Caller
@@ -29,6 +28,7 @@ from raft.engine.releases.labels import (
     is_forked_seal,
     parse_release_entry,
 )
+from raft.engine.services import Services
 from raft.engine.versions.tracker import is_application_command
 from raft.types import NO_INDEX, Log, SnapshotMeta
 
@@ -57,7 +57,7 @@ def find_stake(
     return None
 
 
-def must_restore(core: Core) -> bool:
+def must_restore(core: Services) -> bool:
     """Return True if a state on disk reaches other code only through `restore`.
 
     That may convert the state, and the other members get it that way. Only a cluster of one
@@ -68,7 +68,7 @@ def must_restore(core: Core) -> bool:
     return core.fsm.persistent is not None and not keeps_files
 
 
-def recall_fork(core: Core) -> None:
+def recall_fork(core: Services) -> None:
     """Treat a state that has outlasted a takeover as forked, unless it has reached a seal since."""
     log, applied = core.raft_log, core.features.applied_on_disk()
     if not (applied or core.config.no_snapshot_restore_on_start):
@@ -80,7 +80,7 @@ def recall_fork(core: Core) -> None:
             core.features.release.recall_fork(index)
 
 
-def _may_fork_on_disk(core: Core, label: str, logs: Iterable[Log], applied: int) -> bool:
+def _may_fork_on_disk(core: Services, label: str, logs: Iterable[Log], applied: int) -> bool:
     """Return True if a takeover of entries that begin under `label` may leave a fork on disk."""
     release = core.features.release
     is_on_disk = core.fsm.persistent is not None or core.config.no_snapshot_restore_on_start
@@ -94,11 +94,11 @@ def _may_fork_on_disk(core: Core, label: str, logs: Iterable[Log], applied: int)
     return False
 
 
-def _store_fork(core: Core) -> None:
+def _store_fork(core: Services) -> None:
     core.stable.set(FORKED_KEY, b"%d" % (core.raft_log.last_index() + 1))
 
 
-def take_over_at_startup(core: Core, call: Caller, newest: SnapshotMeta | None) -> None:
+def take_over_at_startup(core: Services, call: Caller, newest: SnapshotMeta | None) -> None:
     """Let a sole voter pass other releases. Raise `OtherReleaseError` if a command is at stake."""
     release = core.features.release
     if release.is_neutral or not (release.is_used and core.is_alone()):
@@ -147,7 +147,7 @@ def _is_from_other_release(
     return release.is_other(label)
 
 
-def take_over_as_leader(core: Core) -> None:
+def take_over_as_leader(core: Services) -> None:
     """Resume applying on a leader that stands by, unless a command is at stake. Main thread only.
 
     Call this only if no voter can apply commands, and a majority runs this server's release.
@@ -177,7 +177,7 @@ def take_over_as_leader(core: Core) -> None:
         core.fsm.resume(None if has_state else newest)
 
 
-def _read_entries(core: Core, first: int) -> Iterator[Log]:
+def _read_entries(core: Services, first: int) -> Iterator[Log]:
     while (count := min(_BATCH_ENTRIES, core.raft_log.last_index() + 1 - first)) > 0:
         logs = core.raft_log.entries(first, count, _BATCH_BYTES)
         yield from logs

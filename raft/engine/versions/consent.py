@@ -14,10 +14,10 @@ That also holds while it is being readmitted, as a staging server.
 
 from collections.abc import Callable
 
-from raft.consensus.core import Core
 from raft.consensus.disk_loss.incarnations import IncarnationVerdict
 from raft.consensus.disk_loss.own_vote import intended_voters, is_staging
 from raft.consensus.replication.peers import Peers
+from raft.engine.services import Services
 from raft.engine.versions.tracker import BASE_SHARED_VERSION, Versions, advertised_versions
 from raft.messages import RPCHeader
 from raft.types import ServerID
@@ -38,7 +38,7 @@ def _describe_no_majority(absent: list[ServerID], needed: Versions) -> str:
 class Consent:
     """Tracks the features that the voters support, during one term. Main thread only."""
 
-    def __init__(self, core: Core, peers: Peers) -> None:
+    def __init__(self, core: Services, peers: Peers) -> None:
         self._core = core
         self._peers = peers
         self._term = core.hard_state.term

@@ -11,11 +11,11 @@ It stops at that entry, and the leader sends it a snapshot.
 
 from collections.abc import Callable, Iterator
 
-from raft.consensus.core import Core
 from raft.consensus.disk_loss.own_vote import intended_voters
 from raft.consensus.replication.peers import Peers
 from raft.encoding.sql_control import PAUSING_RULES, Action, SQLControl, SQLReport
 from raft.engine.releases import labels
+from raft.engine.services import Services
 from raft.messages import RPCHeader
 from raft.runtime import Throttle
 from raft.status.findings import Finding, Kind
@@ -29,7 +29,11 @@ class SQLAborts:
     """Appends the entries that pause, abort and resume commands in one term. Main thread only."""
 
     def __init__(
-        self, core: Core, control: SQLControl, peers: Peers, append: Callable[[Action, int], int]
+        self,
+        core: Services,
+        control: SQLControl,
+        peers: Peers,
+        append: Callable[[Action, int], int],
     ) -> None:
         self._core, self._control, self._peers, self._append = core, control, peers, append
         self._start_index = core.raft_log.last_index() + 1
@@ -74,7 +78,7 @@ class SQLAborts:
 
     def _headers(self) -> dict[ServerID, RPCHeader]:
         core = self._core
-        return {each.id: each for each in (core.leader_client.leader_header, *core.peer_headers())}
+        return {each.id: each for each in (core.state.leader_header, *core.peer_headers())}
 
     def _find_absent(self, index: int) -> list[ServerID]:
         """Implement `SQLControl.find_absent`. Any thread may call this."""

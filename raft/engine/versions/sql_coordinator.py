@@ -16,7 +16,6 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
 from raft.consensus.replication.peers import Peers
 from raft.encoding.sql_control import (
@@ -29,6 +28,7 @@ from raft.encoding.sql_control import (
 )
 from raft.engine.diagnostics.sql_checks import compare_sql_reports
 from raft.engine.releases import labels
+from raft.engine.services import Services
 from raft.engine.versions.consent import Consent
 from raft.engine.versions.sql_aborts import SQLAborts
 from raft.engine.versions.tracker import Versions, advertised_versions
@@ -71,7 +71,7 @@ class SQLCoordinator:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         control: SQLControl,
         consent: Consent,
         peers: Peers,

@@ -12,12 +12,12 @@ is raised only on first use, so that an upgrade of the library alone can be roll
 from collections.abc import Callable
 from dataclasses import replace
 
-from raft.consensus.core import Core
 from raft.consensus.inbox_messages import Apply
 from raft.consensus.replication.peers import Peers
 from raft.encoding.shared_format import shared_version_of
 from raft.encoding.sql_control import IMPORT_ID, SEED_BYTES, SEED_PREFIX, SEEDED_RULES
 from raft.engine.fsm.timers import LeaderTimers
+from raft.engine.services import Services
 from raft.engine.versions.consent import Consent
 from raft.engine.versions.sql_coordinator import SQLCoordinator
 from raft.engine.versions.tracker import (
@@ -44,7 +44,7 @@ class Upgrades:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         start_index: int,
         peers: Peers,
         timers: LeaderTimers,

@@ -390,7 +390,7 @@ def waiting_line(world: World) -> Steps:
         partial(world.apply, n1, within=short),
     ]
     calls += [caller.spawn("caller", each) for each in waiting]
-    world.wait(lambda: leadership.waiting_commands() == len(waiting), interval=0.001)
+    world.wait(lambda: leadership.hooks.commands.waiting() == len(waiting), interval=0.001)
     for call in calls:
         call.join()
     assert world.ledger.refused, "no deadline has expired in the line"

@@ -89,7 +89,7 @@ def leave_only_the_lagging_host(world, n1, n2, n3):
 def test_a_new_leader_names_its_backlog_as_the_obstacle():
     def story(world, n1, n2, n3):
         leave_only_the_lagging_host(world, n1, n2, n3)
-        assert "n3 is still applying a backlog" in n3.node._core.leadership.write_obstacle
+        assert "n3 is still applying a backlog" in n3.node._core.leadership.hooks.write_obstacle
         _, error = n1.call(lambda node: node.call(b"refused", 1.0), 5)
         assert "switching" not in str(error)
 

@@ -155,7 +155,7 @@ def test_a_handover_to_a_preferred_server_waits_for_a_restore(world):
         for host in world.hosts:
             world.stall_in_restore(host, 3)
         core, pending_at_check = leader.node._core, []
-        handover = core.leadership.priority_handover
+        handover = core.leadership.hooks.priority_handover
         handover.select_target = lambda _: pending_at_check.append(core.pending_restore.meta)
         assert world.restore(leader) is None
         world.scheduler.sleep(1)
@@ -175,7 +175,7 @@ def test_a_handover_to_a_preferred_server_waits_for_the_upload_of_a_backup(world
             copy(restores, restore)
 
         monkeypatch.setattr(UserRestores, "_copy", copy_slowly)
-        handover = role.priority_handover
+        handover = role.hooks.priority_handover
         handover.select_target = lambda _: uploads_at_check.append(role.restores._current)
         assert world.restore(leader) is None
         world.scheduler.sleep(1)
@@ -231,7 +231,7 @@ def test_a_leader_that_is_lost_during_its_load_is_replaced(world, fate, limit):
 
 
 def test_the_error_names_the_stall_if_followers_ignore_the_announcement(world, monkeypatch):
-    monkeypatch.setattr("raft.consensus.replication.heartbeat.RESTORING", b"")
+    monkeypatch.setattr("raft.consensus.replication.heartbeat.announce_restore", lambda same: same)
 
     def story():
         leader, *_ = world.elect()

@@ -5,7 +5,7 @@ from itertools import repeat
 
 import pytest
 
-from raft.consensus.transfer import LeadershipTransfers
+from raft.engine.autopilot import successors
 from raft.errors import LeadershipTransferError
 from raft.types import RaftState
 from tests.faults.simulation.combined.slow_hosts import Bottleneck
@@ -91,7 +91,7 @@ def test_a_handover_passes_over_a_voter_that_replays(replaying, current):
 @pytest.mark.parametrize(("seconds", "terms"), [(6.0, 3), (1.0, 2)], ids=["long", "short"])
 def test_a_new_leader_hands_over_only_if_its_replay_is_long(seconds, terms, monkeypatch):
     # The transfer stands in for an election, which such a server can win.
-    monkeypatch.setattr(LeadershipTransfers, "check_backlog", lambda *_: None)
+    monkeypatch.setattr(successors, "check_backlog", lambda *_: None)
 
     def program(world):
         restart_with_replay(world, seconds, [FOLLOWER])
@@ -165,7 +165,7 @@ def test_a_leader_that_names_no_successor_hands_over_although_all_others_replay(
         restart_with_replay(world, 6.0, [FOLLOWER, OTHER_FOLLOWER])
         world.scheduler.sleep(0.7)
         core = world.hosts[LEADER].node._core
-        assert min(i.replay_seconds for i in core.leadership.heartbeat_reports().values()) > 2
+        assert min(i.replay_seconds for i in core.leadership.peers.heartbeat_reports().values()) > 2
         world.spawn(LEADER, leave)
         leaders = leaders_within(world, core.config.heartbeat_timeout / 2)  # before any timeout
         world.stop(LEADER)

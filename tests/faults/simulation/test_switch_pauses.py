@@ -16,7 +16,7 @@ def has_state(core):
 
 # Each stage begins when its condition first holds for the old host and the new ones.
 STAGES = {
-    "sealing": lambda old, _: old.leadership and "switching" in old.leadership.write_obstacle,
+    "sealing": lambda old, _: old.leadership and "switching" in old.leadership.hooks.write_obstacle,
     "saving": lambda old, _: old.features.release.label == SEALED,
     "sending": lambda old, _: has_state(old) and not old.snapshotter.is_busy(),
     "restoring": lambda old, new: has_state(old) and any(i.fsm.restores.requested for i in new),

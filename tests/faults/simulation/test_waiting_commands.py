@@ -29,7 +29,7 @@ with_and_without_sessions = pytest.mark.parametrize(
 
 
 def waiting_commands(world):
-    return world.hosts[LEADER].node._core.leadership.waiting_commands()
+    return world.hosts[LEADER].node._core.leadership.hooks.commands.waiting()
 
 
 def start_import(world, rows, cost=COST, enqueue_timeout=None):

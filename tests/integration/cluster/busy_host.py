@@ -87,7 +87,7 @@ class Host:
         return futures
 
     def waiting(self):
-        return self.node._core.leadership.waiting_commands()
+        return self.node._core.leadership.hooks.commands.waiting()
 
     def finish(self):
         """Unblock the node. Return the commands that it has then applied after `wait`."""

@@ -289,7 +289,7 @@ def test_a_snapshot_does_not_make_a_wiped_voter_ready(monkeypatch):
         wipe(cluster, wiped)
         apply_count(leader, 3, b"missed")
         # Until the leader has noticed the stop, it keeps the entries, and would send no snapshot.
-        cluster.wait_for(lambda: len(leader.node._core.leadership.peer_indexes()) == 1)
+        cluster.wait_for(lambda: len(leader.node._core.leadership.peers.indexes()) == 1)
         leader.node.snapshot().result(WAIT_TIMEOUT)
         monkeypatch.setattr(append_entries, "_learn_from_leader", await_restore)
 

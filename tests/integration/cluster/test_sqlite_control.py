@@ -12,9 +12,9 @@ from raft import LogType, RaftError
 from raft.cli.databases import open_as_snapshot
 from raft.cli.main import main
 from raft.cli.progress import StatusLine
-from raft.consensus.core import Core
 from raft.encoding.sql_control import Action, parse_control_entry
 from raft.endpoint import Endpoint
+from raft.engine.services import Services
 from raft.engine.versions.tracker import parse_version_entry
 from raft.ipc.node_internals import abort_sql
 from raft.sessions import ExactlyOnce
@@ -371,13 +371,13 @@ def test_the_budget_and_an_operator_end_commands_while_a_voter_is_down(servers):
 
 def hide_progress(member, monkeypatch):
     """Keep a server from reporting which commands it has completed."""
-    sql_report = Core.sql_report
+    sql_report = Services.sql_report
 
     def report_without_progress(core):
         report = sql_report(core)
         return report._replace(applied=0) if core.local_id == member.id else report
 
-    monkeypatch.setattr(Core, "sql_report", report_without_progress)
+    monkeypatch.setattr(Services, "sql_report", report_without_progress)
 
 
 @pytest.mark.slow
@@ -415,7 +415,7 @@ def test_a_paused_command_does_not_block_a(event, tmp_path, monkeypatch):
         limit(servers, [])
         node, control = servers["n1"].node, servers["n1"].fsm.fsm._sql_control
         (snapshot := node.snapshot()).result(WAIT_TIMEOUT)
-        monkeypatch.setattr(node._core.leadership.upgrades.sql, "decide_on_commands", list)
+        monkeypatch.setattr(node._core.leadership.hooks.upgrades.sql, "decide_on_commands", list)
         node.apply(ENDLESS.encode())
         wait_for(lambda: control.report().stuck, WAIT_TIMEOUT)
 

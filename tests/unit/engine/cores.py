@@ -1,10 +1,10 @@
-"""Builds a `Core` in a given state, for tests of the diagnostics."""
+"""Builds a `Services` in a given state, for tests of the diagnostics."""
 
-from raft.consensus.core import Core
-from raft.consensus.current_leadership import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.encoding.health import ServerStatus
 from raft.engine.diagnostics.explain import find_problems, local_findings
 from raft.engine.diagnostics.peers import join_findings
+from raft.engine.services import Services
 from raft.messages import RPCHeader
 from raft.status.findings import problem_texts
 from raft.testing.script import ScriptedNode, servers
@@ -12,11 +12,11 @@ from raft.types import Configuration, Peer, RaftState, ServerSuffrage
 from tests.unit.fake_leadership import FakeLeadership
 
 
-def node_with(configuration: Configuration) -> Core:
+def node_with(configuration: Configuration) -> Services:
     return ScriptedNode(configuration).core
 
 
-def leader_with(**peers: dict[str, object]) -> Core:
+def leader_with(**peers: dict[str, object]) -> Services:
     """Return a leader that knows this of its peers."""
     core = node_with(servers("n1", *peers))
     core.state.set_role(RaftState.LEADER)
@@ -33,12 +33,12 @@ def leader_with(**peers: dict[str, object]) -> Core:
     return core
 
 
-def explain(core: Core) -> list[str]:
+def explain(core: Services) -> list[str]:
     """Return what `Raft.explain` would."""
     return problem_texts(find_problems(core))
 
 
-def describe_local_problems(core: Core) -> str:
+def describe_local_problems(core: Services) -> str:
     """Return the findings that the server would report, as one text."""
     return join_findings(local_findings(core))
 

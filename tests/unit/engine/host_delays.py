@@ -1,6 +1,6 @@
 """The reports of quick and slow hosts."""
 
-from raft.consensus.current_leadership import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.encoding.health import HostDelays, ServerStatus
 
 QUICK = 0.0002, 0.002, 0.0005

@@ -52,9 +52,6 @@ class HeartbeatHarness:
             term_ranges=tuple,
             lease_check_overdue=lambda: self.overdue,
             metrics=None,
-            backed_up_at=int,
-            outvoted_at=int,
-            merge_backup_time=lambda _: None,
             snapshot_slots=SnapshotSlots(core.runtime),
             silences=core.silences,
         )

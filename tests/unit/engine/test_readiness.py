@@ -34,7 +34,7 @@ def given(core, facts):
 def follower(facts, *, has_applied=True):
     node = ScriptedNode()
     node.core.state.set_leader("n2", "n2:1")
-    node.core.leader_client.leader_header = header("n2")
+    node.core.state.leader_header = header("n2")
     node.core.replication_lag.observe(1)
     node.core.apply_committed(int(has_applied))
     node.runtime.run()
@@ -61,8 +61,8 @@ def follower(facts, *, has_applied=True):
         (STANDBY | {"standby_check.objection": None}, "passes calls"),
         (STANDBY | {"standby_check.is_current": False}, "passes calls"),
         (STANDBY | {"features.release.failure": "unreadable"}, "no commands: unreadable"),
-        (STANDBY | {"leader_client.leader_header": CARETAKER}, "no commands: other code"),
-        (STANDBY | {"leader_client.leader_header": header("n3")}, "no commands: other code"),
+        (STANDBY | {"state.leader_header": CARETAKER}, "no commands: other code"),
+        (STANDBY | {"state.leader_header": header("n3")}, "no commands: other code"),
     ],
 )
 def test_a_server_that_cannot_serve_or_vote_is_not_ready_and_says_why(facts, finding):

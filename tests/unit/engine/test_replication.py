@@ -65,9 +65,6 @@ class ReplicatorHarness:
             term_ranges=tuple,
             lease_check_overdue=float,
             metrics=Metrics(self, core.runtime),
-            backed_up_at=int,
-            outvoted_at=int,
-            merge_backup_time=lambda _: None,
             snapshot_slots=SnapshotSlots(core.runtime),
             silences=core.silences,
         )

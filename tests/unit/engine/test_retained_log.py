@@ -49,7 +49,7 @@ def test_the_size_limit_grows_with_trailing_logs(trailing, entry_kib, is_full, e
         pending_restore=None,
     )
 
-    compaction.compact(LAST, None)
+    compaction.compact(LAST)
 
     assert LAST - deleted[0] == pytest.approx(expected, abs=32)
 

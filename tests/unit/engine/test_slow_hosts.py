@@ -64,8 +64,7 @@ def test_a_slow_host_is_a_forecast_and_only_a_leader_is_advised_to_transfer():
 
 def test_a_slow_leader_is_not_advised_to_transfer_while_all_others_stand_by():
     core, standby = leader_of(THROTTLED, QUICK, QUICK), ReleaseReport("new", "standby").encode()
-    headers = [RPCHeader(id=name, release=standby) for name in ("n2", "n3")]
-    core.leadership.peer_headers = lambda: headers
+    core.leadership.headers = [RPCHeader(id=name, release=standby) for name in ("n2", "n3")]
 
     (forecast,) = [each for each in find_problems(core) if each.cause == "processor of n1"]
 

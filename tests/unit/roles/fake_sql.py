@@ -57,7 +57,7 @@ def in_command(name, **fields):
 def stick_under_the_first_rules(monkeypatch):
     """Let the leader be stuck in the command at index 2, in a log that keeps the first rules."""
     report = SQLReport(rules=PAUSING_RULES, applied=1, stuck=2)
-    monkeypatch.setattr("raft.consensus.core.Core.sql_report", lambda _: report)
+    monkeypatch.setattr("raft.engine.services.Services.sql_report", lambda _: report)
     monkeypatch.setattr("raft.engine.versions.sql_coordinator.RULES_VERSION", 1)
 
 

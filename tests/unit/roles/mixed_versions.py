@@ -93,7 +93,7 @@ class Led:
     def admit(self, shared):
         """Return the reason why the leader rejects a command, or "" if it accepts it."""
         command = b"\0raft.shared %d\n" % shared if shared else b"x"
-        return self.leader.upgrades.admit_command(self.core.header, OPERATION_PREFIX, command)
+        return self.leader.hooks.upgrades.admit_command(self.core.header, OPERATION_PREFIX, command)
 
     def change(self, kind, name, catch_up=False):
         future, deadline = IndexFuture(self.node.host), Deadline(self.runtime, None)

@@ -79,11 +79,12 @@ def test_local_and_forwarded_commands_share_one_window(stuck):
     stuck.apply(5)
     stuck.forward(5)
     stuck.apply(5)
-    assert (stuck.appended(), stuck.leader.waiting_commands()) == (stuck.window, 15 - stuck.window)
+    assert stuck.appended() == stuck.window
+    assert stuck.leader.hooks.commands.waiting() == 15 - stuck.window
 
     stuck.resume()
 
-    assert (stuck.appended(), stuck.leader.waiting_commands()) == (15, 0)
+    assert (stuck.appended(), stuck.leader.hooks.commands.waiting()) == (15, 0)
 
 
 def test_the_librarys_commands_neither_wait_nor_count(stuck):
@@ -121,7 +122,7 @@ def test_the_window_has_room_for_two_commands_however_slow_they_are(stuck):
 
 @pytest.mark.parametrize(("commits", "factor"), [([0.0, 0.5], 1), ([0.5, 0.5], 3)])
 def test_the_window_covers_the_time_of_a_commit_but_not_a_single_stall(stuck, commits, factor):
-    admission, now = stuck.leader.admission, stuck.runtime.monotonic()
+    admission, now = stuck.leader.hooks.commands.admission, stuck.runtime.monotonic()
     for seconds in commits:
         admission.record_dispatch(5, now - seconds)
         admission.record_commit(4)
@@ -223,7 +224,7 @@ def test_a_stop_appends_no_waiting_call_and_no_command_that_would_be_late(stuck)
     stuck.report(0.1, 1.0)
     late, timely = stuck.apply_within(5.0), stuck.apply_within(60.0)
 
-    stuck.leader.append_waiting_commands()
+    stuck.leader.hooks.commands.append_waiting_soon()
     stuck.runtime.advance(0.011)
 
     assert (stuck.appended(), late.index(), timely.index() > 0) == (21, 0, True)

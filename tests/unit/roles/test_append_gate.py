@@ -33,7 +33,7 @@ class Obstructed(LeaderHarness):
 
     def __init__(self, *obstacles):
         super().__init__(storing=["n2", "n3"])
-        self.obstacles, self.gate = set(obstacles), self.leader.gate
+        self.obstacles, self.gate = set(obstacles), self.leader.hooks.gate
         self.gate.transfers.rejection = self._during("transfer", ERROR, None)
         self.gate.restores.rejection = self._during("restore", ERROR, None)
         self.gate.caretaker.rejection = self._during("caretaker", ERROR, None)
@@ -96,7 +96,7 @@ def test_a_transfer_fails_only_if_no_entry_may_be_appended(obstacle, effect):
     led = Obstructed(obstacle)
     transfer = led.transfer("n2", "n2:1")
     expected = ("fail", "") if effect == "fail" else ("wait", "n2")
-    assert (outcome(transfer), led.leader.transfer_target()) == expected
+    assert (outcome(transfer), led.leader.transfers.target()) == expected
 
 
 @cells("releases")
@@ -107,9 +107,9 @@ def test_release_entries_wait_as_the_table_says(obstacle, effect):
 @cells("versions")
 def test_version_entries_wait_as_the_table_says(obstacle, effect):
     led, turns = Obstructed(obstacle), set()
-    led.leader.upgrades.on_tick = lambda: turns.add("versions")
-    led.leader.frozen_clock.on_tick = lambda: turns.add("clock")
-    led.leader.frozen_clock.sync = lambda: turns.add("clock of a read") or 0
+    led.leader.hooks.upgrades.on_tick = lambda: turns.add("versions")
+    led.leader.hooks.frozen_clock.on_tick = lambda: turns.add("clock")
+    led.leader.hooks.frozen_clock.sync = lambda: turns.add("clock of a read") or 0
     led.read()
     led.runtime.advance(TICK)
     assert turns == (set() if effect == "wait" else {"versions", "clock", "clock of a read"})
@@ -118,8 +118,8 @@ def test_version_entries_wait_as_the_table_says(obstacle, effect):
 @cells("timers")
 def test_timers_and_comparisons_wait_as_the_table_says(obstacle, effect):
     led, refused = Obstructed(obstacle), {}
-    led.leader.timers.on_tick = lambda is_refused: refused.update(timers=is_refused)
-    led.leader.results.on_tick = lambda _, is_refused: refused.update(results=is_refused)
+    led.leader.hooks.timers.on_tick = lambda is_refused: refused.update(timers=is_refused)
+    led.leader.hooks.results.on_tick = lambda _, is_refused: refused.update(results=is_refused)
     led.runtime.advance(TICK)
     assert refused == {"timers": effect == "wait", "results": effect == "wait"}
 
@@ -181,11 +181,11 @@ def test_a_forwarded_command_that_names_a_term_is_appended_in_no_other(term):
 def test_the_leader_publishes_an_obstacle_until_it_ends(obstacle, text):
     led = Obstructed(obstacle)
     led.runtime.advance(TICK)
-    assert text in led.leader.write_obstacle
+    assert text in led.leader.hooks.write_obstacle
 
     led.obstacles.clear()
     led.verify()
-    assert led.leader.write_obstacle == ""
+    assert led.leader.hooks.write_obstacle == ""
 
 
 def test_the_most_lasting_obstacle_is_described():

@@ -117,7 +117,7 @@ def test_a_server_is_not_promoted_past_a_version_that_the_leader_has_yet_to_appl
 )
 def test_a_backup_with_a_new_feature_needs_a_majority_and_no_known_objection(peers, reason):
     led = Led(*map(program, peers))
-    check, _ = led.leader.upgrades.plan_restore("backup")
+    check, _ = led.leader.hooks.upgrades.plan_restore("backup")
 
     led.core.features.use(Versions(shared=FUNCTIONS))
 

@@ -32,7 +32,7 @@ def switching():
     for name in "n2", "n3":
         led.restart(running(name, "b", "standby"))
     led.runtime.advance(_SWITCH_DELAY + 0.1)
-    assert led.leader.gate.must_hold()
+    assert led.leader.hooks.gate.must_hold()
     return led
 
 
@@ -50,7 +50,7 @@ def test_a_switch_waits_only_for_a_host_that_accepts_connections(error):
     fail_calls_to_n3(led, error)
     led.runtime.advance(0.15)
 
-    assert led.leader.gate.must_hold() == (error is BUSY)
+    assert led.leader.hooks.gate.must_hold() == (error is BUSY)
 
 
 def test_a_switch_does_not_wait_for_a_host_whose_vote_no_longer_counts():
@@ -59,7 +59,7 @@ def test_a_switch_does_not_wait_for_a_host_whose_vote_no_longer_counts():
     led.restart(running("n3", "b", "standby", disk="empty"))
     led.runtime.advance(0.15)
 
-    assert not led.leader.gate.must_hold()
+    assert not led.leader.hooks.gate.must_hold()
 
 
 @pytest.mark.parametrize("error", [REFUSED, BUSY], ids=str)

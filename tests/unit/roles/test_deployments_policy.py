@@ -5,7 +5,7 @@ import math
 import pytest
 
 from raft.client import _MAX_RETRY_DELAY
-from raft.consensus.current_leadership import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.engine.releases.deployments import Deployments
 from raft.engine.releases.labels import ENTRY_PREFIX, FENCE, SEALED, ReleaseReport
 from raft.messages import RPCHeader

@@ -41,6 +41,7 @@ def test_an_unhealthy_leader_interrupts_no_restore_and_pauses_between_attempts(i
     core, transfers = FakeCore(), FakeTransfers()
     core.disk = Fake(is_full=is_full, schedule_space_check=lambda: None)
     core.compaction, core.leadership = Fake(free_disk_space=lambda _: None), None
+    core.peer_indexes = list
     core.is_apply_lagging = lambda: not is_full
     health = HealthHandover(core, core.others, transfers)
     for seconds, is_busy, attempts in [(11, True, 0), (0, False, 1), (9, False, 1), (2, False, 2)]:

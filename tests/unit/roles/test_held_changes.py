@@ -47,7 +47,7 @@ def wiped():
 
 
 def counts(leader, server_id):
-    return next(peer.counts for peer in leader.leader.peer_states() if peer.id == server_id)
+    return next(peer.counts for peer in leader.leader.peers.states() if peer.id == server_id)
 
 
 def members(leader):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.consensus.current_leadership import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.engine.autopilot.handover import PriorityHandover
 from raft.testing.script import ScriptedNode
 from raft.types import Peer, ServerSuffrage

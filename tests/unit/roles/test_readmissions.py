@@ -98,9 +98,8 @@ def server(facts, latest=THREE, committed=THREE):
             proof=proof, pending_readmission=lambda: "n3" if "marked" in facts else ""
         ),
         replication_lag=Fake(is_far_behind=lambda: "behind" in facts),
-        fsm=Fake(
-            restores=Fake(failure="stopped" in facts or None), standby=lambda: "standby" in facts
-        ),
+        fsm=Fake(restores=Fake(failure="stopped" in facts or None)),
+        hooks=Fake(is_standby=lambda: "standby" in facts),
         epochs=Fake(is_rolled_back="rolled back" in facts),
     )
 

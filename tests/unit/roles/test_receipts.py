@@ -21,7 +21,7 @@ class BusyLeader(LeaderHarness):
         super().__init__(storing=["n2", "n3"], **config)
         self._gate, self._numbers = self.runtime.event(), count()
         self.node.fsm.watch(lambda _: self._gate.wait(), lambda _: None)
-        while not self.leader.waiting_commands():
+        while not self.leader.hooks.commands.waiting():
             self.node.apply(b"row")
             self.runtime.advance(0.001)
 

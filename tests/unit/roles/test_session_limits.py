@@ -158,7 +158,7 @@ def lead(*peers):
 
 def opening_data(led):
     request = ForwardRequest(led.headers["n2"], ((OPEN, b"limit 1 1"), (b"call/n2/open/1", b"x")))
-    opening, other = led.leader.upgrades.add_session_limits(request).commands
+    opening, other = led.leader.hooks.upgrades.add_session_limits(request).commands
     assert other == request.commands[1]
     return opening[1]
 

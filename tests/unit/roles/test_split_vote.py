@@ -17,7 +17,7 @@ def candidate(**config):
     """Start one of five voters, which has lost its leader n5."""
     config |= {"heartbeat_timeout": 1.0, "election_timeout": 1.0}
     node = ScriptedNode(FIVE, entries(2, terms=(1, 2)), HardState(TERM), config)
-    node.core.leader_client.leader_header = header("n5")
+    node.core.state.leader_header = header("n5")
     node.start(Candidate)
     return node
 

@@ -6,7 +6,8 @@ import pytest
 
 from raft.consensus.inbox_messages import Apply, NewerTermSeen
 from raft.consensus.leader import Leader
-from raft.consensus.transfer import most_up_to_date_voter, slowness_rank
+from raft.consensus.transfer import most_up_to_date_voter
+from raft.engine.autopilot.successors import slowness_rank
 from raft.errors import (
     LeadershipLostError,
     LeadershipTransferError,

@@ -65,7 +65,7 @@ def test_a_restore_replaces_the_log_beyond_the_backups_index_and_commands_resume
 
 def test_the_entries_that_must_follow_a_restore_are_appended_behind_it():
     led, ends = Restoring(ALONE), []
-    led.leader.upgrades.plan_restore = lambda _: (
+    led.leader.hooks.upgrades.plan_restore = lambda _: (
         str,
         lambda: ends.append(led.core.raft_log.last_index()),
     )
@@ -91,7 +91,7 @@ def test_no_restore_begins_while_another_operation_is_pending(pending):
     if pending == "change":
         led.change(ChangeKind.ADD_NONVOTER, "n4", "n4:1")
     elif pending == "switch":
-        led.leader.deployments.is_holding = lambda: True
+        led.leader.hooks.deployments.is_holding = lambda: True
     else:
         led.begin()
     if pending == "restore":
@@ -108,7 +108,9 @@ def test_a_backup_is_discarded_if_it_cannot_follow_what_happened_during_its_uplo
     future = led.begin()
     {
         "members": lambda: led.change(ChangeKind.ADD_NONVOTER, "n4", "n4:1"),
-        "release": lambda: setattr(led.leader.restores, "_label", lambda: "new"),
+        "release": lambda: setattr(
+            led.leader.hooks.deployments, "label_for_restore", lambda: "new"
+        ),
         "entries": lambda: led.node.apply(b"x"),
         "transfer": led.transfer,
         "thread": lambda: setattr(led.runtime, "no_thread_for", "restore"),

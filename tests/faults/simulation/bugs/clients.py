@@ -22,7 +22,7 @@ BUGS = (
     bug(
         "answered before it is committed",
         "a caller hears of success when its entry is dispatched",
-        "Leader._dispatch",
+        "Leader.dispatch",
         "            apply.future.set_index(index)\n",
         "            apply.future.set_index(index)\n            apply.succeed(index)\n",
         caught_by="tests/unit/roles/test_leader.py::test_the_leaders_match_index_advances_only_after_its_write",

@@ -57,7 +57,7 @@ BUGS = (
         "own match moves at once",
         "commit ahead of the disk: the leader counts before its own disk has the entry"
         " (thesis 10.2.1, gone wrong)",
-        "Leader._dispatch",
+        "Leader.dispatch",
         "        core.raft_log.append(logs)\n",
         "        core.raft_log.append(logs)\n        self.commitment.match(core.local_id, index)\n",
         caught_by="tests/unit/roles/test_leader.py::test_the_leaders_match_index_advances_only_after_its_write",

@@ -96,7 +96,7 @@ BUGS = (
     bug(
         "vote of one that forgot counts",
         "only what it has stored is not believed (disk-loss detection)",
-        "Candidate._identify_voter",
+        "votes.identify_voter",
         "if verdict is IncarnationVerdict.ANOTHER and not is_ordinary_refusal:",
         "if False:",
         caught_by="tests/unit/engine/test_admission.py::test_a_candidate_neither_counts_a_rebuilt_voter_nor_blames_it_for_refusing",

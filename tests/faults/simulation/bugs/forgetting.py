@@ -38,7 +38,7 @@ BUGS = (
     bug(
         "older copy ignores the record of a voter that joined later",
         "8170fedd: after ten timeouts it voted for that candidate, which lacked committed entries",
-        "request_vote._candidate_rejection",
+        "votes.lost_disk_rejection",
         "if reveals_rollback(core, request.records) and",
         "if False and",
         caught_by="tests/unit/engine/test_epochs.py::test_an_old_copy_refuses_a_non_member_that_reveals_it_but_stays_unmarked",

@@ -8,7 +8,7 @@ BUGS = (
     bug(
         "handover ignores a replay",
         "a restarted voter was made leader, and held all commands until it had replayed its log",
-        "LeadershipTransfers._preferred_candidates",
+        "successors.best_successors",
         "math.ceil(report.replay_seconds)",
         "0",
         caught_by=f"{_TESTS}test_a_handover_passes_over_a_voter_that_replays",
@@ -16,7 +16,7 @@ BUGS = (
     bug(
         "handover ignores the speed",
         "a stopping leader chose the first voter in the list, which was throttled",
-        "LeadershipTransfers._preferred_candidates",
+        "successors.best_successors",
         "slowness_rank(peer, report)",
         "0",
         caught_by=f"{_TESTS}test_a_handover_chooses_the_voter_that_has_answered_fastest",

@@ -80,12 +80,12 @@ BUGS = (
             Change(
                 "Leader.on_tail_write_failed",
                 "        super().on_tail_write_failed(message)\n"
-                "        self._step_down(StorageFailedError(f\"the leader's disk failed:"
+                "        self.step_down(StorageFailedError(f\"the leader's disk failed:"
                 ' {message.error}"))\n',
                 "        super().on_tail_write_failed(message)\n",
             ),
             Change(
-                "Leader._tick_additions",
+                "Leader._check_progress",
                 "        if not self.core.disk.is_healthy():\n            # Departure 8",
                 "        if False:\n            # Departure 8",
             ),

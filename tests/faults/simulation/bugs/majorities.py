@@ -64,7 +64,7 @@ BUGS = (
     bug(
         "sole voter steps down after a clock step",
         "0.1.0: commands in flight failed, and the others waited for an election timeout",
-        "Leader._continue_in_next_term",
+        "next_term._continue_in_next_term",
         "if is_alone and",
         "if False and",
         caught_by="tests/unit/roles/test_clock_jump.py::test_commands_in_flight_succeed_in_the_next_term",
@@ -128,7 +128,7 @@ BUGS = (
     bug(
         "standby node campaigns right after its vote",
         "it deposes the server that it has just elected",
-        "Follower.on_rpc",
+        "elections.reason_to_campaign",
         "vote_age < core.config.election_timeout",
         "False",
         caught_by="tests/unit/roles/test_caretaker.py::test_a_standby_node_campaigns_at_once_only_if_it_obstructs_the_election",

@@ -39,8 +39,8 @@ BUGS = (
     bug(
         "asker keeps its first incarnation",
         "the forwarding client hid a rollback that was detected after startup",
-        "Core.advertise_incarnation",
-        "self.leader_client.header = replace(self.leader_client.header, incarnation=incarnation)",
+        "NodeHooks.on_new_incarnation",
+        "client.header = replace(client.header, incarnation=incarnation)",
         "pass",
         caught_by="tests/unit/roles/test_reads.py::test_a_follower_sends_its_term_and_its_present_incarnation",
     ),

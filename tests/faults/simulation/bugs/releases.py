@@ -46,7 +46,7 @@ BUGS = (
         "outvoted caretaker sends its snapshot",
         "a lagging voter got the state that a majority had contradicted",
         "send_snapshot._open_newest_snapshot",
-        "meta.index <= context.outvoted_at()",
+        "meta.index <= context.last_invalid_snapshot()",
         "False",
         caught_by=f"{_OUTVOTED}test_an_outvoted_leader_does_not_send_its_snapshot_to_a_lagging_voter",
     ),

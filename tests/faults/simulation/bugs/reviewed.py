@@ -43,10 +43,10 @@ BUGS = (
         "2236290: its leader lost the quorum during a restore by hand, and has to be rebuilt",
         "append_entries._matches_previous_entry",
         "        return False  # departure 19",
-        "        if index == NO_INDEX and request.entries and request.term > unsettled.term:\n"
+        "        if index == 0 and request.entries and request.term > unsettled.term:\n"
         "            from raft.errors import RaftInternalError\n\n"
         '            raise RaftInternalError(f"{unsettled.id} was never committed")\n'
-        "        return index == NO_INDEX  # departure 19",
+        "        return index == 0  # departure 19",
         caught_by="tests/unit/engine/test_pending_restore.py::test_a_later_leader_with_its_whole_log_is_refused_until_it_sends_a_snapshot",
     ),
     bug(
@@ -93,7 +93,7 @@ BUGS = (
     bug(
         "server with a full disk is preferred",
         "2236290: it hands leadership over, and gets it back, again and again",
-        "Core.advertise_health",
+        "Services.advertise_health",
         "        priority=0 if is_unhealthy else self.config.priority,\n",
         "        priority=self.config.priority,\n",
         caught_by="tests/unit/roles/test_health.py::test_it_ends_when_space_is_back_without_a_write",

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raft.consensus.core import Core
+from raft.engine.services import Services
 from raft.errors import PeerUnreachableError
 from raft.messages import ReadIndexRequest
 from raft.node import Raft
@@ -37,7 +37,7 @@ _SLOW_CLOCK = 0.1  # clock speed at which a deposed leader keeps its lease durin
 _POLL_INTERVAL = 0.005
 
 
-def _core(server: SimServer) -> Core:
+def _core(server: SimServer) -> Services:
     if server.node is None:
         raise _AbandonedError(f"{server} is down")
     return server.node._core

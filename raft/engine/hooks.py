@@ -1,0 +1,203 @@
+"""`NodeHooks`: the calls from `raft.consensus` into the additions that any role may make.
+
+The leader's are in `leader_hooks.py`. A hook changes neither the term, the vote, the log nor the
+commit index. It runs on the main thread, unless its section says otherwise.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, TypedDict
+
+from raft.consensus.inbox_messages import Apply, DigestComputed, ReportChanged
+from raft.consensus.leader import Leader
+from raft.consensus.role import Handler, Role
+from raft.engine.diagnostics.entry_types import scan_with_types
+from raft.engine.diagnostics.explain import publish_status, update_advertised_health
+from raft.engine.leader_hooks import LeaderHooks
+from raft.engine.releases import elections
+from raft.engine.releases.labels import OtherReleaseError, OutvotedError
+from raft.engine.requests import AddedRequest, receive_request
+from raft.engine.services import Services
+from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, RPCHeader
+from raft.status.machine_status import explain_stall
+from raft.types import NO_INDEX, Log, LogType, Server, ServerAddress, ServerID, SnapshotMeta
+
+# Advice to add to `NotLeaderError`, by entry type. Retrying on the same follower cannot help, so
+# the advice names the method that does work on a follower.
+_FOLLOWER_ADVICE = {
+    LogType.COMMAND: "`apply` works only on the leader: use `call`, which forwards the command",
+    LogType.BARRIER: "`barrier` works only on the leader: use `read_barrier` before a read",
+}
+
+
+class FollowerReport(TypedDict, total=False):
+    """The fields of an `AppendEntriesResponse` that the additions fill."""
+
+    backed_up_at: int
+    status: bytes
+    replay: int
+    wants_snapshot: int
+
+
+class NodeHooks:
+    """The value of `Core.hooks`."""
+
+    def __init__(self, core: Services) -> None:
+        self._core = core
+
+    # ---- messages and events ----
+
+    def for_leader(self, leader: Leader) -> LeaderHooks:
+        """Build the additions of a new leader."""
+        return LeaderHooks(self._core, leader)
+
+    def handlers(self) -> dict[type[Any], Handler]:
+        """Return the handlers of the additions' inbox messages."""
+        core = self._core
+        return {
+            DigestComputed: lambda message: core.advertise_digest(message.index, message.digest),
+            ReportChanged: lambda _: update_advertised_health(core),
+        }
+
+    def on_request(self, role: Role, rpc: RPC, request: AddedRequest) -> None:
+        receive_request(self._core, role, rpc, request)
+
+    def on_leader_known(self) -> None:
+        self._core.forwarder.wake()
+        self._core.follower_reads.wake()
+
+    def on_leader_changed(self) -> None:
+        publish_status(self._core)  # some findings hold only while no leader is known
+
+    def on_leader_commit(self, index: int) -> None:
+        self._core.startup_replay.observe(index)
+
+    def on_follower_tick(self) -> None:
+        update_advertised_health(self._core)
+        self._core.relay_server.expire()
+
+    def on_reload(self) -> None:
+        update_advertised_health(self._core)
+
+    def on_new_incarnation(self, incarnation: str) -> None:
+        client = self._core.leader_client
+        client.header = replace(client.header, incarnation=incarnation)
+
+    def on_restore_committed(self) -> None:
+        self._core.status.restored_at = self._core.runtime.wall_time_ns() / 1e9
+
+    def report_fsm_failure(self, error: BaseException) -> bool:
+        """Log that the FSM cannot apply entries, and tell the peers. Return False if it can."""
+        core = self._core
+        if isinstance(error, OtherReleaseError) and core.fsm.restores.failure is None:
+            return False  # this server has taken the release over, or has got the state since
+        if isinstance(error, OtherReleaseError) and error.label:
+            core.logger.info("standing by release=%s state_of=%s", core.config.release, error.label)
+        elif not isinstance(error, OutvotedError):  # the verdict has been logged
+            core.logger.error("state machine cannot apply entries error=%s", error)
+        update_advertised_health(core)
+        core.follower_reads.wake()  # for `StandbyCheck`
+        return True
+
+    def explain_pause(self, seconds: float) -> str:
+        """Return the likely cause of a pause of this process that has just ended."""
+        if method := self._core.fsm.timings.blame(seconds):
+            return explain_stall(self._core.fsm_layers[-1], method)
+        return "the interpreter was held, or the machine paused or is overloaded"
+
+    # ---- elections ----
+
+    def expects_new_leader(self) -> bool:
+        """Return True if a follower should keep its election timeout short without a leader."""
+        return elections.is_switching(self._core)
+
+    def reason_to_campaign(self) -> str:
+        """Return why a follower that has answered a pre-vote should campaign itself, or ""."""
+        return elections.reason_to_campaign(self._core)
+
+    def may_campaign_without_fsm(self, leaderless_seconds: float) -> bool:
+        return elections.may_campaign(self._core, leaderless_seconds)
+
+    def may_succeed_without_fsm(self, leader: RPCHeader) -> bool:
+        """Return True if both this server and `leader` stand by, and this one has come further."""
+        return self._core.release_report().is_further_than(leader.release)
+
+    # ---- snapshots from the leader ----
+
+    def on_snapshot_offered(self, index: int) -> None:
+        self._core.startup_replay.on_snapshot_offered(index)
+
+    def wants_snapshot(self, index: int) -> bool:
+        """Return True to install a snapshot although the log may have its entries."""
+        core = self._core
+        is_needed = NO_INDEX < (core.release_report().needs or core.fsm.missed_abort()) <= index
+        return is_needed or self.skips_replay(index)
+
+    def skips_replay(self, index: int) -> bool:
+        """Return True if the snapshot is only quicker than applying the entries."""
+        return self._core.startup_replay.is_replaced_by(index)
+
+    def on_snapshot_installed(self) -> None:
+        self._core.advertise_release()
+
+    def on_snapshot_ended(self) -> None:
+        """Note that an offered snapshot is no longer on its way, whatever the outcome."""
+        self._core.startup_replay.end_transfer()
+
+    # ---- heartbeats (any thread) ----
+
+    def add_report(self, heartbeat: AppendEntriesRequest) -> AppendEntriesRequest:
+        """Return the leader's previous heartbeat, with the additions' fields up to date."""
+        if (backed_up_at := self._core.last_backup.time()) != heartbeat.backed_up_at:
+            heartbeat = replace(heartbeat, backed_up_at=backed_up_at)
+        if (status := self._core.status.for_followers()) != heartbeat.status:
+            heartbeat = replace(heartbeat, status=status)
+        return heartbeat
+
+    def on_heartbeat(self, heartbeat: AppendEntriesRequest) -> None:
+        self._core.status.of_leader = heartbeat.status
+
+    def answer_heartbeat(self, heartbeat: AppendEntriesRequest) -> FollowerReport:
+        """Return the report for a response that the transport's thread sends."""
+        core, report = self._core, self.answer_entries(heartbeat)
+        report["replay"], report["wants_snapshot"] = core.startup_replay.report()
+        report["status"] = core.status.for_leader(core.fsm.pending())
+        return report
+
+    def answer_entries(self, request: AppendEntriesRequest) -> FollowerReport:
+        """Take over a heartbeat's time of the last backup, and report a later one."""
+        self._core.last_backup.merge(request.backed_up_at)
+        own = self._core.last_backup.time()
+        return {"backed_up_at": own if own > request.backed_up_at and request.is_heartbeat() else 0}
+
+    def read_report(self, response: AppendEntriesResponse) -> None:
+        self._core.last_backup.merge(response.backed_up_at)
+
+    # ---- questions and notices from any thread ----
+
+    def is_standby(self) -> bool:
+        """Return True if the state machine applies nothing for now, although it has not failed."""
+        return bool(self._core.fsm.standby())
+
+    def describe_outage(self) -> str:
+        """Return why no leader could serve a request either, or ""."""
+        return self._core.describe_missing_release()
+
+    def advise_caller(self, refused: Apply) -> str:
+        """Return the advice for the `NotLeaderError` of a command or barrier, or ""."""
+        can_forward = self._core.leader_client.supports_forwarding()
+        return _FOLLOWER_ADVICE.get(refused.type, "") if can_forward else ""
+
+    def locate_leader(self, leader_id: ServerID, advertised: ServerAddress) -> Server:
+        return self._core.leader_client.locate(leader_id, advertised)
+
+    def last_invalid_snapshot(self) -> int:
+        """Return the index up to which no snapshot may be sent, because its state was outvoted."""
+        return self._core.features.release.outvoted_at
+
+    def on_snapshot_stored(self, meta: SnapshotMeta, snapshot_id: str) -> None:
+        if self._core.fsm.is_following() and not meta.unsettled:  # it gets one each second
+            self._core.snapshotter.mark_received(snapshot_id, meta.index)
+
+    def scan_lost_entries(self, first: int) -> Iterator[tuple[Log, str, str]]:
+        return scan_with_types(self._core, first)

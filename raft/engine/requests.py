@@ -1,0 +1,88 @@
+"""The receivers of the RPCs that Raft does not have. They run on the main thread, in any role."""
+
+from raft.consensus.leader import Leader
+from raft.consensus.role import Role
+from raft.engine.services import Services
+from raft.errors import NotAppliedError, NotLeaderError
+from raft.messages import (
+    RPC,
+    ErrandRequest,
+    ForwardRequest,
+    ForwardResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    RelayRequest,
+    Response,
+    SettingsRequest,
+    SettingsResponse,
+)
+from raft.types import NO_INDEX, ServerID
+
+type AddedRequest = ForwardRequest | SettingsRequest | ErrandRequest
+
+
+def receive_request(core: Services, role: Role, rpc: RPC, request: AddedRequest) -> None:
+    """Pass an RPC, whose sender has been checked, to the receiver for its request type."""
+    if isinstance(request, ForwardRequest):
+        if request.line:
+            rpc = core.receipts.attach(rpc, request)
+        if isinstance(request, RelayRequest):
+            _receive_relay(core, role, rpc, request)
+        else:
+            _receive_forward(core, role, rpc, request)
+    elif isinstance(request, SettingsRequest):
+        _receive_settings(core, rpc, request)
+    else:
+        _receive_admin_request(core, rpc, request.header.id)
+
+
+def _receive_forward(core: Services, role: Role, rpc: RPC, request: ForwardRequest) -> None:
+    if isinstance(role, Leader):
+        role.hooks.commands.on_forward(rpc, request)
+    else:
+        reason = f"{core.local_id} does not lead"
+        rpc.respond(ForwardResponse(core.header, core.state.term, NO_INDEX, reason))
+
+
+def _receive_relay(core: Services, role: Role, rpc: RPC, request: RelayRequest) -> None:
+    """Run the commands and queries of a member that stands by, and send it the answers."""
+    if core.membership.latest.server(sender := request.header.id) is None:
+        raise NotLeaderError(f"{sender} is not a member")
+    if not request.sequence:  # the member is only busy
+        core.peer_answers.serve(rpc, request)
+        return
+    forwarded, queries = core.relay_server.begin(rpc, request)
+
+    def run_queries(response: Response | None, _: Exception | None) -> None:
+        assert isinstance(response, ReadIndexResponse)
+        for question, future in queries:
+            if response.index:
+                core.fsm.queries.submit(question, future)
+            else:
+                future.fail(NotLeaderError(response.reason))
+
+    if queries:
+        read = ReadIndexRequest(core.leader_client.header)
+        role.on_read_index(RPC(read, run_queries), read)
+    if request.commands:
+        _receive_forward(core, role, forwarded, request)
+    else:
+        forwarded.respond(ForwardResponse(core.header, core.state.term))
+
+
+def _receive_settings(core: Services, rpc: RPC, request: SettingsRequest) -> None:
+    """Apply a cluster-wide settings change. Only the current leader may send one."""
+    if (sender := request.header.id) != core.state.leader()[1]:
+        raise NotLeaderError(f"{core.local_id} does not recognize {sender} as the leader")
+    core.settings.change(dict(request.settings), may_wait=False)
+    rpc.respond(SettingsResponse(core.header))
+
+
+def _receive_admin_request(core: Services, rpc: RPC, sender: ServerID) -> None:
+    """Pass a peer's admin request to its handler, along with whether the sender is a voter.
+
+    A voter can be trusted with such requests, because it could lead and carry them out itself.
+    """
+    if core.admin_request_handler is None:
+        raise NotAppliedError(f"{core.local_id} does not accept client requests")
+    core.admin_request_handler(rpc, core.membership.latest.has_vote(sender))
