@@ -11,9 +11,10 @@ from tests.go_names import ROOT, exported_names, snake_case
 
 pytestmark = pytest.mark.slow
 
-TEXT = "".join(
-    (ROOT / page).read_text() for page in ("docs/porting.md", "docs/go-names.md", "INTERNALS.md")
-)
+ARCHITECTURE = (ROOT / "docs/architecture.md").read_text()
+GO_FILES = ARCHITECTURE.partition("## From hashicorp/raft")[2].partition("\n## ")[0]
+TEXT = "".join((ROOT / page).read_text() for page in ("docs/porting.md", "docs/go-names.md"))
+TEXT += f"\n## Files\n{GO_FILES}"
 ENUMS = ("raft.LogType", "raft.ChangeKind", "raft.RaftState", "raft.ServerSuffrage")
 MODULES = (
     "raft",
@@ -35,7 +36,7 @@ def exceptions() -> set[str]:
 EXCEPTIONS = exceptions()
 OURS = sorted(set(re.findall(r"`(raft(?:sqlite)?(?:\.\w+)+)`", TEXT)))
 FILES = sorted(set(re.findall(r"`(examples/[\w/.]+)`", TEXT)))
-MAP = re.findall(r"\| `([\w/]+\.py)`: (.*) \|$", TEXT, re.MULTILINE)
+MAP = re.findall(r"`([\w/]+\.py)`: ((?:`[\w.]+`(?:, )?)+)", GO_FILES)
 
 
 def find(name: str) -> Any:

@@ -44,7 +44,6 @@ def named_paragraphs(page: str, heading: str) -> list[str]:
 REFERENCES = (ROOT / "tests" / "references.md").read_text()
 ARCHITECTURE = (ROOT / "docs" / "architecture.md").read_text()
 RULES = (ROOT / "docs" / "design-rules.md").read_text()
-INTERNALS = (ROOT / "INTERNALS.md").read_text()
 CATALOGUE = (ROOT / "tests" / "scenarios.md").read_text()
 
 SCENARIOS = scenarios_in(first_cells(CATALOGUE))
@@ -93,11 +92,10 @@ def dead_names(page: str) -> list[str]:
 
 
 def test_names_in_the_architecture_exist() -> None:
-    ours = re.sub(
-        r"## (From Go's files|Interpreter tricks).*?(?=\n## |\Z)", "", INTERNALS, flags=re.S
-    )
+    foreign = r"## (From hashicorp/raft|Interpreter tricks).*?(?=\n## |\Z)"
+    ours = re.sub(foreign, "", ARCHITECTURE + RULES, flags=re.S)
 
-    assert dead_names(ARCHITECTURE + RULES + ours) == []
+    assert dead_names(ours) == []
     assert dead_names("`Commitment._recalculate` and `Commitment._reca1culate`") != []
 
 
