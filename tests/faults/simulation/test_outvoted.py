@@ -346,7 +346,9 @@ def test_an_outvoted_leader_does_not_send_its_snapshot_to_a_lagging_voter(seed, 
         world.begin(n1)
         n5.crash()
         world.write(n1, 20)
+        n3.call(lambda node: node.snapshot().result(), 60)
         world.diverge(n3)
+        assert n3.node._core.raft_log.first_index() > 10  # so its log is of no use to n5
         n4.crash()
         world.write(n1)  # so that only n3 can be elected below
         n1.crash()
