@@ -11,13 +11,16 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from datetime import date, time
-from typing import Any, NamedTuple, Protocol
+from itertools import chain
+from types import NoneType
+from typing import Any, NamedTuple, Protocol, cast
 from weakref import WeakSet
 
+from raft.encoding.sql_control import PAUSING_RULES
 from raft.encoding.values import dump_request, load_value
 from raft.errors import EnqueueTimeoutError, InvalidConfigError, ProtocolError
 from raft.runtime import THREADS, Deadline
-from raftsqlite.fsm.connection import change_foreign_keys
+from raftsqlite.fsm.connection import Connection, Cursor, change_foreign_keys
 from raftsqlite.fsm.datetimes import adapt_value
 from raftsqlite.fsm.scripts import split_script
 lazy from raftsqlite.fsm.database import Database
@@ -30,6 +33,7 @@ _PREFIX = b"raftsql/1\n"
 _MAX_RESULT_BYTES = 16 << 20  # for all rows of a command
 _OVERHEAD_BYTES = 32  # counted for each row and each value, as Python needs about that much
 _INTEGERS = range(-(2**63), 2**63)
+_VALUE_TYPES = frozenset({NoneType, int, float, str, bytes})
 # The first alternative skips comments. Only the group is a token.
 _TOKEN = re.compile(
     r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*'?|"[^"]*"?|`[^`]*`?|\[[^]]*]?"""
@@ -170,13 +174,31 @@ def _parse_script(script: str, parameters: Any) -> list[Statement]:
     if items == []:  # either no parameters, or no rows of parameters
         return [Statement(sql, [] if _has_marks(sql, "?", *_NAME_MARKS) else [[]]) for sql in texts]
     has_rows = isinstance(items, list) and (isinstance(items[0], Mapping) or _is_ordered(items[0]))
-    bindings = [_convert_binding(each) for each in (items if has_rows else [items])]
+    bindings = _convert_bindings(items if has_rows else [items])
     if len(texts) != 1:
         raise ValueError(
             f"a list of parameters needs one statement, but the SQL has {len(texts)}. Give each"
             " statement its own parameters, or use named ones"
         )
     return [Statement(texts[0], bindings)]
+
+
+def _convert_bindings(given: list[Any]) -> list[Binding]:
+    bindings = [list(each) if type(each) is tuple else each for each in given]
+    names = chain.from_iterable([each for each in bindings if type(each) is dict])
+    if _are_bindings(bindings) and {str}.issuperset(map(type, names)):
+        return bindings
+    return list(map(_convert_binding, bindings))
+
+
+def _are_bindings(found: list[Any]) -> bool:
+    """Return True if each item is a list or a dict of values that SQLite takes as they are."""
+    if not {list, dict}.issuperset(map(type, found)):
+        return False
+    values = list(chain.from_iterable([i.values() if type(i) is dict else i for i in found]))
+    integers = [each for each in values if type(each) is int] or [0]
+    is_in_range = min(integers) in _INTEGERS and max(integers) in _INTEGERS
+    return is_in_range and _VALUE_TYPES.issuperset(map(type, values))
 
 
 def _convert_binding(binding: Any) -> Binding:
@@ -249,7 +271,7 @@ def apply_sql(db: Database, command: bytes) -> list[dict[str, object]]:
 
     A statement cannot use `EXPLAIN`.
     """
-    statements, runner = _decode(command), _Runner(db.conn)
+    statements, runner = _decode(command), _Runner(cast(Connection, db.conn))
     if change_foreign_keys(db.conn, [each.sql for each in statements]):
         return [runner.run(Statement("", []))]
     if len(statements) == 1 and _KEYS_OFF.match(statements[0].sql):
@@ -303,22 +325,14 @@ def _decode(command: bytes) -> list[Statement]:
 def _is_statement(found: object) -> bool:
     match found:
         case [str(sql), list(bindings)]:
-            return "\0" not in sql and all(map(_is_binding, bindings))
+            return "\0" not in sql and _are_bindings(bindings)
     return False
-
-
-def _is_binding(found: object) -> bool:
-    values = list(found.values()) if isinstance(found, dict) else found
-    return isinstance(values, list) and all(
-        each in _INTEGERS if type(each) is int else isinstance(each, None | float | str | bytes)
-        for each in values
-    )
 
 
 class _Runner:
     """Runs the statements of one command, and limits the total size of their rows."""
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._free_bytes = _MAX_RESULT_BYTES
         self._rowid = 0  # of the latest insert
@@ -335,22 +349,35 @@ class _Runner:
         may_return = verb in ("select", "values") or (
             "returning" in sql.lower() and "returning" in map(str.lower, _tokens(sql))
         )
+        is_insert, may_update = verb in ("insert", "replace"), "conflict" in sql.lower()
         with self._limit_values() if may_return else nullcontext():
-            for binding in statement.bindings:
+            bindings = iter(statement.bindings)
+            for binding in bindings:
                 if description := cursor.execute(sql, binding).description:
                     columns = [column[0] for column in description]
                     rows += [self._count(row) for row in cursor]
-                # `rowcount` misses WITH, and `changes()` is left over after any other statement.
-                if verb in _CHANGING_VERBS:
-                    count, rowid = cursor.execute(
-                        "SELECT changes(), last_insert_rowid()"
-                    ).fetchone()
+                if verb not in _CHANGING_VERBS:  # `changes()` is left over from another statement
+                    continue
+                for count, rowid in self._finish_writes(cursor, sql, bindings):
                     changes += count
                     # An upsert that updates leaves the rowid of the previous insert, or 0.
-                    is_stale = rowid == self._rowid and (not rowid or "conflict" in sql.lower())
-                    if count and verb in ("insert", "replace") and not is_stale:
+                    is_stale = rowid == self._rowid and (not rowid or may_update)
+                    if count and is_insert and not is_stale:
                         last_rowid = self._rowid = rowid
         return {"columns": columns, "rows": rows, "changes": changes, "last_rowid": last_rowid}
+
+    def _finish_writes(
+        self, cursor: Cursor, sql: str, remaining: Iterator[Binding]
+    ) -> Iterable[tuple[int, int]]:
+        """Return `changes()` and `last_insert_rowid()` for the write that has just run.
+
+        If the cursor knows them, also run the remaining bindings, and add a pair for each one.
+        """
+        # `rowcount` misses WITH. Under the earlier rules, the steps of this query count towards a
+        # budget that decides outcomes, so a stored log needs them.
+        if cursor.rowcount < 0 or cursor.description or self._connection.rules < PAUSING_RULES:
+            return [cursor.execute("SELECT changes(), last_insert_rowid()").fetchone()]
+        return chain([(cursor.rowcount, cursor.lastrowid or 0)], cursor._repeat(sql, remaining))
 
     def _drops_parent(self, sql: str) -> bool:
         """Return True for a DROP TABLE of a table that a foreign key refers to."""
@@ -372,7 +399,7 @@ class _Runner:
     def _count(self, row: tuple[Value, ...]) -> list[Value]:
         self._free_bytes -= _OVERHEAD_BYTES * (len(row) + 1)
         for value in row:
-            if isinstance(value, str | bytes):
+            if isinstance(value, (str, bytes)):
                 self._free_bytes -= len(value.encode() if isinstance(value, str) else value)
         if self._free_bytes < 0:
             raise sqlite3.DataError(

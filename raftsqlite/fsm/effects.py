@@ -51,11 +51,16 @@ class Effect:
         """Add a statement, unless it only reads."""
         if type(sql) is str and (_is_short_read if len(sql) < _CACHED_LENGTH else _is_read)(sql):
             return
-        if isinstance(parameters, _SEQUENCES):
-            self.add("positional", sql, *parameters)
-        elif type(parameters) is dict:
-            self.add("named", sql, *parameters, *parameters.values())
+        if isinstance(parameters, _SEQUENCES) or type(parameters) is dict:
+            self.add(*_flatten(sql, parameters))
         else:
+            self._match_nothing()
+
+    def add_plain_write(self, sql: str, parameters: Any) -> None:
+        """Like `add_statement`, for a write whose parameters are known to be plain values."""
+        try:
+            self._hash.update(marshal.dumps(_flatten(sql, parameters), _MARSHAL_VERSION))
+        except ValueError:  # a key of the dict is not plain
             self._match_nothing()
 
     def _match_nothing(self) -> None:
@@ -64,6 +69,12 @@ class Effect:
     def digest(self) -> bytes:
         """Return the hash."""
         return self._hash.digest()
+
+
+def _flatten(sql: str, parameters: Any) -> tuple[Any, ...]:
+    if type(parameters) is dict:
+        return "named", sql, *parameters, *parameters.values()
+    return "positional", sql, *parameters
 
 
 def _is_read(sql: str) -> bool:
