@@ -1,4 +1,4 @@
-"""Measure the time and memory of a dataclass's snapshot, digest and restore, by its size.
+"""Measure the processor time and memory of a dataclass's snapshot, digest and restore.
 
 The state is that of `make bench NAME=deployments ARGS=--state=dataclass`. The sizes take turns,
 each in a new process. Memory is the growth of that process's peak, with a restore over the live
@@ -22,9 +22,9 @@ def _peak_megabytes() -> float:
 
 
 def _seconds(function: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    began = time.process_time()
     function()
-    return time.perf_counter() - began
+    return time.process_time() - began
 
 
 def measure(megabytes: int) -> dict[str, float]:
@@ -39,7 +39,7 @@ def measure(megabytes: int) -> dict[str, float]:
 
 
 def main() -> None:
-    """Print the medians at 10 and 100 MB, and their ratio."""
+    """Print the medians for 100,000 and a million records, and their ratio."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3)
     with ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:

@@ -47,7 +47,7 @@ class Seats:
 
 @dataclass
 class Hold:
-    """A record of about 100 bytes in a snapshot, with its key."""
+    """A record of about 100 bytes as plain JSON, with its key."""
 
     user: str
     until: datetime

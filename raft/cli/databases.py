@@ -28,7 +28,7 @@ from raft.snapshots.archive import SQLITE_MAGIC, ProgressReader, open_backup, sy
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import with_checksum
 from raft.state.export import export_state, write_export
-from raft.state.machine import FIRST_LINE
+from raft.state.machine import FIRST_LINE, FIRST_LINES
 from raft.state.reader import MALFORMED
 from raft.types import Configuration, SnapshotMeta, one_line
 from raft.util import system
@@ -73,7 +73,7 @@ def export(client: RaftClient | None, options: argparse.Namespace) -> CommandRes
         with open_state(client, options.backup, line) as (meta, snapshot, is_current):
             state = _skip_wrappers(snapshot)
             start = state.read(len(FIRST_LINE))
-            if is_dataclass := start == FIRST_LINE:
+            if is_dataclass := start in FIRST_LINES:
                 _write_json(state, path)
             else:
                 _write_database(_unread(start, state), path)

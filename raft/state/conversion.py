@@ -21,7 +21,7 @@ from raft.state.reader import DraftReader, StateReader, from_line
 from raft.state.schema import Schema
 from raft.state.search import check_storable
 from raft.state.shapes import Misfit, Shape, describe_shape, find_misfits, rename_classes
-from raft.state.writer import StateWriter, write_state
+from raft.state.tables import TableWriter
 from raft.status.machine_status import MachineStatus
 from raft.types import sanitize_for_log
 from raft.util import system
@@ -179,7 +179,7 @@ class Conversion:
             self.durations[name] = system.monotonic() - began
         reader.remove_discarded_fields()
         try:
-            return list(write_state(self._schema, draft, StateWriter))
+            return list(TableWriter(self._schema).lines(draft))
         except TypeError as error:
             names = " or ".join(self._pending)
             raise ValueError(

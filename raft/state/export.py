@@ -8,18 +8,18 @@ import json
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
+from itertools import chain
 from typing import Any, NamedTuple, TextIO
 
-from raft.state.reader import from_line
-from raft.state.values import SCALARS
+from raft.state.reader import StateReader
+from raft.state.schema import Schema, Unknown
+from raft.state.values import JSON_TYPES, SCALARS
 from raft.state.writer import to_json
 
 _MAX_DEPTH = 40  # a deeper object moves to the top, because parsers limit the depth
 _MAX_POINTER_LENGTH = 1000  # a shared object with a longer one moves too, as each `$ref` repeats it
 _DEEP_OBJECTS = "$deep"
-_RECORD = "record"
-_MAPPINGS = (_RECORD, "dict", "frozendict", "Counter", "OrderedDict")
 
 
 class _Place(NamedTuple):
@@ -43,19 +43,41 @@ _ROOT = _Place(None, "#", 0, 1)
 
 @dataclass(slots=True, eq=False)
 class _Object:
-    tag: str
+    is_mapping: bool
     items: list[Any] = field(default_factory=list)  # in a mapping, keys and values in turn
     is_shared: bool = False
     pointer: str = ""  # once it has its place, if it is shared
 
 
+@dataclass(slots=True, eq=False)
+class _Scalar:
+    """Compares by identity, so that keys with the same plain form stay apart."""
+
+    plain: Any
+
+
+class _ClasslessReader(StateReader):
+    """Reads each record as an `Unknown`."""
+
+    def __init__(self) -> None:
+        super().__init__(Schema(make_dataclass(":root", ()), {}), {})
+
+    def read(self, lines: Iterable[bytes]) -> Unknown:
+        self.objects.append(root := Unknown(""))
+        self._read_lines(lines, root)
+        self._fill_dicts()
+        return root
+
+    def _scalar(self, tag: str, items: list[Any]) -> _Scalar:
+        return _Scalar(_plain_scalar(tag, items))
+
+    def _member(self, class_name: str, stored: str) -> _Scalar:
+        return _Scalar(stored)
+
+
 def export_state(lines: Iterable[bytes]) -> dict[str, Any]:
     """Return the machine's fields as JSON data, given the lines of a snapshot after the second."""
-    objects = [_Object(_RECORD, pointer="#")]
-    for line in lines:
-        number, *content = from_line(line)
-        _fill(objects[number], content, objects)
-    return _arrange(objects[0])
+    return _arrange(_to_objects(_ClasslessReader().read(lines)))
 
 
 def write_export(fields: dict[str, Any], file: TextIO) -> None:
@@ -64,34 +86,34 @@ def write_export(fields: dict[str, Any], file: TextIO) -> None:
     print(file=file, flush=True)
 
 
-def _fill(target: _Object, trees: list[Any], objects: list[_Object]) -> None:
-    if target.tag == _RECORD:
-        trees = [each for pair in (trees[0] or {}).items() for each in pair]
-    target.items += [_parse(each, objects) for each in trees if each != {}]
+def _to_objects(root: Unknown) -> _Object:
+    """Convert the values of `_ClasslessReader`, and mark those that are shared."""
+    known = {id(root): _Object(is_mapping=True, pointer="#")}
+    found: list[tuple[Any, _Object]] = [(root, known[id(root)])]  # grows during the loop
 
+    def convert(value: Any) -> Any:
+        kind = type(value)
+        if kind is str and not value.isascii():
+            # jq refuses a whole file for one lone surrogate, even in JSON's own escape.
+            return value.encode(errors="backslashreplace").decode()
+        if kind in JSON_TYPES:
+            return value
+        if kind is _Scalar:
+            return value.plain
+        if id(value) in known:
+            known[id(value)].is_shared = True
+            return known[id(value)]
+        new = _Object(isinstance(value, (Unknown, dict, frozendict)))
+        if kind not in (tuple, frozendict):  # these have no identity
+            known[id(value)] = new
+        found.append((value, new))
+        return new
 
-def _parse(tree: Any, objects: list[_Object]) -> Any:
-    if isinstance(tree, dict):
-        tag, items = _RECORD, list(tree.values())
-        if isinstance(items[0], str):  # the name of an enum's member
-            return items[0]
-    elif isinstance(tree, list):
-        tag, *items = tree
-    elif isinstance(tree, str) and not tree.isascii():
-        # jq refuses a whole file for one lone surrogate, even in JSON's own escape.
-        return tree.encode(errors="backslashreplace").decode()
-    else:
-        return tree
-    if tag == "ref":
-        objects[items[0]].is_shared = True
-        return objects[items[0]]
-    if tag in SCALARS:
-        return _plain_scalar(tag, items)
-    new = _Object(tag)
-    if tag not in ("tuple", "frozendict"):  # these have no number
-        objects.append(new)
-    _fill(new, items[1:] if tag == "deque" else items, objects)
-    return new
+    for source, target in found:
+        content = vars(source) if type(source) is Unknown else source
+        items = chain.from_iterable(content.items()) if target.is_mapping else content
+        target.items = list(map(convert, items))
+    return known[id(root)]
 
 
 def _plain_scalar(tag: str, items: list[Any]) -> Any:
@@ -111,7 +133,7 @@ def _plain_scalar(tag: str, items: list[Any]) -> Any:
 def _members(source: _Object) -> list[Any] | dict[str, Any]:
     """Return an object's content. A dict whose keys make no distinct texts is a list of pairs."""
     items, source.items = source.items, []
-    if source.tag not in _MAPPINGS:
+    if not source.is_mapping:
         return items
     pairs = list(zip(items[::2], items[1::2], strict=True))
     named = {
@@ -119,7 +141,7 @@ def _members(source: _Object) -> list[Any] | dict[str, Any]:
         for key, value in pairs
         if not isinstance(key, _Object)
     }
-    return named if len(named) == len(pairs) else [_Object("tuple", list(pair)) for pair in pairs]
+    return named if len(named) == len(pairs) else [_Object(False, list(pair)) for pair in pairs]
 
 
 def _arrange(root: _Object) -> dict[str, Any]:

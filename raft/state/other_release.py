@@ -209,7 +209,7 @@ class _FittingWriter(ArgumentWriter):
             raise GapError(release.migrating.get(kind, f"the class {name}"))
         return release.classes[name]
 
-    def _fields(self, number: int, record: object, depth: int) -> dict[str, Any]:
+    def _fields(self, record: object, depth: int) -> dict[str, Any]:
         kind, schema = type(record), self._schema
         values = schema.field_values(record) | schema.newer_fields.of(record)
         # A renamed field is not new, and may have another default under its old name.

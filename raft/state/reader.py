@@ -1,4 +1,4 @@
-"""Turns the trees and lines of `writer.py` back into values, and fits them to today's classes.
+"""Turns the output of `writer.py` and `tables.py` into values, and fits them to today's classes.
 
 The input can only choose among the schema's classes. Reading imports nothing, and calls no
 constructor of a stored object. Of the user's code, it runs the default factories of new fields,
@@ -7,17 +7,20 @@ the setters of fields, and the hashing of keys.
 
 import json
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import MISSING
+from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from raft.logs import get_logger
-from raft.state.schema import SENTINEL, Schema, Unknown, default_of
+from raft.state.schema import RECORD, SENTINEL, Schema, Unknown, default_of
 from raft.state.search import check_storable
 from raft.state.shapes import Misfit, find_all_misfits
+from raft.state.tables import MAX_ROWS
 from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS
-from raft.state.writer import KEEP_SURROGATES, to_json
+from raft.state.writer import KEEP_SURROGATES, ArgumentWriter, to_json
 
 Defaults = dict[str, dict[str, str]]  # JSON texts, by class and field. The machine's class is ""
 MALFORMED = (TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
@@ -78,11 +81,9 @@ class Reader:
             return container
         if type(tree) is dict:
             ((name, body),) = tree.items()
-            kind: Any = self._schema.classes.get(self._schema.renamed.get(name) or name)
             if type(body) is str:
-                if name == SENTINEL:
-                    return self._schema.sentinels.get(body) or self._unknown(f"{name}.{body}")
-                return self._enum_member(kind, name, body)
+                return self._member(name, body)
+            kind = self._find_class(name)
             record = object.__new__(kind) if kind in self._schema.fields else self._unknown(name)
             self.objects.append(record)
             if body is None:
@@ -111,7 +112,13 @@ class Reader:
     def _scalar(self, tag: str, items: list[Any]) -> Any:
         return SCALARS[tag].load(*items)
 
-    def _enum_member(self, kind: Any, class_name: str, stored: str) -> Any:
+    def _find_class(self, stored: str) -> Any:
+        return self._schema.classes.get(self._schema.renamed.get(stored) or stored)
+
+    def _member(self, class_name: str, stored: str) -> Any:
+        if class_name == SENTINEL:
+            return self._schema.sentinels.get(stored) or self._unknown(f"{class_name}.{stored}")
+        kind = self._find_class(class_name)
         members = getattr(kind, "__members__", {})
         is_old = members and stored not in members
         name = self._schema.current_name(kind, stored) if is_old else stored
@@ -263,12 +270,22 @@ class ResultReader(Reader):
             raise ValueError(f"the node seems to have renamed {kind.__name__}.{new[0]} to {name}")
 
 
+class _Column(NamedTuple):
+    """One field of many records, which `_adapt` treats like the field of one."""
+
+    records: list[Any]
+    values: list[Any]
+
+
 class StateReader(Reader):
     """Reads a snapshot. It drops an unknown field only if that still has the writer's default."""
 
     def __init__(self, schema: Schema, defaults: Defaults) -> None:
         super().__init__(schema)
         self._defaults = defaults
+        self._lines: Iterator[bytes] = iter(())
+        self._unknown_columns: list[tuple[type, str, str, _Column]] = []
+        self._with_setters: list[tuple[list[Any], dict[str, list[Any]]]] = []
 
     def fields(self, lines: Iterable[bytes], machine: object) -> dict[str, Any]:
         """Return the values of the fields. They may refer to `machine`, which is not changed."""
@@ -284,27 +301,175 @@ class StateReader(Reader):
         return self._schema.current_name(kind, self._schema.last_name(kind, stored))
 
     def _read_lines(self, lines: Iterable[bytes], draft: object) -> None:
+        self._lines = iter(lines)
+        first = self._next_line()
+        if first[0] == 0:
+            self._read_trees(chain([first], map(from_line, self._lines)), draft)
+        else:
+            self._read_tables(first, draft)
+
+    def _next_line(self) -> Any:
+        if (line := next(self._lines, None)) is None:
+            raise ValueError("the data is incomplete")
+        return from_line(line)
+
+    def _read_trees(self, lines: Iterable[Any], draft: object) -> None:
+        """Read the legacy format `raft.state 1`."""
         self._unfinished[0] = ""
-        for line in lines:
-            number, *content = from_line(line)
+        for number, *content in lines:
             stored_type = self._unfinished.pop(number)
             target = self.objects[number] if number else draft
-            if isinstance(target, list | deque | dict):
+            if isinstance(target, (list, deque, dict)):
                 self._add_items(number, target, stored_type, content)
             else:
                 self._set_fields(target, stored_type, *content)
 
+    # ---- tables ----
+
+    def _read_tables(self, headings: list[Any], draft: object) -> None:
+        tables = [[draft], *(self._new_objects(*each) for each in headings[1:])]
+        self.objects += chain.from_iterable(tables[1:])
+        for heading, rows in zip(headings, tables, strict=True):
+            if isinstance(rows[0], (list, deque, dict)):
+                self._fill_containers(rows)
+            else:
+                self._fill_records(rows, heading[2])
+        if next(self._lines, None) is not None:
+            raise ValueError("other data follows the state")
+        self._fill_dicts()
+        for records, columns in self._with_setters:
+            for record, *values in zip(records, *columns.values(), strict=True):
+                vars(record).clear()
+                for name, value in zip(columns, values, strict=True):
+                    object.__setattr__(record, name, value)
+        for kind, class_name, name, column in self._unknown_columns:
+            if not self._are_default(column.values, self._defaults.get(class_name, {}).get(name)):
+                raise self._loss_of(kind, name)
+
+    def _new_objects(self, tag: str, count: int, detail: Any = None) -> list[Any]:
+        if not 0 < count <= MAX_ROWS:
+            raise ValueError(f"a table has {count} rows")
+        if tag == "deque":
+            return [deque(maxlen=each) for each in detail]
+        if tag != RECORD:
+            return [CONTAINERS[tag]() for _ in range(count)]
+        if (kind := self._find_class(detail)) in self._schema.fields:
+            return list(map(object.__new__, repeat(kind, count)))
+        return [self._unknown(detail) for _ in range(count)]
+
+    def _fill_containers(self, containers: list[Any]) -> None:
+        is_dict = isinstance(containers[0], dict)
+        for target, items in zip(containers, self._read_contents(is_dict), strict=True):
+            if is_dict:
+                while piece := list(islice(items, 2 * MAX_ROWS)):
+                    self._dict_items.append((target, piece))
+            else:
+                target.extend(items)
+
+    def _fill_records(self, records: list[Any], class_name: str, in_place: bool = False) -> None:
+        kind = type(records[0])
+        columns = {name: self._read_column(len(records)) for name in self._next_line()}
+        fields = self._schema.fields.get(kind)
+        if fields is not None and list(columns) != list(fields):
+            stored = {name: _Column(records, values) for name, values in columns.items()}
+            adapted = self._adapt(records[0], class_name, stored, stored)
+            columns = {
+                name: i.values
+                if type(i) is _Column
+                else [default_of(fields[name]) for _ in records]
+                for name, i in adapted.items()
+            }
+        is_plain = kind in self._schema.plain_fields or not kind.__dictoffset__
+        if kind is not Unknown and (is_plain or in_place):
+            for name, values in columns.items():  # the class may be frozen
+                deque(map(object.__setattr__, records, repeat(name), values), maxlen=0)
+            return
+        for record, *values in zip(records, *columns.values(), strict=True):
+            vars(record).update(zip(columns, values, strict=True))
+        if kind is not Unknown:  # a setter may copy or check its value, so it waits for all tables
+            self._with_setters.append((records, columns))
+
+    def _read_contents(self, is_dict: bool) -> Iterator[Iterator[Any]]:
+        """Return the items of some containers, each to be used up before the next one's."""
+        lengths = self._next_line()
+        items: Iterator[Any] = self._read_items(sum(lengths))
+        if is_dict:  # keys and values in turn
+            items = chain.from_iterable(zip(items, self._read_items(sum(lengths)), strict=True))
+            lengths = [2 * each for each in lengths]
+        return map(islice, repeat(items), lengths)
+
+    def _read_items(self, total: int) -> Iterator[Any]:
+        sizes = (min(MAX_ROWS, total - start) for start in range(0, total, MAX_ROWS))
+        return chain.from_iterable(list(map(self._read_column, sizes)))
+
+    def _read_column(self, size: int) -> list[Any]:
+        values: Iterable[Any]
+        match self._next_line():
+            case ["json"]:
+                values = self._read_leaves(size)
+                if not JSON_TYPES.issuperset(map(type, values)):
+                    raise ValueError("a column of plain values has another one")
+            case ["ref"]:
+                values = map(self.objects.__getitem__, self._read_leaves(size))
+            case ["mixed", places]:
+                parts = {i: iter(self._read_column(n)) for i, n in Counter(places).items()}
+                values = map(next, map(parts.__getitem__, places))
+            case ["enum", class_name]:
+                names = self._read_leaves(size)
+                members = {each: self._member(class_name, each) for each in dict.fromkeys(names)}
+                values = map(members.__getitem__, names)
+            case ["record", class_name]:
+                values = self._new_objects(RECORD, size, class_name)
+                self._fill_records(values, class_name, in_place=True)
+                self.objects += values  # after all that have a number
+            case ["tuple"]:
+                values = map(tuple, self._read_contents(is_dict=False))
+            case ["frozendict"]:
+                contents = self._read_contents(is_dict=True)
+                values = [frozendict(_fill_dict({}, list(each))) for each in contents]
+            case [tag]:
+                values = map(self._scalar, repeat(tag), self._read_leaves(size))
+            case _:
+                raise ValueError("a column has an unknown form")
+        if len(column := list(values)) != size:
+            raise ValueError("a column has the wrong length")
+        return column
+
+    def _read_leaves(self, size: int) -> list[Any]:
+        items: list[Any] = []
+        while len(items) < size:
+            items += self._next_line()
+        return items
+
+    # ---- fields that this code lacks ----
+
     def _check_unknown_field(
         self, kind: type, class_name: str, name: str, tree: Any, new: list[str]
     ) -> None:
-        default = self._defaults.get(class_name, {}).get(name)
-        if to_json(tree) != default:
-            field = f"{kind.__name__}.{name}"
-            raise ValueError(
-                f"{field} has data, which this code would lose. To roll back, revert the logic, but"
-                f' keep the field. To rename it, set renamed = {{"{field}": "new_name"}} in'
-                f" {self._schema.root.__name__}. None as the new name discards the data"
-            )
+        if type(tree) is _Column:  # its values are not complete yet
+            self._unknown_columns.append((kind, class_name, name, tree))
+        elif to_json(tree) != self._defaults.get(class_name, {}).get(name):
+            raise self._loss_of(kind, name)
+
+    def _are_default(self, values: list[Any], text: str | None) -> bool:
+        if text is None:
+            return False
+        # The default is read like the values, because its classes may have changed too.
+        reader = StateReader(self._schema, self._defaults)
+        default = reader.value(json.loads(text))
+        reader._fill_dicts()
+        distinct = {id(each): each for each in (default, *values)}.values()
+        with suppress(TypeError, RecursionError):  # no default is nested that deeply
+            return len({to_json(ArgumentWriter(self._schema).tree(i)) for i in distinct}) == 1
+        return False
+
+    def _loss_of(self, kind: type, name: str) -> ValueError:
+        field = f"{kind.__name__}.{name}"
+        return ValueError(
+            f"{field} has data, which this code would lose. To roll back, revert the logic, but"
+            f' keep the field. To rename it, set renamed = {{"{field}": "new_name"}} in'
+            f" {self._schema.root.__name__}. None as the new name discards the data"
+        )
 
 
 class DraftReader(StateReader):
@@ -345,7 +510,8 @@ class DraftReader(StateReader):
 
     def _discard(self, record: object, name: str, value: object) -> None:
         field = type(record), self._schema.last_name(type(record), name)
-        self._discarded.setdefault(field, []).append((record, value))
+        pairs = zip(*value, strict=True) if type(value) is _Column else [(record, value)]
+        self._discarded.setdefault(field, []).extend(pairs)
 
     def _check_unknown_field(
         self, kind: type, class_name: str, name: str, tree: Any, new: list[str]

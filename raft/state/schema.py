@@ -15,12 +15,12 @@ from typing import Any, ClassVar, Final
 from raft.errors import RaftError
 from raft.state.newer_fields import NewerFields
 from raft.state.shapes import Misfit, Shape, find_misfits, shape_of
-from raft.state.values import BUILT_IN_TYPES, CONTAINERS, built_in_tag, refusal
+from raft.state.values import BUILT_IN_TYPES, CONTAINERS, JSON_TYPES, built_in_tag, refusal
 
 RECORD, ENUM = "record", "enum"  # the tags of the user's classes
 SENTINEL = ":sentinel"  # a sentinel is stored like a member of an enum with this name
 _INTERNAL_PREFIXES = ("__", "_abc_", "_raft_")
-MAX_CONSTANT_DEPTH = 5
+_MAX_CONSTANT_DEPTH = 5
 
 
 class DefinitionError(RaftError, TypeError):
@@ -41,9 +41,11 @@ def default_of(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def is_constant(value: Any, depth: int = MAX_CONSTANT_DEPTH) -> bool:
+def is_constant(value: Any, depth: int = _MAX_CONSTANT_DEPTH) -> bool:
     """Return True for a small immutable value, for which a copy is as good as the original."""
     kind = type(value)
+    if kind in JSON_TYPES:
+        return True
     if options := getattr(kind, "__dataclass_params__", None):
         if not (options.frozen and options.eq):
             return False
@@ -63,7 +65,7 @@ def check_frozen_key(key: object) -> None:
     if not (isinstance(key, str | Unknown) or is_constant(key)):
         raise TypeError(
             "a key of a frozendict must be wholly immutable, compare by value, and have at most"
-            f" {MAX_CONSTANT_DEPTH} levels. Use a dict"
+            f" {_MAX_CONSTANT_DEPTH} levels. Use a dict"
         )
 
 
@@ -80,7 +82,7 @@ class Schema:
         self.newer_fields = NewerFields()
         self.omitted_fields: set[str] = set()  # by older callers. Each is logged once
         self.default_ids: set[int] = set()  # of the frozen dataclasses that are defaults
-        self._plain_fields: dict[type, tuple[str, ...]] = {}  # of classes without slots or setters
+        self.plain_fields: dict[type, tuple[str, ...]] = {}  # of classes without slots or setters
         self._tags: dict[type, str] = {}
         self._seen_annotations: list[object] = []
         self.add(root, root.__name__)
@@ -166,7 +168,7 @@ class Schema:
         _check_dataclass(kind, annotations)
         members = [inspect.getattr_static(kind, name, None) for name in self.fields[kind]]
         if not any(map(inspect.isdatadescriptor, members)):
-            self._plain_fields[kind] = tuple(self.fields[kind])
+            self.plain_fields[kind] = tuple(self.fields[kind])
         for name, field in self.fields[kind].items():
             self.add(annotations[name], f"{kind.__name__}.{name}")
             self.add_default(field.default, f"{kind.__name__}.{name}")
@@ -229,7 +231,7 @@ class Schema:
     def field_values(self, record: object) -> dict[str, Any]:
         """Return the fields of a dataclass. Raise `TypeError` if its attributes differ."""
         own: dict[str, Any] = getattr(record, "__dict__", {})
-        if tuple(own) == self._plain_fields.get(type(record)):
+        if tuple(own) == self.plain_fields.get(type(record)):
             return own  # the usual case. The caller must not change it
         names = self.fields[type(record)]
         if own and (extra := own.keys() - names - {"__orig_class__"}):

@@ -25,6 +25,7 @@ from raft.backup import restore_backup, save_backup
 from tests.released.children import call
 from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT, wait_until
+from tests.unit.state.legacy import legacy_digest
 
 _NEVER_CLOSED = ExitStack()
 _LEGACY = """\
@@ -150,7 +151,7 @@ def record(base: str) -> None:
 
 def _describe(node: raft.Raft, machine: Any) -> dict[str, Any]:
     state = type(machine).connect(node, timeout=TIMEOUT).describe()
-    return {"state": state, "digest": machine.digest().hex()}
+    return {"state": state, "digest": legacy_digest(machine).hex()}
 
 
 def reopen(base: str) -> dict[str, Any]:

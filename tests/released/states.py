@@ -25,6 +25,7 @@ from raftsqlite import SQLiteStore
 from tests.released.children import call
 from tests.released.nodes import differences, leading, running, unpack
 from tests.released.shop import TIMEOUT
+from tests.unit.state.legacy import legacy_digest
 
 _NEVER_CLOSED = ExitStack()
 
@@ -69,7 +70,7 @@ def reopen(base: str) -> dict[str, Any]:
         return {
             "stored result": ascii(repeated),
             "state": app.Inventory.connect(node, timeout=TIMEOUT).describe(),
-            "digest": machine.digest().hex(),
+            "digest": legacy_digest(machine).hex(),
             "kept": [Path(i).name for i in node.stats().get("kept_states", "").splitlines()],
         }
 

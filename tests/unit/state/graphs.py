@@ -15,7 +15,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from raft import Log
-from raft.state import StateMachine, command
+from raft.state import StateMachine, command, reader, tables
 from raft.testing.determinism import snapshot_bytes
 
 
@@ -121,6 +121,13 @@ def entry(data):
 def restored(target, source):
     target.restore(io.BytesIO(source if isinstance(source, bytes) else snapshot_bytes(source)))
     return target
+
+
+def set_limits(monkeypatch, rows, line_bytes=1 << 16):
+    """Make tables and lines end early, as they do in a large state."""
+    monkeypatch.setattr(tables, "MAX_ROWS", rows)
+    monkeypatch.setattr(reader, "MAX_ROWS", rows)
+    monkeypatch.setattr(tables, "_LINE_BYTES", line_bytes)
 
 
 def every_type():

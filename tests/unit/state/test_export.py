@@ -9,10 +9,10 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raft.state import writer
 from raft.state.export import export_state
 from raft.testing.determinism import snapshot_bytes
-from tests.unit.state.graphs import Graph, Link, every_type
+from tests.unit.state.graphs import Graph, Link, every_type, set_limits
+from tests.unit.state.legacy import legacy_snapshot
 
 REPEATED_TIME = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
 
@@ -48,8 +48,7 @@ def test_a_time_in_a_zone_that_this_host_lacks_is_exported_without_an_offset():
 
 def test_the_ends_of_lines_do_not_show(monkeypatch):
     expected = json.dumps(exported(every_type()), allow_nan=False)
-    monkeypatch.setattr(writer, "_LINE_OBJECTS", 2)
-    monkeypatch.setattr(writer, "_LINE_DEPTH", 2)
+    set_limits(monkeypatch, rows=50, line_bytes=2)
 
     assert json.dumps(exported(every_type())) == expected
 
@@ -71,7 +70,7 @@ def test_sharing_and_long_chains_do_not_multiply_the_size():
     for _ in range(2000):
         chain = Link([chain, chain])
 
-    assert len(json.dumps(exported(Graph([chain])))) < 5 * len(snapshot_bytes(Graph([chain])))
+    assert len(json.dumps(exported(Graph([chain])))) < 5 * len(legacy_snapshot(Graph([chain])))
 
 
 def test_a_long_key_is_not_repeated_for_each_object_below_it():

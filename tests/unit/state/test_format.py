@@ -15,20 +15,33 @@ from raft.state import StateMachine, command
 from raft.testing.determinism import snapshot_bytes
 from tests.amounts import amount
 from tests.unit.state.graphs import CONSTANTS, Cell, Graph, entry, every_type, restored, survey
+from tests.unit.state.legacy import legacy_digest, legacy_snapshot
 
 ROOT = Path(__file__).parents[3]
 VECTORS = ROOT / "tests/vectors/state"
 
 
-def test_the_released_snapshot_is_read_and_written():
+def test_the_legacy_snapshot_is_read():
     data = (VECTORS / "snapshot.bin").read_bytes()
 
     assert survey(restored(Graph(), data))[0] == survey(every_type())[0]
-    written = snapshot_bytes(every_type()).splitlines(keepends=True)
-    assert written[1] == (VECTORS / "second_line.json").read_bytes()
+
+
+def test_the_legacy_writer_of_the_tests_writes_the_released_bytes():
+    written = legacy_snapshot(every_type()).splitlines(keepends=True)
     written[1] = written[1].partition(b',":types"')[0] + b"}\n"  # which 0.5.0 ignores
-    assert b"".join(written) == data
-    assert every_type().digest().hex() == (VECTORS / "digest.txt").read_text().strip()
+
+    assert b"".join(written) == (VECTORS / "snapshot.bin").read_bytes()
+    assert legacy_digest(every_type()).hex() == (VECTORS / "digest.txt").read_text().strip()
+
+
+def test_the_released_tables_are_read_and_written():
+    data = (VECTORS / "tables.bin").read_bytes()
+
+    assert survey(restored(Graph(), data))[0] == survey(every_type())[0]
+    assert snapshot_bytes(every_type()) == data
+    assert data.splitlines(keepends=True)[1] == (VECTORS / "second_line.json").read_bytes()
+    assert every_type().digest().hex() == (VECTORS / "tables_digest.txt").read_text().strip()
 
 
 def test_the_released_commands_have_the_released_results():
@@ -55,11 +68,12 @@ class Shop(StateMachine):
         self.orders.append(order)
 
 
-def test_the_example_of_the_reference_is_a_snapshot():
+def test_the_examples_of_the_reference_are_snapshots():
     page = (ROOT / "docs/formats.md").read_text("utf-8")
-    (example,) = re.findall(r"```text\n(.*?)```", page, re.DOTALL)
+    tables, legacy = re.findall(r"```text\n(.*?)```", page, re.DOTALL)
 
-    assert restored(Shop(), example.encode()).orders == [Order("tea"), Order("rye")]
+    for example in tables, legacy:
+        assert restored(Shop(), example.encode()).orders == [Order("tea"), Order("rye")]
 
 
 def test_a_newer_format_is_refused():
@@ -67,8 +81,11 @@ def test_a_newer_format_is_refused():
         restored(Shop(), b"raft.state 12\n")
 
 
-def test_a_snapshot_that_lacks_its_last_lines_is_refused():
-    lines = snapshot_bytes(every_type()).splitlines(keepends=True)
+@pytest.mark.parametrize("write", [snapshot_bytes, legacy_snapshot])
+def test_a_snapshot_that_lacks_its_last_lines_is_refused(write):
+    machine = every_type()
+    machine.roots[-3].clear()  # 5,000 numbers, which would only take time
+    lines = write(machine).splitlines(keepends=True)
     for count in range(2, len(lines)):
         with pytest.raises(ValueError, match="incomplete"):
             restored(Graph(), b"".join(lines[:count]))
@@ -152,7 +169,9 @@ def test_damaged_input_runs_nothing_and_is_loaded_whole_or_not_at_all(seed):
     for _ in range(attempts):
         cell = Cell(chance.choice(CONSTANTS))
         order = Order([cell, {chance.choice(CONSTANTS): cell}, *chance.sample(CONSTANTS, 3)])
-        first, defaults, body = snapshot_bytes(Shop([order])).splitlines(keepends=True)
+        write = chance.choice([snapshot_bytes, legacy_snapshot])
+        first, defaults, *lines = write(Shop([order])).splitlines(keepends=True)
+        body = b"".join(lines)
         snapshot = first + chance.choice(
             [defaults + mutate(body, chance), mutate(defaults + body, chance)]
         )

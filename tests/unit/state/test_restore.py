@@ -7,10 +7,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft.state import reader, values, writer
+from raft.state import reader, tables, values
 from raft.testing.determinism import snapshot_bytes
 from tests.amounts import amount
-from tests.unit.state.graphs import CONSTANTS, Graph, Link, entry, insert, plant, restored, survey
+from tests.unit.state.graphs import (
+    CONSTANTS,
+    Graph,
+    Link,
+    entry,
+    insert,
+    plant,
+    restored,
+    set_limits,
+    survey,
+)
 from tests.unit.state.versions import load
 
 pytestmark = pytest.mark.slow
@@ -20,9 +30,7 @@ SEEDS = range(amount(25, full=500))
 
 def check_history(seed, monkeypatch):
     chance, steady, restarted = random.Random(seed), Graph(), Graph()
-    monkeypatch.setattr(writer, "_LINE_BYTES", chance.choice([1, 100, 1 << 16]))
-    monkeypatch.setattr(writer, "_LINE_OBJECTS", chance.choice([1, 5, 1 << 16]))
-    monkeypatch.setattr(writer, "_LINE_DEPTH", chance.choice([1, 3, 30]))
+    set_limits(monkeypatch, chance.choice([1, 5, 2048]), chance.choice([1, 100, 1 << 16]))
     for _ in range(25):
         gift = chance.choice(CONSTANTS)
         log = entry(Graph.grow.encode(chance.getrandbits(32), gift))
@@ -47,15 +55,15 @@ def test_a_machine_that_restarts_stays_equal_to_one_that_does_not(seed, monkeypa
 
 BUGS = {
     "shared containers part": (
-        reader.Reader.value,
-        "self.objects[number]",
-        "__import__('copy').copy(self.objects[number])",
+        reader.StateReader._read_column,
+        "map(self.objects.__getitem__, self._read_leaves(size))",
+        "[[] if self.objects[i] == [] else self.objects[i] for i in self._read_leaves(size)]",
     ),
-    "a deque loses its limit": (writer.Writer.tree, "value.maxlen", "None"),
+    "a deque loses its limit": (tables.TableWriter._heading, "each.maxlen", "None"),
     "a Counter becomes a dict": (
-        writer.Writer.tree,
-        "else [tag]",
-        "else [tag.replace('Counter', 'dict')]",
+        tables.TableWriter._heading,
+        "else [tag,",
+        "else [tag.replace('Counter', 'dict'),",
     ),
     "a long dict changes its order": (
         reader.Reader._fill_dicts,
@@ -69,9 +77,9 @@ BUGS = {
         "append(draft)",
     ),
     "a constant changes the digest": (
-        writer.DigestWriter._keeps_identity,
-        "not is_constant(record)",
-        "True",
+        tables.DigestWriter._is_written_in_place,
+        "is_constant(record)",
+        "False",
     ),
 }
 
@@ -105,15 +113,13 @@ class Shop(StateMachine):
 """
 
 
-@pytest.mark.parametrize("line_objects", [7, 51, 52, 53, 120, 1 << 16])
-def test_a_shared_constant_is_encoded_once_and_has_the_digest_of_its_copies(
-    line_objects, monkeypatch
-):
+@pytest.mark.parametrize("rows", [7, 50, 2048])
+def test_a_shared_constant_is_examined_once_and_has_the_digest_of_its_copies(rows, monkeypatch):
     code = load(PRICES)
     prices = code.Prices(tuple(code.Prices((number,)) for number in range(50)))
-    monkeypatch.setattr(writer, "_LINE_OBJECTS", line_objects)
+    set_limits(monkeypatch, rows)
     expected = code.Shop([deepcopy(prices) for _ in range(20)]).digest()
-    monkeypatch.setattr(writer, "is_constant", spy := Mock(wraps=writer.is_constant))
+    monkeypatch.setattr(tables, "is_constant", spy := Mock(wraps=tables.is_constant))
 
     assert code.Shop([prices] * 20).digest() == expected
-    assert spy.call_count == 51 or line_objects < 20 * 51
+    assert spy.call_count == 1

@@ -1,0 +1,150 @@
+"""A snapshot has a table for each class. It restores exactly, and so does the legacy format."""
+
+import random
+
+import pytest
+
+from raft.state.export import export_state
+from raft.testing.determinism import snapshot_bytes
+from tests.amounts import amount
+from tests.unit.state.graphs import CONSTANTS, Graph, Link, restored, set_limits, survey
+from tests.unit.state.legacy import legacy_snapshot
+from tests.unit.state.versions import load
+
+SEEDS = range(amount(15, full=300))
+FORMATS = pytest.mark.parametrize("write", [snapshot_bytes, legacy_snapshot])
+
+
+def random_graph(chance):
+    machine = Graph()
+    for _ in range(20):
+        Graph.grow._function(machine, chance.getrandbits(32), chance.choice(CONSTANTS))
+    return machine
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_state_is_the_same_after_a_snapshot_of_either_format(seed, monkeypatch):
+    machine = random_graph(chance := random.Random(seed))
+    set_limits(monkeypatch, rows=chance.choice([1, 3, 2048]), line_bytes=chance.choice([1, 1000]))
+    old = legacy_snapshot(machine, chance.choice([1, 100, 1 << 16]), chance.choice([1, 3, 30]))
+    exports = []
+
+    for data in snapshot_bytes(machine), old:
+        copy = restored(Graph(), data)
+        assert survey(copy)[0] == survey(machine)[0]
+        assert copy.digest() == machine.digest()
+        assert not copy._raft_status.is_converted
+        exports.append(repr(export_state(data.splitlines()[2:])))
+    assert exports[0] == exports[1]
+
+
+def test_a_chain_has_no_more_lines_than_a_list_of_its_length():
+    chain = None
+    for _ in range(500):
+        chain = Link([chain])
+    rows = [Link([None]) for _ in range(500)]
+
+    assert snapshot_bytes(Graph([chain])).count(b"\n") < 2 * snapshot_bytes(Graph(rows)).count(
+        b"\n"
+    )
+
+
+def test_a_shared_frozen_record_stays_shared():
+    app = load(SHOP.format(fields="", classes=""))
+    fee = app.Money(5)
+
+    first, second = restored(app.Shop(), app.Shop([fee, fee])).orders
+
+    assert first is second
+
+
+SHOP = """
+@dataclass(frozen=True)
+class Money:
+    cents: int
+{classes}
+@dataclass
+class Order:
+    number: int = 0
+{fields}
+@dataclass
+class Shop(StateMachine):
+    orders: list[Order | Money] = field(default_factory=list)
+"""
+NEW_CLASSES = """
+class Kind(enum.Enum):
+    PLAIN, GIFT = 1, 2
+
+@dataclass(frozen=True)
+class Tax:
+    kind: Kind = Kind.PLAIN
+"""
+NEW_FIELDS = """
+    tax: Tax = Tax()
+    notes: dict[str, Any] = field(default_factory=lambda: {"fees": [Money(0)]})
+    previous: Any = None
+"""
+
+
+@FORMATS
+def test_older_code_drops_the_fields_in_which_every_record_has_the_default(write):
+    new = load(SHOP.format(fields=NEW_FIELDS, classes=NEW_CLASSES))
+    old = load(SHOP.format(fields="", classes=""))
+
+    shop = restored(old.Shop(), write(new.Shop([new.Order(1), new.Order(2, new.Tax())])))
+
+    assert [vars(each) for each in shop.orders] == [{"number": 1}, {"number": 2}]
+
+
+@FORMATS
+@pytest.mark.parametrize("name", ["tax", "notes", "previous"])
+def test_older_code_refuses_a_field_in_which_one_record_has_data(write, name):
+    new = load(SHOP.format(fields=NEW_FIELDS, classes=NEW_CLASSES))
+    chain = None
+    for _ in range(200):
+        chain = [chain]
+    data = {"tax": new.Tax(new.Kind.GIFT), "notes": {"fees": [new.Money(1)]}, "previous": chain}
+    shop = new.Shop([new.Order(), new.Order(**{name: data[name]}), new.Order()])
+
+    with pytest.raises(ValueError, match=rf"Order\.{name} has data"):
+        restored(load(SHOP.format(fields="", classes="")).Shop(), write(shop))
+
+
+def test_each_record_gets_its_own_default_for_a_new_field():
+    new = load(SHOP.format(fields=NEW_FIELDS, classes=NEW_CLASSES))
+    old = load(SHOP.format(fields="", classes=""))
+
+    first, second = restored(new.Shop(), old.Shop([old.Order(), old.Order()])).orders
+
+    assert first == second == new.Order()
+    assert first.notes is not second.notes
+
+
+SETTERS = """
+class Copied:
+    def __set_name__(self, owner, name):
+        self.name = name
+
+    def __get__(self, record, owner):
+        return () if record is None else vars(record)[self.name]
+
+    def __set__(self, record, value):
+        assert all(each.parts is not None for each in value if type(each) is Item)
+        vars(record)[self.name] = type(value)(value)
+
+@dataclass
+class Item:
+    parts: Any = Copied()
+
+@dataclass
+class Shop(StateMachine):
+    item: Item | None = None
+"""
+
+
+@FORMATS
+def test_a_setter_gets_a_complete_value(write):
+    app = load(SETTERS)
+    shop = app.Shop(app.Item([app.Item({"tea": 1}), app.Item([2])]))
+
+    assert restored(app.Shop(), write(shop)) == shop
