@@ -66,7 +66,7 @@ class Checkpoint:
                 seen |= ids
                 if objects:
                     yield kind, objects
-            elif not (built_in_tag(kind) in SCALARS or issubclass(kind, Enum | sentinel)):
+            elif not (built_in_tag(kind) in SCALARS or issubclass(kind, (Enum, sentinel))):
                 self.is_complete = False
 
     def restore(self) -> None:
@@ -102,7 +102,7 @@ class _Group:
     def _read(self) -> tuple[list[int], list[list[Any]]]:
         containers = self._containers()
         columns = [list(_flatten(containers))] if containers else []
-        if containers and isinstance(containers[0], dict | frozendict):
+        if containers and isinstance(containers[0], (dict, frozendict)):
             columns.append(list(_flatten(map(type(containers[0]).values, containers))))
         columns += (
             list(map(getattr, self.objects, repeat(name), repeat(_UNSET))) for name in self._slots

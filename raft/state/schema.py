@@ -52,9 +52,9 @@ def is_constant(value: Any, depth: int = _MAX_CONSTANT_DEPTH) -> bool:
         value = tuple(getattr(value, each.name, None) for each in fields(value))
     elif kind is frozendict:
         value = (*value, *value.values())
-    if isinstance(value, tuple | frozenset):
+    if isinstance(value, (tuple, frozenset)):
         return depth > 0 and all(is_constant(each, depth - 1) for each in value)
-    return issubclass(kind, Enum | sentinel) or built_in_tag(kind) not in (None, *CONTAINERS)
+    return issubclass(kind, (Enum, sentinel)) or built_in_tag(kind) not in (None, *CONTAINERS)
 
 
 def check_frozen_key(key: object) -> None:
@@ -62,7 +62,7 @@ def check_frozen_key(key: object) -> None:
 
     A reader must hash the keys of a `frozendict` at once, whereas it fills a dict last.
     """
-    if not (isinstance(key, str | Unknown) or is_constant(key)):
+    if not (isinstance(key, (str, Unknown)) or is_constant(key)):
         raise TypeError(
             "a key of a frozendict must be wholly immutable, compare by value, and have at most"
             f" {_MAX_CONSTANT_DEPTH} levels. Use a dict"

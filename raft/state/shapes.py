@@ -185,6 +185,6 @@ def _parts(value: Any, name: str, items: list[Any]) -> Iterable[tuple[str, Itera
         return [(f"[{key!r}]", [value[key]], i) for key, i in items[0].items() if key in value]
     if name == _FIXED_TUPLE:
         return [(f"[{number}]", [value[number]], each) for number, each in enumerate(items)]
-    if isinstance(value, dict | frozendict):
+    if isinstance(value, (dict, frozendict)):
         return zip((".keys()", "[...]"), (value, value.values()), items, strict=False)
-    return [("[...]", value, items[0])] if isinstance(value, list | tuple | deque) else []
+    return [("[...]", value, items[0])] if isinstance(value, (list, tuple, deque)) else []

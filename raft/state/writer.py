@@ -11,7 +11,8 @@ from raft.state.schema import ENUM, RECORD, SENTINEL, Schema, Unknown, check_fro
 from raft.state.values import JSON_TYPES, SCALARS, is_json_scalar
 
 _MAX_DEPTH = 130  # of arguments, results, and the tuples in a state
-_SIZED_CONSTANTS = str, bytes, tuple, frozendict  # these have no `ref`, so each mention counts
+# These have no `ref`, so each mention counts.
+_SIZED_CONSTANTS = frozenset({str, bytes, tuple, frozendict})
 
 KEEP_SURROGATES = "surrogatepass"  # JSON's escapes would join two lone ones into one character
 to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
@@ -34,15 +35,20 @@ def check_depth(depth: int) -> None:
 class Writer:
     """Writes one result, or the arguments of one call."""
 
+    _is_limited = False
+
     def __init__(self, schema: Schema) -> None:
         self._schema = schema
         self._numbers: dict[int, int] = {}  # of the objects that a `ref` may repeat, by their ids
         self._count = 0  # of the numbered objects so far
+        self._min_bytes = 0  # of the text so far, if that is limited
         self._is_in_key = False  # of a frozendict. Such a key has no `ref`
 
     def tree(self, value: Any, depth: int = 0) -> Any:
         """Return a value as JSON data. Raise `TypeError` if it cannot be stored."""
         kind = type(value)
+        if self._is_limited and kind in _SIZED_CONSTANTS:
+            self._add_bytes(len(value))
         if kind is str or (kind in JSON_TYPES and is_json_scalar(value)):
             return value
         try:
@@ -73,6 +79,10 @@ class Writer:
         head = [tag, value.maxlen] if kind is deque else [tag]
         return head + self._items(value, depth + 1) if value else head
 
+    def _add_bytes(self, count: int) -> None:
+        self._min_bytes += count
+        check_request_size(self._min_bytes)
+
     def _frozen_items(self, mapping: frozendict[Any, Any], depth: int) -> Iterator[Any]:
         was_in_key = self._is_in_key
         for key, item in mapping.items():
@@ -90,6 +100,8 @@ class Writer:
         return {name: self.tree(value, depth) for name, value in values.items()}
 
     def _items(self, container: Any, depth: int) -> list[Any]:
+        if self._is_limited:
+            self._add_bytes(len(container))
         if isinstance(container, dict):
             return [self.tree(each, depth) for pair in container.items() for each in pair]
         return [self.tree(each, depth) for each in container]
@@ -130,16 +142,4 @@ class ArgumentWriter(Writer):
 class CommandWriter(ArgumentWriter):
     """Raises `CommandTooLargeError` before it writes arguments that no command could hold."""
 
-    _min_bytes = 0  # of the text so far
-
-    def tree(self, value: Any, depth: int = 0) -> Any:
-        """Count the length of an immutable value, and then write it."""
-        if type(value) in _SIZED_CONSTANTS:
-            self._min_bytes += len(value)
-            check_request_size(self._min_bytes)
-        return super().tree(value, depth)
-
-    def _items(self, container: Any, depth: int) -> list[Any]:
-        self._min_bytes += len(container)
-        check_request_size(self._min_bytes)
-        return super()._items(container, depth)
+    _is_limited = True

@@ -262,7 +262,7 @@ BUGS = {
         "in self._pending",
         "in self._pending[::-1]",
     ),
-    "items are not checked": (shapes._parts, "list | tuple | deque", "deque"),
+    "items are not checked": (shapes._parts, "(list, tuple, deque)", "deque"),
     "a changed type is accepted": (
         conversion.Conversion.check_types,
         "self._refuse(reason)",

@@ -137,6 +137,17 @@ def test_the_deepest_argument_can_be_saved_and_brackets_in_text_do_not_count():
         shop.add((value,))
 
 
+@pytest.mark.parametrize("text", ["\\", '"', '\\"', '\\\\"]', "]" * 200, "\udc80{"])
+def test_no_text_before_a_value_changes_its_depth(text):
+    value = ()
+    for _ in range(97):
+        value = (value,)
+
+    Shop.add.encode([text, value])
+    with pytest.raises(TypeError, match="too deeply"):
+        Shop.add.encode([text, (value,)])
+
+
 TOKEN = re.compile(rb'"[^"]*"|[-\d.]+|.', re.DOTALL)
 NAMES = b"this antigravity os.system eval __class__ __dict__ __init__ add Order Shop this/x ../x"
 PIECES = [*(b'"%b"' % i for i in NAMES.split()), b"{}", b"[]", b"null", b"-1", b"1e999", b""]
