@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from raft import ExactlyOnce
+from raft.engine.diagnostics import growth
 from raft.engine.diagnostics.growth import forecasts
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.fsm.timings import Timings
@@ -13,8 +14,10 @@ from raft.messages import RPCHeader
 from raft.shared import SharedMachine
 from raft.state import StateMachine
 from raft.status.machine_status import explain_stall
+from raft.testing.determinism import snapshot_bytes
 from raft.testing.fsm import RecordingFSM
 from tests.unit.engine.cores import explain, leader_with
+from tests.unit.state.graphs import Graph, restored
 
 
 @pytest.mark.parametrize(
@@ -58,6 +61,22 @@ def test_a_forecast_names_the_method_and_is_no_problem(seconds, release, expecte
 
     assert all(words in str(text) for words, text in zip(expected, forecasts(core), strict=True))
     assert explain(core) == []
+
+
+def test_a_large_dataclass_has_a_forecast_before_its_first_snapshot(monkeypatch):
+    monkeypatch.setattr(growth, "_MANY_VALUES", 100)
+    core, machine = leader_with(n2={}), Graph()
+    core.fsm_layers, core.features.release.own = (machine,), "a"
+    empty = snapshot_bytes(machine)
+    machine.grow(0, None)
+    assert not list(forecasts(core))
+
+    machine.roots += range(100)
+    machine.grow(0, None)
+
+    assert "values, so a deployment may pause a host" in str(*forecasts(core))
+    restored(machine, empty)
+    assert not list(forecasts(core))
 
 
 def test_a_forecast_names_operation_ids_if_there_are_many():
