@@ -143,7 +143,9 @@ class FakeCore:
         self.raft_log.snapshot_boundary = lambda: self.snapshot
         self.state = Fake(applied_index=length, published=self._published)
         self.state.last_log_index = self.raft_log.last_index
-        self.features = Fake(sessions=None, release=ReleaseTracker(release), supported=Versions())
+        self.features = Fake(
+            sql=None, sessions=None, release=ReleaseTracker(release), supported=Versions()
+        )
         self.fsm = Fake(restores=Fake(failure=None), standby=lambda: None, persistent=None)
         self.fsm.timings = Fake(seconds={"snapshot": 0.0, "persist": 0.0, "restore": 0.0})
         self.startup_replay = Fake(is_replaying=lambda: False)
