@@ -4,6 +4,7 @@ The library's own messages and records use `raft.codec`, which accepts far fewer
 """
 
 import hashlib
+import io
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime
@@ -44,6 +45,11 @@ def dump_value(value: object, max_bytes: int = UNLIMITED) -> bytes:
     if len(data) > max_bytes:
         raise OversizedError(max_bytes)
     return data
+
+
+def row_encoder() -> Callable[[tuple[int | float | str | bytes | None, ...]], bytes]:
+    """Return a `dump_value` for one thread's rows from SQLite, which can exceed no limit."""
+    return cbor2.CBOREncoder(io.BytesIO()).encode_to_bytes
 
 
 def dump_request(value: object) -> bytes:

@@ -6,13 +6,13 @@ So are the tables `sqlite_stat*` and an R-tree's float coordinates. A command's 
 rows is compared like its result, but only a digest finds a changed value that shows in no result.
 """
 
-import hashlib
 import re
 from concurrent.futures import Future
 from contextlib import closing
+from hashlib import blake2b
 from pathlib import Path
 
-from raft.encoding.values import dump_value
+from raft.encoding.values import dump_value, row_encoder
 from raft.errors import RaftShutdownError
 from raft.runtime import THREADS
 from raftsqlite.fsm.checks import has_rowid
@@ -21,6 +21,7 @@ from raftsqlite.fsm.schema import OWN_TABLES, RULES, quote, read_value
 
 _DIGEST_BYTES = 16
 _STOP_TIMEOUT = 10.0  # seconds
+_CHUNK_BYTES = 1 << 14  # of the rows that are hashed before a fork or a stop gets its turn
 _FTS_MODULE = re.compile(r"\busing\s+\W?fts([345])\b", re.IGNORECASE)
 _RTREE_MODULE = re.compile(r"\busing\s+\W?(rtree|rtree_i32|geopoly)\b", re.IGNORECASE)
 _PORTABLE_RULES = 2  # these leave out what depends on the version of SQLite
@@ -69,7 +70,7 @@ class DigestJob:
             queries = self._plan_queries([r[1:] for r in objects if r[0] == "table"], is_portable)
             # Text need not be valid UTF-8. Latin-1 decodes any bytes, and keeps them apart.
             self._view.connection.text_factory = lambda data: data.decode("latin-1")
-        total = hashlib.blake2b(digest_size=_DIGEST_BYTES)
+        total = blake2b(digest_size=_DIGEST_BYTES)
         total.update(dump_value([row[:3] for row in objects if row[1] not in OWN_TABLES]))
         for name, query in queries.items():
             total.update(dump_value([name, self._hash_rows(query)]))
@@ -109,14 +110,17 @@ class DigestJob:
 
     def _hash_rows(self, query: str) -> int:
         """Return the sum of the rows' hashes, which does not depend on their order."""
-        view, total = self._view, 0
+        view, total, encode = self._view, 0, row_encoder()
         with view.lock:
             view.cursor.execute(query)
         while not self._is_stopping:
+            size = 0
             with view.lock:
-                row = view.cursor.fetchone()
-            if row is None:
-                return total
-            hashed = hashlib.blake2b(dump_value(row), digest_size=_DIGEST_BYTES)
-            total += int.from_bytes(hashed.digest())
+                for row in map(encode, view.cursor):
+                    total += int.from_bytes(blake2b(row, digest_size=_DIGEST_BYTES).digest())
+                    size += len(row)
+                    if size > _CHUNK_BYTES:
+                        break
+                else:
+                    return total
         raise RaftShutdownError("the state machine was closed before its digest was complete")
