@@ -98,10 +98,17 @@ COMMAND = """
 import sys
 from raft.cli.main import main
 
-assert main() == 0
-node = "raft.consensus", "raft.engine"
-assert not (found := [name for name in sys.modules if name.startswith(node)]), found
+try:
+    sys.exit(main())
+finally:
+    node = "raft.consensus", "raft.engine"
+    assert not (found := [name for name in sys.modules if name.startswith(node)]), found
 """
+
+
+@pytest.mark.parametrize("words", [["--help"], ["--socket", "./s", "backup", "--help"]])
+def test_help_and_backup_do_not_load_the_engine(words):
+    subprocess.run([sys.executable, "-c", COMMAND, *words], env=ENVIRONMENT, check=True, timeout=60)
 
 
 @pytest.mark.parametrize("application", ["app:Machine", "raft.shared:SharedMachine"])
