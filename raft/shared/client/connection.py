@@ -38,7 +38,6 @@ from raft.ipc import isolation
 from raft.ipc.discovery import check_address, default_address, find_address, wait_for_address
 from raft.ipc.protocol import normalize_address
 from raft.logs import get_logger
-from raft.node import Raft
 from raft.runtime import THREADS, Deadline, start_thread
 from raft.shared.client import async_bridge
 from raft.shared.client.cancellation import QueryCancelled, call_cancellably
@@ -59,6 +58,7 @@ from raft.shared.fsm.commands import (
 )
 from raft.shared.fsm.queries import KEY_QUERIES
 from raft.util.effects import send_conditional
+lazy from raft.node import Raft  # a client does not need the engine
 
 _log = get_logger(__name__)
 
@@ -212,9 +212,15 @@ class SharedConnection:
         if (node := self._node) is None:
             node = self._node = get_client(wait_for_address(self.address, self.timeout))
             _connections[id(self)] = weakref.ref(self, partial(_unregister_connection, id(self)))
-        if node not in _nodes_with_shared_state and isinstance(node, Raft | RaftClient):
+        if node not in _nodes_with_shared_state and (isinstance(node, RaftClient) or self.is_local):
             self._check_shared_support(node)
         return node
+
+    @property
+    def is_local(self) -> bool:
+        """True if the node runs in this process."""
+        node = self._node
+        return node is not None and not isinstance(node, RaftClient) and isinstance(node, Raft)
 
     def _check_open(self) -> None:
         if self.is_closed:

@@ -120,3 +120,27 @@ def test_status_and_ping_do_not_load_the_engine(tmp_path, application):
         for name in ("ping", "status"):
             command = [sys.executable, "-c", COMMAND, name, "--socket", "./s"]
             subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True, timeout=60)
+
+
+SHARED_CLIENT = """
+import sys
+from raft.shared import Shared
+
+shared = Shared("./s", timeout=60)
+
+@shared.durable
+def four():
+    return 4
+
+shared.work()
+assert four.start().result(60) == 4
+assert "raft.node" not in sys.modules
+"""
+
+
+def test_a_client_of_the_shared_parts_does_not_load_the_node(tmp_path):
+    (tmp_path / "client.py").write_text(SHARED_CLIENT)
+    with serve(tmp_path, "raft.shared:SharedMachine"):
+        subprocess.run(
+            [sys.executable, "client.py"], cwd=tmp_path, env=ENVIRONMENT, check=True, timeout=120
+        )

@@ -27,7 +27,6 @@ from typing import Any
 
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
-from raft.node import Raft
 from raft.runtime import THREADS, Deadline, Throttle, after_fork_in_child, start_thread
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, nanoseconds
@@ -260,7 +259,7 @@ class Worker:
 
     def _renew_lease(self) -> None:
         description = f"{socket.gethostname()} process {os.getpid()}"
-        node_process = _process_id() if isinstance(self._connection.node, Raft) else 0
+        node_process = _process_id() if self._connection.is_local else 0
         concurrency_limits = {name: each.most for name, each in self.functions.items()}
         command = RenewWorker(
             self._worker_id,
