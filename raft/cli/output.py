@@ -36,7 +36,7 @@ def _to_jsonable(value: Any) -> Any:
         return {"hex": value.hex()}
     if isinstance(value, Mapping):
         return dict(zip(_member_names(value), map(_to_jsonable, value.values()), strict=True))
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, (list, tuple, set, frozenset)):
         return list(map(_to_jsonable, value))
     text = value.isoformat() if isinstance(value, date) else str(value)
     # A file name that is not UTF-8 contains lone surrogates, which strict parsers reject.

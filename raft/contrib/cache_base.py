@@ -136,7 +136,7 @@ class Cache:
         self._clear_marker = clear_marker
         self._limits = most, share
         self._node_state = _NodeState()
-        if isinstance(node, str | list | tuple):
+        if isinstance(node, (str, list, tuple)):
             self._node_state = _node_states.setdefault(
                 (self._connection.address, wait), self._node_state
             )
@@ -419,7 +419,7 @@ class _SerializerCodec:
 
     def dump(self, value: Any) -> bytes:
         output = self._serializer.dumps(value)
-        return (_SERIALIZER_TAG if isinstance(output, bytes | str) else b"") + dump_request(output)
+        return (_SERIALIZER_TAG if isinstance(output, (bytes, str)) else b"") + dump_request(output)
 
     def load(self, data: bytes) -> Any:
         stored = load_value(data)

@@ -44,7 +44,7 @@ def adapt_row(row: Any) -> Any:
     if not (is_mapping or isinstance(row, Sequence)):
         return row  # the caller reports the wrong type
     values = row.values() if is_mapping else row
-    if not any(isinstance(value, datetime | Decimal) for value in values):
+    if not any(isinstance(value, (datetime, Decimal)) for value in values):
         return row
     adapted = map(adapt_value, values)
     return dict(zip(row, adapted, strict=True)) if is_mapping else list(adapted)

@@ -30,7 +30,7 @@ def adapt_field(value: object) -> object:
     """Return `value` with datetimes as text. Raise `TypeError` if it cannot be stored exactly."""
     if isinstance(value, memoryview):
         return bytes(value)  # `hash_id` would hash its repr, which is a memory address
-    if not isinstance(value, dict | list | tuple):
+    if not isinstance(value, (dict, list, tuple)):
         return adapt_value(value)
     has_datetime = False
 

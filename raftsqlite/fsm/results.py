@@ -42,7 +42,7 @@ def _reject_rows(value: Any) -> None:
     """Raise `ValueError` for a `sqlite3.Row`, which a retry would get without its column names."""
     if isinstance(value, sqlite3.Row):
         raise ValueError("it contains a sqlite3.Row")
-    if isinstance(value, dict | list | tuple):
+    if isinstance(value, (dict, list, tuple)):
         items = value.values() if isinstance(value, dict) else value
         if not _SCALARS.issuperset(map(type, items)):
             for item in items:

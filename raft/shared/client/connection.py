@@ -165,7 +165,7 @@ class SharedConnection:
     def __init__(
         self, node: str | list[str] | Raft | RaftClient | None = None, timeout: float | None = 10.0
     ) -> None:
-        if isinstance(node, list | tuple):
+        if isinstance(node, (list, tuple)):
             node = normalize_address(node)
         self.address = node if isinstance(node, str) else ""
         check_address(self.address)
@@ -512,7 +512,7 @@ class SharedConnection:
 
 def _has_effect(command: object, result: Any) -> bool:
     """Return False for the results that reach the caller as a `NotAppliedError`."""
-    if isinstance(command, AcquireLease | SetKeys):
+    if isinstance(command, (AcquireLease, SetKeys)):
         return bool(result[0])
     return bool(result) or not isinstance(command, StartRun)
 

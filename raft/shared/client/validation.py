@@ -159,7 +159,7 @@ def check_ttl(ttl: float | None) -> float | None:
 def check_delay(what: str, seconds: Any) -> float:
     """Validate a delay, given as seconds or a `timedelta`, and return it in seconds. 0 is valid."""
     number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
-    is_number = isinstance(number, int | float) and not isinstance(number, bool)
+    is_number = isinstance(number, (int, float)) and not isinstance(number, bool)
     if not is_number or not 0.0 <= number <= _MAX_DURATION:
         raise InvalidConfigError(
             f"{what} must be a number of seconds from 0 to 100 years, not {brief_repr(seconds)}"

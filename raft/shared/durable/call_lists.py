@@ -118,7 +118,7 @@ def _one_for_each_call(noun: str, values: object, calls: object, count: int) -> 
 
 
 def _iterable(values: object, name: str, expected: str) -> Iterable[Any]:
-    if not isinstance(values, Iterable) or isinstance(values, str | bytes | Mapping):
+    if not isinstance(values, Iterable) or isinstance(values, (str, bytes, Mapping)):
         raise TypeError(f"{name} must be {expected}, not {values!r:.100}")
     return values
 

@@ -35,7 +35,7 @@ class AnswerReads:
         frame = next(frames.user_frames(), None)
         if frame is None or (frame.f_code, frame.f_lineno) not in fixed_loops:
             return False
-        if isinstance(answer, list | dict | set) and not fixed_loops[frame.f_code, frame.f_lineno]:
+        if isinstance(answer, (list, dict, set)) and not fixed_loops[frame.f_code, frame.f_lineno]:
             return False
         has_gone_round = (place := (frame, frame.f_lineno, name)) in self._fixed_reads
         self._fixed_reads.add(place)

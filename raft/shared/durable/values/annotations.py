@@ -68,7 +68,7 @@ class Hint:
 
 
 def _name_of(annotation: Any) -> str:
-    if isinstance(annotation, str | ForwardRef):
+    if isinstance(annotation, (str, ForwardRef)):
         return str(getattr(annotation, "__forward_arg__", annotation))
     return annotation.__name__ if isinstance(annotation, type) else str(annotation)
 
@@ -99,7 +99,7 @@ def _expand(annotation: Any, scope: Scope, depth: int) -> list[Choice]:
 def _look_through(annotation: Any, scope: Scope) -> tuple[object, Scope] | None:
     """Return what a string, alias, qualifier or type variable stands for, or else None."""
     origin = get_origin(annotation)
-    if isinstance(annotation, str | ForwardRef):
+    if isinstance(annotation, (str, ForwardRef)):
         return eval(_compile(_name_of(annotation)), scope.module, scope.local), scope
     if isinstance(annotation, TypeVar):
         if (value := scope.variables.get(annotation)) is not None:

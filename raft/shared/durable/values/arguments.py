@@ -194,7 +194,7 @@ def _public_data(value: object) -> dict[str, Any]:
     cls = type(value)
     if hasattr(cls, "__slots__"):
         attributes = list(read_attributes(value).items())
-    elif cls.__dictoffset__ and not issubclass(cls, type | ModuleType):
+    elif cls.__dictoffset__ and not issubclass(cls, (type, ModuleType)):
         attributes = list(object.__getattribute__(value, "__dict__").items())
     else:  # steps may share an object that is written in C, such as a cursor
         return {}

@@ -157,14 +157,14 @@ class Describer:
         if issubclass(cls, type):
             is_safe = value in BUILT_IN_BASES.values() or issubclass(value, BaseException)
             return ["class", self._classes(value)] if is_safe else self._describe_unrecorded(value)
-        if issubclass(cls, date | time | timedelta | PurePath):
+        if issubclass(cls, (date, time, timedelta, PurePath)):
             self._count(30)
             return _describe_time_or_path(value)
         if _is_lazy_text(value):
             # A plural has no text until it is formatted with its number.
             text = str(value)
             return self._describe(text) if text else self._describe_unrecorded(value)
-        is_collection = issubclass(cls, Mapping | Sequence) and hasattr(value, "__dict__")
+        is_collection = issubclass(cls, (Mapping, Sequence)) and hasattr(value, "__dict__")
         if built_in_base(cls) or is_data_class(cls) or is_collection:
             return self._describe_object(value)
         return self._describe_opaque(value)

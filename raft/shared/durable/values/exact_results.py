@@ -30,11 +30,11 @@ _DATETIME_TAG = re.compile(rb"\xc0[\x74-\x78]")  # every CBOR-encoded datetime b
 
 def _map_leaves(value: Any, convert: Callable[[Any], Any]) -> Any:
     """Convert the leaves of a value, in the same order before and after it is stored."""
-    if isinstance(value, str | int | bytes | bytearray):
+    if isinstance(value, (str, int, bytes, bytearray)):
         return convert(value)
     if isinstance(value, Mapping):
         return {convert(key): _map_leaves(each, convert) for key, each in value.items()}
-    if isinstance(value, set | frozenset):
+    if isinstance(value, (set, frozenset)):
         members = list(map(convert, ordered := list(SortedSet(value))))
         return (
             value if all(map(operator.is_, members, ordered, strict=False)) else SortedSet(members)
@@ -58,7 +58,7 @@ def _enums(hint: Hint) -> set[type]:
             seen.add(text)
             for choice in each.choices:
                 classes.add(cls := choice.cls)
-                names = own_annotations(cls) if issubclass(cls, tuple | dict) else ()
+                names = own_annotations(cls) if issubclass(cls, (tuple, dict)) else ()
                 hints += [*choice.arguments, *map(choice.field_hint, names)]
     return {cls for cls in classes if issubclass(cls, Enum)}
 

@@ -141,8 +141,8 @@ def _set_order(item: Any) -> tuple[int, Any]:
 
 def _flatten_leaf(value: Any, path: str) -> Any:
     cls = type(value)
-    if cls.__module__ in ("datetime", "freezegun.api") and isinstance(value, date | time):
-        return _flatten_clock_time(value, path) if isinstance(value, datetime | time) else value
+    if cls.__module__ in ("datetime", "freezegun.api") and isinstance(value, (date, time)):
+        return _flatten_clock_time(value, path) if isinstance(value, (datetime, time)) else value
     if cls is timedelta:
         return {KIND: "timedelta", "value": [value.days, value.seconds, value.microseconds]}
     if cls is Decimal:

@@ -41,7 +41,7 @@ class _Default(NamedTuple):
         try:
             value = self.factory()
             # A factory of a single value, such as `date.today`, exists because that value changes.
-            is_container = isinstance(value, list | dict | set | frozenset | tuple)
+            is_container = isinstance(value, (list, dict, set, frozenset, tuple))
             is_constant = (is_container or is_model_class(type(value))) and value == self.factory()
         except Exception:  # noqa: BLE001 - user code, which may also expect the other fields
             return MISSING

@@ -61,7 +61,7 @@ def _referents(value: Any) -> list[object]:
         if package in _OPAQUE_PACKAGES or package in sys.stdlib_module_names:
             return found
         return [*found, *_mentioned_globals(value.__code__, value.__globals__)]
-    if issubclass(cls, ModuleType | FrameType):
+    if issubclass(cls, (ModuleType, FrameType)):
         return []
     module = type.__dict__["__dict__"].__get__(cls).get("__module__")
     return [] if _package(module) in _OPAQUE_PACKAGES else gc.get_referents(value)

@@ -208,7 +208,7 @@ class Rebuilder:
         if classes and cls and not _has_fields(cls, self._class_table[classes[0]].other_members):
             _warn_of_changed_class(cls)
             cls = base = None
-        if base is None and cls and (is_data_class(cls) or issubclass(cls, Mapping | Sequence)):
+        if base is None and cls and (is_data_class(cls) or issubclass(cls, (Mapping, Sequence))):
             allocator = SimpleNamespace if issubclass(cls, SimpleNamespace) else object
             instance = self.objects[number] = allocator.__new__(cls)
         elif base is None:

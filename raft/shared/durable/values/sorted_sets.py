@@ -80,7 +80,7 @@ def _replace_sets(value: Any) -> Any:
     kind = type(value)
     if kind is set:
         # Numbers hash alike in every process, so a set of numbers already has a fixed order.
-        is_numeric = value and all(isinstance(member, int | float) for member in value)
+        is_numeric = value and all(isinstance(member, (int, float)) for member in value)
         return value if is_numeric else SortedSet(value)
     if kind is dict:
         return {key: _replace_sets(item) for key, item in value.items()}
