@@ -266,13 +266,20 @@ def test_people_see_how_far_a_new_server_is(
     cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     new = cluster.add()
-    cluster.disconnect(new)
     words: list[str] = []
+    request_once = RaftClient._request_once
+
+    def disconnect_after_probe(client, method, *arguments, **options):
+        result = request_once(client, method, *arguments, **options)
+        if method == "probe_new_server":
+            cluster.disconnect(new)
+        return result
 
     def see(text: str, **_: object) -> None:
         words.append(text)
         cluster.heal(new)
 
+    monkeypatch.setattr(RaftClient, "_request_once", disconnect_after_probe)
     monkeypatch.setattr("raft.cli.admin.sys.stderr.isatty", lambda: True)
     monkeypatch.setattr("raft.cli.admin._PROGRESS_INTERVAL", 0.05)
     monkeypatch.setattr("raft.cli.admin.print", see, raising=False)
