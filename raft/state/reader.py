@@ -7,10 +7,10 @@ the setters of fields, and the hashing of keys.
 
 import json
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import MISSING
-from itertools import chain, islice, repeat
+from itertools import batched, chain, islice, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -38,7 +38,7 @@ def from_line(data: bytes) -> Any:
     return json.loads(data.decode("utf-8", KEEP_SURROGATES))
 
 
-def _fill_dict(target: dict[Any, Any], items: list[Any]) -> dict[Any, Any]:
+def _fill_dict(target: dict[Any, Any], items: Sequence[Any]) -> dict[Any, Any]:
     """Add the keys and values that `items` has in turn, and return `target`."""
     size = len(target) + len(items) // 2
     update = dict.update if type(target) is Counter else type(target).update
@@ -285,7 +285,9 @@ class StateReader(Reader):
         self._defaults = defaults
         self._lines: Iterator[bytes] = iter(())
         self._unknown_columns: list[tuple[type, str, str, _Column]] = []
-        self._with_setters: list[tuple[list[Any], dict[str, list[Any]]]] = []
+        self._with_parts = {*schema.fields, *CONTAINERS.values(), tuple, frozendict}
+        # By their ids: the dicts and records that wait for their parts, each with its content.
+        self._waiting: dict[int, tuple[Any, list[Any]]] = {}
 
     def fields(self, lines: Iterable[bytes], machine: object) -> dict[str, Any]:
         """Return the values of the fields. They may refer to `machine`, which is not changed."""
@@ -336,15 +338,47 @@ class StateReader(Reader):
                 self._fill_records(rows, heading[2])
         if next(self._lines, None) is not None:
             raise ValueError("other data follows the state")
-        self._fill_dicts()
-        for records, columns in self._with_setters:
-            for record, *values in zip(records, *columns.values(), strict=True):
-                vars(record).clear()
-                for name, value in zip(columns, values, strict=True):
-                    object.__setattr__(record, name, value)
+        for target, content in self._innermost_first():
+            if isinstance(target, dict):
+                for piece in batched(content, 2 * MAX_ROWS, strict=False):
+                    _fill_dict(target, piece)
+            else:
+                vars(target).clear()
+                for name, value in zip(self._schema.fields[type(target)], content, strict=True):
+                    object.__setattr__(target, name, value)
         for kind, class_name, name, column in self._unknown_columns:
             if not self._are_default(column.values, self._defaults.get(class_name, {}).get(name)):
                 raise self._loss_of(kind, name)
+
+    def _innermost_first(self) -> Iterator[tuple[Any, list[Any]]]:
+        """Yield each waiting object and its content, after those that its keys or fields contain.
+
+        A key's hash and equality, and a setter, may look into their parts. The search starts only
+        at records and keys, because in a cycle the object at which it starts is completed last.
+        """
+        waiting, with_parts, seen = self._waiting, self._with_parts, set()
+        starts = (i[::2] if isinstance(each, dict) else [each] for each, i in waiting.values())
+        stack = [(each, False) for each in chain.from_iterable(starts) if type(each) in with_parts]
+        while stack:
+            value, has_complete_parts = stack.pop()
+            if has_complete_parts:
+                yield waiting.pop(id(value))
+            elif id(value) not in seen:
+                seen.add(id(value))
+                if id(value) in waiting:
+                    stack.append((value, True))
+                stack += [(each, False) for each in self._parts(value) if type(each) in with_parts]
+        yield from waiting.values()
+
+    def _parts(self, value: Any) -> Iterable[Any]:
+        _, content = self._waiting.get(id(value), (value, []))
+        if isinstance(value, (dict, frozendict)):
+            return chain(value, value.values(), content)
+        if type(value) not in self._schema.fields:
+            return tuple(value)
+        if content or value is self.objects[0]:  # the machine still has its previous state
+            return content
+        return self._schema.field_values(value).values()
 
     def _new_objects(self, tag: str, count: int, detail: Any = None) -> list[Any]:
         if not 0 < count <= MAX_ROWS:
@@ -362,7 +396,12 @@ class StateReader(Reader):
         for target, items in zip(containers, self._read_contents(is_dict), strict=True):
             if is_dict:
                 while piece := list(islice(items, 2 * MAX_ROWS)):
-                    self._dict_items.append((target, piece))
+                    if id(target) in self._waiting:
+                        self._waiting[id(target)][1].extend(piece)
+                    elif self._with_parts.isdisjoint(map(type, piece[::2])):
+                        _fill_dict(target, piece)
+                    else:
+                        self._waiting[id(target)] = target, piece
             else:
                 target.extend(items)
 
@@ -379,15 +418,15 @@ class StateReader(Reader):
                 else [default_of(fields[name]) for _ in records]
                 for name, i in adapted.items()
             }
-        is_plain = kind in self._schema.plain_fields or not kind.__dictoffset__
+        is_plain = kind not in self._schema.with_setters or not kind.__dictoffset__
         if kind is not Unknown and (is_plain or in_place):
             for name, values in columns.items():  # the class may be frozen
                 deque(map(object.__setattr__, records, repeat(name), values), maxlen=0)
             return
         for record, *values in zip(records, *columns.values(), strict=True):
             vars(record).update(zip(columns, values, strict=True))
-        if kind is not Unknown:  # a setter may copy or check its value, so it waits for all tables
-            self._with_setters.append((records, columns))
+            if kind is not Unknown:  # a setter may copy or check its value, so it must wait
+                self._waiting[id(record)] = record, values
 
     def _read_contents(self, is_dict: bool) -> Iterator[Iterator[Any]]:
         """Return the items of some containers, each to be used up before the next one's."""

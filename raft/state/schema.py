@@ -83,6 +83,7 @@ class Schema:
         self.omitted_fields: set[str] = set()  # by older callers. Each is logged once
         self.default_ids: set[int] = set()  # of the frozen dataclasses that are defaults
         self.plain_fields: dict[type, tuple[str, ...]] = {}  # of classes without slots or setters
+        self.with_setters: set[type] = set()  # the classes in which a field has one
         self._tags: dict[type, str] = {}
         self._seen_annotations: list[object] = []
         self.add(root, root.__name__)
@@ -167,8 +168,11 @@ class Schema:
         annotations = self.annotations(kind)
         _check_dataclass(kind, annotations)
         members = [inspect.getattr_static(kind, name, None) for name in self.fields[kind]]
-        if not any(map(inspect.isdatadescriptor, members)):
+        descriptors = {type(each) for each in members if inspect.isdatadescriptor(each)}
+        if not descriptors:
             self.plain_fields[kind] = tuple(self.fields[kind])
+        elif descriptors != {MemberDescriptorType}:
+            self.with_setters.add(kind)
         for name, field in self.fields[kind].items():
             self.add(annotations[name], f"{kind.__name__}.{name}")
             self.add_default(field.default, f"{kind.__name__}.{name}")

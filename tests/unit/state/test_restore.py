@@ -66,9 +66,9 @@ BUGS = {
         "else [tag.replace('Counter', 'dict'),",
     ),
     "a long dict changes its order": (
-        reader.Reader._fill_dicts,
-        "self._dict_items:",
-        "self._dict_items[::-1]:",
+        reader.StateReader._read_tables,
+        "batched(content, 2 * MAX_ROWS, strict=False):",
+        "list(batched(content, 2 * MAX_ROWS, strict=False))[::-1]:",
     ),
     "a time loses its fold": (values._dump_time, "if value.fold", "if False"),
     "the machine refers to its draft": (

@@ -148,3 +148,74 @@ def test_a_setter_gets_a_complete_value(write):
     shop = app.Shop(app.Item([app.Item({"tea": 1}), app.Item([2])]))
 
     assert restored(app.Shop(), write(shop)) == shop
+
+
+KEYS = """
+class Mixin:
+    pass
+
+@dataclass(frozen=True, slots=True)
+class Slotted(Mixin):
+    number: int
+    owner: Any = field(default=None, compare=False)
+
+@dataclass(frozen=True)
+class Series:
+    labels: dict = field(hash=False)
+
+@dataclass(frozen=True)
+class Basket:
+    items: dict
+
+    def __hash__(self):
+        return hash(frozenset(self.items.items()))
+
+class Cents:
+    def __get__(self, record, owner):
+        return 0 if record is None else vars(record)["euros"] // 100
+
+    def __set__(self, record, value):
+        vars(record)["euros"] = 100 * value
+
+@dataclass(frozen=True)
+class Price:
+    euros: int = Cents()
+
+@dataclass
+class Shop(StateMachine):
+    first: Any = None
+    indexes: list[dict[Slotted | Series | Basket | Price, int]] = field(default_factory=list)
+"""
+
+
+@FORMATS
+@pytest.mark.parametrize(
+    "make_key",
+    [
+        lambda app, number: app.Slotted(number),
+        lambda app, number: app.Series({"host": number}),
+        lambda app, number: app.Basket({"tea": number}),
+        lambda app, number: ("a", app.Basket({app.Basket({app.Price(number): 1}): 1})),
+        lambda app, number: app.Price(number),
+    ],
+    ids=["slots", "compared dict", "hashed dict", "nested keys", "setter"],
+)
+def test_a_key_is_complete_before_it_is_hashed(write, make_key):
+    app = load(KEYS)
+    index = {"plain": 0} | {make_key(app, number): number for number in (1, 2)}
+
+    for first in None, list(index)[1]:  # which changes the order of the tables
+        (copy,) = restored(app.Shop(), write(app.Shop(first, [index]))).indexes
+
+        assert [copy.get(key) for key in index] == list(copy.values()) == [0, 1, 2]
+
+
+@FORMATS
+def test_a_key_with_slots_may_refer_to_its_dict(write):
+    app, index = load(KEYS), {}
+    index[app.Slotted(1, index)] = 1
+
+    (copy,) = restored(app.Shop(), write(app.Shop(None, [index]))).indexes
+
+    assert copy[app.Slotted(1)] == 1
+    assert next(iter(copy)).owner is copy
