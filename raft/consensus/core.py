@@ -7,7 +7,7 @@ the library's additions only through `Core.hooks` and `Leader.hooks`.
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raft.consensus.backpressure import ByteBudget
 from raft.consensus.configurations import Membership
@@ -50,10 +50,8 @@ from raft.metrics import Saturation, timed
 from raft.observer import LatestValue, LeaderObservation
 from raft.runtime import Event, ThreadGroup, Throttle
 from raft.types import NO_ENTRY, EntryID, RaftState, ServerAddress, ServerID, SnapshotMeta
-
-if TYPE_CHECKING:
-    from raft.consensus.leader import Leader
-    from raft.engine.hooks import NodeHooks
+lazy from raft.consensus.leader import Leader
+lazy from raft.engine.hooks import NodeHooks
 
 
 class StoppingError(ShutdownOutcomeUnknownError):

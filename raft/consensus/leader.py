@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raft.consensus.batching import make_request_batcher
 from raft.consensus.commit_stall import CommitStallDetector
@@ -62,9 +62,7 @@ from raft.messages import (
 )
 from raft.metrics import count
 from raft.types import NO_INDEX, LogType, RaftState, ServerID, log_checksum, log_from_fields
-
-if TYPE_CHECKING:
-    from raft.engine.leader_hooks import LeaderHooks
+lazy from raft.engine.leader_hooks import LeaderHooks
 
 # Only these requests can show that there is, or will be, another leader.
 _ELECTORAL_REQUESTS = AppendEntriesRequest, InstallSnapshotRequest, RequestVoteRequest

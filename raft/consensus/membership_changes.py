@@ -12,7 +12,6 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from raft.codec import encode_configuration
 from raft.consensus.configurations import next_configuration
@@ -43,9 +42,7 @@ from raft.types import (
     ServerID,
     ServerSuffrage,
 )
-
-if TYPE_CHECKING:
-    from raft.engine.leader_hooks import LeaderHooks
+lazy from raft.engine.leader_hooks import LeaderHooks
 
 # A new server fails to catch up after this many rounds of replication that each took longer than an
 # election timeout.

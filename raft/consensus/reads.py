@@ -10,7 +10,7 @@ explicitly asks for a lease read (see `read_lease.py`).
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import PeerIncarnationSeen, ReadBarrier, VerifyLeader
@@ -21,9 +21,7 @@ from raft.messages import RPCHeader
 from raft.metrics import Metrics
 from raft.runtime import was_stalled
 from raft.types import Configuration, ServerID
-
-if TYPE_CHECKING:
-    from raft.engine.leader_hooks import LeaderHooks
+lazy from raft.engine.leader_hooks import LeaderHooks
 
 MIN_CHECK_INTERVAL = 0.01  # minimum seconds between two checks of the leader lease
 # How many times per lease period the leader checks whether its process was paused.

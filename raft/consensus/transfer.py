@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import LeaderCallback, TransferLeadership
@@ -27,9 +26,7 @@ from raft.errors import (
 from raft.futures import Future
 from raft.messages import TimeoutNowRequest
 from raft.types import Configuration, Peer, Server, ServerID
-
-if TYPE_CHECKING:
-    from raft.engine.leader_hooks import LeaderHooks
+lazy from raft.engine.leader_hooks import LeaderHooks
 
 _WRITES_PER_PHASE = 3  # for a write in progress, the awaited one, and a margin
 

@@ -21,7 +21,6 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import (
@@ -51,9 +50,7 @@ from raft.futures import Future
 from raft.metrics import timed
 from raft.runtime import Event
 from raft.types import NO_INDEX, SNAPSHOT_VERSION, EntryID, LogType, ServerID, SnapshotMeta
-
-if TYPE_CHECKING:
-    from raft.engine.leader_hooks import LeaderHooks
+lazy from raft.engine.leader_hooks import LeaderHooks
 
 # The cap on a supplied snapshot's index, so that the log has room to grow after it.
 _MAX_SOURCE_INDEX = MAX_INDEX // 2
