@@ -217,7 +217,7 @@ def wait_until_known(hosts, name, after=-1):
 
     def knows(node):
         notes = node._core.incarnations.records_for_rollback_check(name)
-        return any(note.run > after for note in notes)
+        return any(note.epoch > after for note in notes)
 
     wait_for(lambda: all(knows(node) for i, node in hosts.nodes.items() if i != name), WAIT_TIMEOUT)
 

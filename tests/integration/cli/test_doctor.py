@@ -75,7 +75,7 @@ class Hosts:
 
         def knows(node: Raft) -> bool:
             return any(
-                note.run > before
+                note.epoch > before
                 for note in node._core.incarnations.records_for_rollback_check(machine)
             )
 
