@@ -128,14 +128,13 @@ def complete_from_reply(future: IndexFuture[Any], reply: futures.Future[Any]) ->
         complete_from_answer(future, reply.result(0))
 
 
-def complete_from_answer(future: IndexFuture[Any], answer: bytes) -> None:
-    """Complete the user's future from a log index and a packed outcome."""
+def complete_from_answer(future: IndexFuture[Any], answer: bytes) -> bool:
+    """Complete the user's future from a log index and an outcome, or return False if it is done."""
     future.set_index(int.from_bytes(answer[:INDEX_BYTES]))
     try:
         outcome = decode_answer(answer[INDEX_BYTES:])
     except (ProtocolError, ValueError, TypeError) as unreadable:
         outcome = Raised(undecodable_result(unreadable))
     if isinstance(outcome, Raised):
-        future.fail(outcome.error)
-    else:
-        future.respond(outcome)
+        return future.fail(outcome.error)
+    return future.respond(outcome)

@@ -122,6 +122,7 @@ class CommandSender:
             command.due, margin = due.at, reply_margin(due.remaining() or 0.0)
             future = command.future = ExpiringFuture(self.host, due.at - margin)
         try:
+            self.host.track(future)
             try:
                 if not self._send_now(command, deadline):
                     self._hand_over(command, deadline)
@@ -131,9 +132,9 @@ class CommandSender:
                 self._timer.add(future)
             else:
                 command.thread = threading.get_ident()
-            self.host.track(future)
         except BaseException:  # such as that of a signal handler
             self._fail(command, OutcomeUnknownError("the caller was interrupted"))
+            self.host.finish(future)
             raise
         return future
 
@@ -247,14 +248,13 @@ class CommandSender:
             self._fail(command, TransportShutdownError("the client was closed"))
 
     def _on_answer(self, command: _Apply, answer: bytes) -> None:
-        complete_from_answer(command.future, answer)
-        self._forget(command)
+        self._forget(command, has_completed_it=complete_from_answer(command.future, answer))
 
     def _on_error(self, command: _Apply, error: BaseException) -> None:
         if command in self._in_chain:
             self._chain = None
         if command.future.done():
-            self._forget(command)
+            self._forget(command, has_completed_it=False)
         elif (final := command.prepare_retry(error)) is None:
             self._queue(command)
         else:
@@ -263,11 +263,11 @@ class CommandSender:
     def _fail(self, command: _Apply, error: BaseException) -> None:
         if command in self._in_chain:
             self._chain = None
-        command.future.fail(command.final_error(error))
+        has_completed_it = command.future.fail(command.final_error(error))
         self._waiting.discard(command)
-        self._forget(command)
+        self._forget(command, has_completed_it=has_completed_it)
 
-    def _forget(self, command: _Apply) -> None:
+    def _forget(self, command: _Apply, *, has_completed_it: bool) -> None:
         command.leave()
         if command.due == math.inf:
             self._quiet_since = None
@@ -276,7 +276,8 @@ class CommandSender:
         if self._barriers or (self._waiting and not self._in_chain):
             self._wakeup.open()
         self._room.wake()
-        self.host.finish(command.future)
+        if has_completed_it:  # otherwise another thread may still have to queue its callbacks
+            self.host.finish(command.future)
 
     def _expire(self, future: ExpiringFuture) -> None:
         """Ask for a command's outcome shortly before it is due, and fail it when it is."""

@@ -138,6 +138,23 @@ def test_a_chain_of_callbacks_reaches_its_end_while_closing(either):
     assert len(outcomes) == 1000
 
 
+def test_closing_waits_for_the_thread_that_has_won_the_race_to_fail_a_command(leader, address):
+    with Endpoint(leader.node, address), RaftClient(address) as client:
+        future, sender, is_awaited = client.apply(b"wait"), client._sender, []
+        command = sender._pending[future]
+
+        def fail_again():  # as another thread would, before the callback below is queued
+            sender._fail(command, RaftError("second"))
+            is_awaited.append(sender.host._has_unfinished())
+
+        future._listeners.append(fail_again)
+        future.add_done_callback(lambda _: None)
+        sender._fail(command, RaftError("first"))
+        leader.fsm.resume.set()
+
+    assert is_awaited == [True]
+
+
 def test_a_callback_may_close(either):
     closed = queue.Queue()
 
