@@ -464,8 +464,8 @@ class ReadTrials(FaultGroup):
         oracle, fsm = self._cluster.oracle, asker.server.fsm
         is_stale = fsm is not None and oracle.version(fsm) < oracle.begin_read().version
         _require(is_stale, "a stale state")
-        self._begin_read(asker.server)
         asker.requests, asker.indexes = [], []
+        self._begin_read(asker.server)
 
     def _await_request(self, asker: _Asker, leader: SimServer) -> ReadIndexRequest:
         """Return the asker's first request, once `leader` has received it in the old term."""
