@@ -86,8 +86,8 @@ BUGS = (
             ),
             Change(
                 "Leader._check_progress",
-                "        if not self.core.disk.is_healthy():\n            # Departure 8",
-                "        if False:\n            # Departure 8",
+                "        if not self.core.disk.is_healthy():",
+                "        if False:",
             ),
         ),
         caught_by="tests/unit/roles/test_leader.py::test_a_leader_with_a_stalled_disk_steps_down_and_stops_its_heartbeats",

@@ -42,11 +42,11 @@ BUGS = (
         "server halts over a restore that others lack",
         "2236290: its leader lost the quorum during a restore by hand, and has to be rebuilt",
         "append_entries._matches_previous_entry",
-        "        return False  # departure 19",
+        "        return False",
         "        if index == 0 and request.entries and request.term > unsettled.term:\n"
         "            from raft.errors import RaftInternalError\n\n"
         '            raise RaftInternalError(f"{unsettled.id} was never committed")\n'
-        "        return index == 0  # departure 19",
+        "        return index == 0",
         caught_by="tests/unit/engine/test_pending_restore.py::test_a_later_leader_with_its_whole_log_is_refused_until_it_sends_a_snapshot",
     ),
     bug(
