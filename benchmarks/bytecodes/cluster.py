@@ -23,7 +23,7 @@ _BACKGROUND_THREADS = re.compile(
 
 
 class Count(NamedTuple):
-    """What one thread has run in one function, for each write."""
+    """The counts of one thread in one function, per write."""
 
     thread: str
     file: str

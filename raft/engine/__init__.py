@@ -1,1 +1,1 @@
-"""What this library adds to `raft.consensus` inside a node. Each subpackage is one mechanism."""
+"""The features that a node adds to `raft.consensus`. Each subpackage is one mechanism."""

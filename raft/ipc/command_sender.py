@@ -321,7 +321,7 @@ class CommandSender:
             self._abandon_ordered_commands()
 
     def _abandon_ordered_commands(self) -> None:
-        """Fail them, and close the connection, whose room their requests would keep for good."""
+        """Fail these commands, and close the connection to free the slots of their requests."""
         chain, self._chain = self._chain, None
         ordered = [each for each in self._pending.copy().values() if each.due == math.inf]
         links = {chain.link} if chain else {each.client._connection for each in ordered}

@@ -1,1 +1,1 @@
-"""What a leader does unasked: handing leadership over, and helping a follower to catch up."""
+"""A leader's automatic actions: transferring leadership, and helping a follower to catch up."""
