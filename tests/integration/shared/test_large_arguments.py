@@ -4,6 +4,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from itertools import count, cycle
 
 import pytest
 
@@ -16,8 +17,8 @@ from tests.integration.shared.replay_driver import Driver
 pytestmark = pytest.mark.slow
 
 
-def make_rows(count):
-    return [{"id": n, "email": f"user{n}@example.org"} for n in range(count)]
+def make_rows(length):
+    return [{"id": n, "email": f"user{n}@example.org"} for n in range(length)]
 
 
 def extend(state):
@@ -126,30 +127,52 @@ def send(*_, **__) -> date:
     return date(2026, 1, 2)
 
 
-@pytest.mark.parametrize(
-    "wrap",
-    [list, tuple, Batch, lambda rows: dict(enumerate(rows)), lambda rows: [Client(), rows]],
-)
-def test_a_replay_reads_only_the_ends_of_later_long_arguments(wrap, monkeypatch):
-    monkeypatch.setattr(execution, "_FULLY_READ_CALLS", 1)
-    reads = []
+@dataclass(slots=True)
+class Price:
+    amount: Decimal
 
-    class Counted(Decimal):
-        def __str__(self):
-            reads.append(self)
-            return super().__str__()
+
+WRAPPERS = [list, tuple, Batch, lambda rows: dict(enumerate(rows)), lambda rows: [Client(), rows]]
+
+
+@pytest.mark.parametrize("wrap", WRAPPERS)
+def test_a_replay_takes_no_snapshots_of_the_items_of_unchanged_long_arguments(wrap, monkeypatch):
+    examined, examine = [], arguments.StepArguments._examine
+    monkeypatch.setattr(
+        arguments.StepArguments,
+        "_examine",
+        lambda self, value, path: examined.append(value) or examine(self, value, path),
+    )
 
     def function():
         rows = make_rows(300)
-        rows[150]["price"] = Counted(1)
+        rows[150]["price"] = Price(Decimal(1))
         for batch in range(3):
             step(send, batch, rows=wrap(rows))
             sleep(1)
 
     info = (driver := Driver()).execute(function)
 
-    # Each new step takes a digest and a fingerprint, and each of three replays reads one call.
-    assert (info.state, len(reads), driver.findings) == ("done", 3 * 2 + 3, [])
+    assert (info.state, driver.findings) == ("done", [])
+    assert examined.count(Price(Decimal(1))) == 3  # once for each new step, and in no replay
+
+
+@pytest.mark.parametrize(("wrap", "kind"), list(zip(WRAPPERS, cycle([int, Decimal, Price]))))
+def test_a_change_in_the_middle_of_a_late_long_argument_stops_the_run(wrap, kind):
+    prices = count()
+
+    def function():
+        rows = make_rows(300)
+        for batch in range(25):
+            step(send, batch, rows=wrap(rows))
+        rows[150]["price"] = kind(next(prices))
+        step(send, rows=wrap(rows))
+        sleep(1)
+
+    info = Driver().execute(function)
+
+    assert info.state != "done"
+    assert "`rows`" in info.why
 
 
 def test_calls_that_differ_only_in_the_middle_of_a_list_are_told_apart():

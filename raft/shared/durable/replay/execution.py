@@ -89,9 +89,6 @@ _log = get_logger(__name__)
 # allows clock rates to differ by 2%.
 _SAFE_OWNERSHIP_SECONDS = 0.98 * MIN_OWNERSHIP_NS / 1e9
 _MAX_LOGGED_WARNINGS = 10_000  # remembered for each function; beyond that, all are forgotten
-# A replay reads this many calls with long arguments in full. Reading all would take quadratic time
-# in a run that passes one table to each of its steps.
-_FULLY_READ_CALLS = 20
 _CLEANUP_STEPS = 100  # steps that cleanup code may take beyond `MAX_STEPS`
 _LARGE_CHANGE_BYTES = 1 << 20  # of all large changes that a run's steps make to their arguments
 _WRITE_ADVICE = (
@@ -229,7 +226,6 @@ class Attempt(ExecutionContext):
         self._received: Counter[str] = Counter()  # messages by name
         self._changes: dict[str, bool] = {}
         self._rewound_iterators: dict[int, object] = {}  # arguments of replayed steps, by id
-        self._long_calls = 0  # the steps so far that have had a long argument
         self._limit_error: StepError | None = None
         self._ownership: Ownership | None = None  # set once it is needed
         self._class_searches: list[ClassSearch] = []  # since the last step or wait
@@ -439,14 +435,11 @@ class Attempt(ExecutionContext):
         return value if survives_encoding(value) else self.decode_result(packed, function)
 
     def _examine(self, name: str, function: object, args: Any, named: Any) -> StepArguments:
-        """Examine a call's arguments. Of later long ones, matching ends suffice."""
+        """Examine a call's arguments, or only their outline if the next record has the same."""
         short = StepArguments(function, args, named, self._code, may_shorten=True)
         if not short.is_shortened:
             return short
-        self._long_calls += 1
-        is_read = self._history.has_fingerprints and self._long_calls <= _FULLY_READ_CALLS
-        digest = None if is_read else self._history.digest_of_outline(name, short.digest)
-        if digest is not None:
+        if digest := self._history.digest_of_outline(name, short.digest):
             short.digest = digest
             return short
         arguments = StepArguments(function, args, named, self._code)

@@ -11,8 +11,6 @@ other.
 In a loop over a set that had another order when it was recorded, a record is *unproven* unless its
 digest matches and covers the loop's item. The run then stops if the loop goes on or may have ended
 early. Results that differ get only a warning, because a function that adds them up is right.
-
-Of a long list or dict, the worker may compare only the length and the first and last items.
 """
 
 from bisect import bisect
@@ -100,7 +98,6 @@ class History:
         self._unused: list[int] = []  # positions in ascending order
         self._latest = -1  # the position of the record that was used last
         self._marks: dict[int, dict[str, Any]] = {}
-        self._digests: dict[object, set[object]] = {}  # by outline
         self._cancel_position: int | None = None  # None once the function has been cancelled
         self._lent: set[tuple[str, bytes]] = set()  # records that went to another call
         self._unmatched: set[tuple[str, bytes]] = set()  # calls without a record of their own
@@ -183,17 +180,11 @@ class History:
         return packed
 
     def digest_of_outline(self, name: str, outline: bytes) -> bytes | None:
-        """Return the digest of the next record, if no other call of the run has this outline."""
+        """Return the digest of the next record, if it has this outline and no changes to repeat."""
         if not self._unused or self.by_digest or self.steps[self._unused[0]][0] != name:
             return None
         mark = self._mark(self._unused[0])
-        if mark.get("outline") != outline or "changes" in mark:
-            return None
-        if not self._digests:
-            marked = (at for at, step in enumerate(self.steps) if b"outline" in step[2])
-            for each in map(self._mark, marked):
-                self._digests.setdefault(each.get("outline"), set()).add(each.get("call"))
-        return mark["call"] if self._digests.get(outline) == {mark["call"]} else None
+        return mark["call"] if mark.get("outline") == outline and "changes" not in mark else None
 
     def take(
         self, name: str, digest: bytes | None = None, call: Sequence[Any] = ()

@@ -8,7 +8,9 @@ SQLAlchemy objects.
 
 import gc
 import hashlib
+import io
 import operator
+import pickle
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -244,9 +246,28 @@ def _is_long(content: list[Any] | dict[Any, Any]) -> bool:
     return has_rows or len(content) > _MAX_SHORT_ITEMS
 
 
-def _ends(content: list[Any] | dict[Any, Any]) -> list[Any]:
-    items = content.items() if isinstance(content, dict) else content
-    return [len(content), next(iter(items)), next(reversed(items))]
+class _DataPickler(pickle.Pickler):
+    """Writes all that a value's form depends on, and refuses objects that are not data.
+
+    Nothing reads these bytes. A pickler walks built-in containers ten times as fast as `_examine`.
+    """
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is tuple:
+            return NotImplemented
+        if (data := read_content(value)) is None and (data := form_of_leaf(value)) is None:
+            raise pickle.PicklingError
+        return tuple, (type(value).__qualname__, data)
+
+
+def _digest_of_items(content: Any) -> bytes | None:
+    """Return a quick digest of a container's items, or None for a cycle or for other objects."""
+    pickler = _DataPickler(written := io.BytesIO(), protocol=5)
+    pickler.fast = True  # the bytes must not depend on which equal items are the same object
+    with suppress(Exception):  # a user-defined `__str__` may raise anything
+        pickler.dump(content)
+        return hashlib.blake2b(written.getbuffer(), digest_size=16).digest()
+    return None
 
 
 def is_plain_call(call: Sequence[Any]) -> bool:
@@ -285,7 +306,7 @@ def plain_digest(function: object, args: Sequence[Any], caller: object) -> bytes
 class StepArguments:
     """The arguments of one call of a step. Create it before the step runs or is replayed.
 
-    With `may_shorten`, only the length and the ends of long lists and dicts are examined.
+    With `may_shorten`, a quick digest stands for the items of each long list or dict.
     """
 
     digest: bytes
@@ -295,7 +316,7 @@ class StepArguments:
     fingerprint: bytes | None = None
     """The fingerprints that a replay compares, if the run has recorded any (`fingerprints.py`)."""
     is_shortened = False
-    """True if items were skipped. `digest` is then only an outline, and changes are not tracked."""
+    """True if a quick digest was used. `digest` is then an outline, and no change is tracked."""
     outline: bytes | None = None
     """The digest of the shortened arguments, if a replay needs no more than those."""
     is_large = False
@@ -375,8 +396,9 @@ class StepArguments:
         content = read_content(value)
         if content is not None and _has_attributes_beside_items(value):
             self._others.append((value, path, _public_data(value)))
-        if self._may_shorten and type(content) in (list, dict) and _is_long(content):
-            self.is_shortened, content = True, _ends(content)
+        is_long = self._may_shorten and type(content) in (list, dict) and _is_long(content)
+        if is_long and (digest := _digest_of_items(content)):
+            self.is_shortened, content = True, [digest]
         if content is None:
             if (form := form_of_leaf(value)) is None:
                 self._others.append((value, path, _public_data(value)))

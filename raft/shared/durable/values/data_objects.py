@@ -3,6 +3,7 @@
 from collections import OrderedDict, deque
 from contextlib import suppress
 from datetime import datetime, time, timezone
+from functools import lru_cache
 from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
@@ -20,11 +21,13 @@ _DATA_CLASS_MARKERS = "__dataclass_fields__", "__attrs_attrs__", "__pydantic_fie
 _PYDANTIC_SLOTS = "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__"
 
 
+@lru_cache
 def built_in_base(cls: type) -> Any:
     """Return the type in `BUILT_IN_BASES` from which `cls` derives, or None."""
     return next((base for base in BUILT_IN_BASES.values() if issubclass(cls, base)), None)
 
 
+@lru_cache
 def is_data_class(cls: type) -> bool:
     """Return True for dataclasses, attrs classes, pydantic models and `SimpleNamespace`."""
     return issubclass(cls, SimpleNamespace) or any(
@@ -62,6 +65,7 @@ def hidden_fields(cls: type) -> set[str]:
     return {name for name, field in _declared_fields(cls).items() if not field.repr}
 
 
+@lru_cache
 def slots_of(cls: type) -> dict[str, Any]:
     """Return the descriptors of the attributes that instances store outside their `__dict__`."""
     # Exceptions that are written in C expose part of their state through getters.
