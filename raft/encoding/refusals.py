@@ -21,6 +21,10 @@ class Cause(IntEnum):
     LONGER_LOG = 9
     LONGER_LOG_WITHOUT_DATA = 10  # the voter's log ends with the first leader's no-op
 
+    @classmethod
+    def _missing_(cls, value: object) -> Cause:
+        return cls.OTHER
+
 
 class Refusal(NamedTuple):
     """A refused vote. `reason` is for people, and `leader` goes with `Cause.KNOWN_LEADER`."""

@@ -5,9 +5,11 @@ import struct
 
 import pytest
 
-from raft.encoding.line import ApplyProgress, LineRequest, LineResponse
+from raft.encoding.line import TOO_LATE, TRY_AGAIN, ApplyProgress, LineRequest, LineResponse
 from raft.errors import ProtocolError
-from tests.unit.transport.wire_vectors import MAY_WAIT, TICKETS
+
+MAY_WAIT = LineRequest(2.5, ApplyProgress(107, 8.0, 0.125), (2**55,), (1.5,)).encode()
+TICKETS = LineResponse(2**55 + 4, ((1, 108), (2, TRY_AGAIN), (3, TOO_LATE))).encode()
 
 
 def test_a_request_survives_its_encoding():
