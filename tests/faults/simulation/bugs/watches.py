@@ -33,8 +33,8 @@ BUGS = (
         "watch polls without a read barrier",
         "a node that is cut off confirms its own outdated result",
         "Raft._start_poll",
-        "self._start_read(barrier, CONFIRM_INTERVAL)",
-        "barrier.respond(0)",
+        "self._start_query(poll, future, self._deadline(CONFIRM_INTERVAL))",
+        "self._core.fsm.queries.submit(poll, future)",
         caught_by=_CUT_OFF,
     ),
     bug(
