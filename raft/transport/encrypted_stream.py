@@ -9,7 +9,7 @@ network.
 import socket
 import ssl
 from collections.abc import Callable
-from typing import cast
+from contextlib import suppress
 
 from raft.errors import ConnectionLostError, ProtocolError, RaftError, RPCTimeoutError
 from raft.runtime import Deadline, Runtime
@@ -21,8 +21,8 @@ from raft.util import system
 SECRET_NAME_PREFIX = "raft-secret-"
 """Begins the name of a pre-shared key, which the dialing side sends unencrypted."""
 
-_READ_SIZE = 32 * 1024  # maximum bytes read from the socket per system call
-_WRITE_SIZE = 64 * 1024  # maximum bytes encrypted and written per system call
+_READ_SIZE = 64 * 1024  # maximum bytes read from the socket per system call
+_WRITE_SIZE = 64 * 1024  # bytes after which no further record joins a system call
 # Maximum bytes of OpenSSL's own replies, such as key updates, left unsent.
 _MAX_PENDING_TLS_BYTES = 4096
 _MAX_OPENING_BYTES = 4096  # enough for a ClientHello with a post-quantum key
@@ -53,35 +53,28 @@ class EncryptedStream(SocketStream):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=inbound)
         # After the handshake, this lock guards the TLS object and its two buffers.
         self._tls_lock = runtime.lock()
-        # Owned by the receiving thread: the buffer for socket reads, and one decrypted byte that
-        # `wait_readable` has read ahead.
-        self._raw = memoryview(bytearray(_READ_SIZE))
+        # Owned by the receiving thread: one decrypted byte that `wait_readable` has read ahead.
         self._peeked_byte = b""
-        # Owned by the sending thread. While `_encrypted` is not empty, it holds the unsent part of
-        # the records for the first `_consumed` bytes passed to `_try_send`.
-        self._encrypted = memoryview(b"")
+        # Owned by the sending thread. While `_unsent` is not empty, it holds the rest of the
+        # records for the first `_consumed` bytes passed to `_try_send`.
+        self._unsent = b""
         self._consumed = 0
 
     # ---- handshake (single-threaded) ----
 
     def secure(self, timeout: float | None) -> frozenset[ServerID] | None:
         """Perform the TLS handshake. Return the peer's proven ids, or None if it has none."""
-        self._begin_io()
+        return self._use(self._secure, Deadline(self._runtime, timeout))
+
+    def _secure(self, deadline: Deadline) -> frozenset[ServerID] | None:
+        opening = bytearray()
         try:
-            deadline, opening = Deadline(self._runtime, timeout), bytearray()
-            try:
-                self._handshake(deadline, opening)
-                self._may_have_buffered = True
-                return self._authenticate()
-            except (ssl.SSLError, ValueError) as exc:
-                self._send_alert()
-                raise self._handshake_error(exc, bytes(opening)) from exc
-        except RPCTimeoutError:
-            raise  # a subclass of OSError, which must not be reported as a lost connection
-        except OSError as exc:
-            raise self._connection_lost_error(exc) from exc
-        finally:
-            self._end_io()
+            self._handshake(deadline, opening)
+            self._may_have_buffered = True
+            return self._authenticate()
+        except (ssl.SSLError, ValueError) as exc:
+            self._send_alert()
+            raise self._handshake_error(exc, bytes(opening)) from exc
 
     def _authenticate(self) -> frozenset[ServerID] | None:
         """Check the peer after a complete handshake, and return the result of `secure`."""
@@ -132,15 +125,14 @@ class EncryptedStream(SocketStream):
         """Send handshake bytes without encrypting them."""
         rest = memoryview(data)
         while rest := rest[super()._try_send(rest) :]:
-            self._wait(system.POLLOUT, deadline)
+            self._wait(system.POLLOUT, deadline.remaining())
 
-    def _receive_raw(self, deadline: Deadline) -> memoryview:
+    def _receive_raw(self, deadline: Deadline) -> bytes:
         """Receive handshake bytes without decrypting them, or no bytes on EOF."""
         while True:
-            self._wait(system.POLLIN, deadline)
-            count = super()._try_receive(self._raw)
-            if count is not None:
-                return self._raw[:count]
+            self._wait(system.POLLIN, deadline.remaining())
+            with suppress(BlockingIOError):
+                return self.sock.recv(_READ_SIZE)
 
     # ---- Stream methods ----
 
@@ -149,74 +141,45 @@ class EncryptedStream(SocketStream):
 
         A readable socket may hold only a partial or empty record, so this decrypts one byte ahead.
         """
-        self._begin_io()
+        byte = memoryview(bytearray(1))
         try:
-            deadline = Deadline(self._runtime, timeout)
-            byte = bytearray(1)
-            while not self._peeked_byte:
-                if not self._may_have_buffered and not self._poll(
-                    system.POLLIN, deadline.remaining()
-                ):
-                    return False
-                count = self._try_receive(memoryview(byte))
-                if count == 0:
-                    return True
-                if count is not None:
-                    self._peeked_byte = bytes(byte)
-                    self._may_have_buffered = True
-                elif deadline.is_over():
-                    return False
-            return True
-        except OSError as exc:
-            raise self._connection_lost_error(exc) from exc
-        finally:
-            self._end_io()
+            if self.receive_into(byte, timeout):
+                self._peeked_byte, self._may_have_buffered = bytes(byte), True
+        except RPCTimeoutError:
+            return False
+        return True
 
     def _try_send(self, data: bytes | memoryview) -> int:
-        if not self._encrypted:
-            self._consumed, records = self._encrypt(memoryview(data)[:_WRITE_SIZE])
-            self._encrypted = memoryview(records)
-        self._encrypted = self._encrypted[super()._try_send(self._encrypted) :]
-        return 0 if self._encrypted else self._consumed
+        records = self._unsent
+        if not records:
+            with self._tls_lock:
+                taken = self._tls.write(data)  # each call writes one record
+                while taken < len(data) and taken < _WRITE_SIZE:
+                    taken += self._tls.write(memoryview(data)[taken:])
+                records = self._outgoing.read()
+            self._consumed = taken
+        try:
+            self._unsent = records[self.sock.send(records) :]
+        except BlockingIOError:
+            self._unsent = records
+        return 0 if self._unsent else self._consumed
 
     def _try_receive(self, buffer: memoryview) -> int | None:
         if self._peeked_byte:
-            buffer[:1] = self._peeked_byte
-            self._peeked_byte = b""
+            buffer[:1], self._peeked_byte = self._peeked_byte, b""
             return 1
-        count: int | None = 0
+        raw = b""
         if not self._may_have_buffered:
-            count = super()._try_receive(self._raw)
-            if not count:
-                return count  # None if no data is available, 0 on EOF
-        return self._decrypt(self._raw[: count or 0], buffer)
-
-    def _connection_lost_error(self, cause: object) -> ConnectionLostError:
-        return super()._connection_lost_error(
-            describe_ssl_error(cause) if isinstance(cause, ssl.SSLError) else cause
-        )
-
-    # ---- encryption and decryption ----
-
-    def _encrypt(self, data: memoryview) -> tuple[int, bytes]:
-        """Return the number of bytes consumed, and their records."""
-        with self._tls_lock:
-            taken = 0
-            while taken < len(data):
-                taken += self._tls.write(data[taken:])  # each call writes one TLS record
-            return taken, self._outgoing.read()
-
-    def _decrypt(self, raw: memoryview, buffer: memoryview) -> int | None:
-        """Consume `raw` bytes from the socket, decrypt into `buffer`, and return the size.
-
-        Return None if no complete record is available, and 0 on EOF.
-        """
-        with self._tls_lock:
-            if raw:
-                self._incoming.write(raw)
             try:
-                count = cast(int, self._tls.read(len(buffer), buffer))
-                self._may_have_buffered = self._tls.pending() > 0 or self._incoming.pending > 0
+                raw = self.sock.recv(_READ_SIZE)
+            except BlockingIOError:
+                return None
+            if not raw:
+                return 0
+        with self._tls_lock:
+            self._incoming.write(raw)
+            try:
+                count: int = self._tls.read(len(buffer), buffer)  # type: ignore[assignment]
             except ssl.SSLWantReadError:
                 self._may_have_buffered = False
                 if self._outgoing.pending > _MAX_PENDING_TLS_BYTES:
@@ -226,4 +189,10 @@ class EncryptedStream(SocketStream):
                 return None  # the record is incomplete or has no application data
             except ssl.SSLZeroReturnError:
                 return 0
+            self._may_have_buffered = self._incoming.pending > 0 or self._tls.pending() > 0
         return count
+
+    def _connection_lost_error(self, cause: object = None) -> ConnectionLostError:
+        return super()._connection_lost_error(
+            describe_ssl_error(cause) if isinstance(cause, ssl.SSLError) else cause
+        )

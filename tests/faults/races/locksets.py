@@ -12,9 +12,8 @@ from raft.consensus.replication.commitment import Commitment
 from raft.consensus.storage.raft_log import RaftLog
 from raft.engine.fsm.runner import FsmRunner
 from raft.runtime import ThreadRuntime
-from raft.transport.stream import SocketStream
 
-CLASSES = Commitment, FsmRunner, RaftLog, SocketStream
+CLASSES = Commitment, FsmRunner, RaftLog
 
 _held_by_thread = defaultdict(set)
 

@@ -95,7 +95,7 @@ def test_closing_wakes_both_directions(streams):
     near, _ = streams
     sending = InBackground(lambda: near.send(bytes(64 * 1024 * 1024), 60.0))
     waiting = InBackground(lambda: near.receive_into(memoryview(bytearray(1)), 60.0))
-    near.wait_readable(0)
+    assert not near.is_hung_up()
 
     near.close()
 
@@ -112,6 +112,43 @@ def test_bytes_changed_on_the_way_end_the_connection(streams):
     assert isinstance(error, ConnectionLostError)
     reasons = ("bad record mac", "record layer failure")
     assert any(reason in str(error) for reason in reasons)
+
+
+def test_sending_nothing_is_harmless(streams):
+    near, far = streams
+
+    near.send(b"", WAIT_TIMEOUT)
+    near.send(b"x", WAIT_TIMEOUT)
+
+    assert receive(far, 1) == b"x"
+
+
+def test_a_call_that_ends_during_close_leaves_the_descriptor_open_for_it():
+    """Otherwise `close` could shut down another socket, which has got the same number."""
+    sending, may_return = threading.Event(), threading.Event()
+    descriptors, released = [], []
+
+    class Slow(socket.socket):
+        def send(self, data):
+            sending.set()
+            may_return.wait(WAIT_TIMEOUT)
+            return len(data)
+
+        def shutdown(self, how):
+            may_return.set()
+            sender.outcome()
+            descriptors.append(self.fileno())
+
+    stream = SocketStream(Slow(), "peer", THREADS, released.append)
+    descriptor = stream.sock.fileno()
+    sender = InBackground(lambda: stream.send(b"x", WAIT_TIMEOUT))
+    assert sending.wait(WAIT_TIMEOUT)
+
+    stream.close()
+    stream.close()
+
+    assert descriptors == [descriptor]
+    assert (stream.sock.fileno(), released) == (-1, [stream])
 
 
 class Empty(SocketStream):
