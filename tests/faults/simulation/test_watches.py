@@ -50,8 +50,8 @@ def test_a_restore_does_not_overtake_a_queued_query(monkeypatch, seed):
     wait, check_recovery = FsmRunner._wait, WatchScenario._check_recovery
     stall_seconds = 0.2
 
-    def wait_and_stall(self):
-        has_work = wait(self)
+    def wait_and_stall(self, seconds):
+        has_work = wait(self, seconds)
         if self.queries.has_pending() and self._state.leader()[1] != self._config.local_id:
             self._runtime.event().wait(stall_seconds)
         return has_work

@@ -575,6 +575,44 @@ def test_a_question_is_answered_between_commands():
     assert ask(node).result(0) == 2
 
 
+def test_batches_do_not_look_for_requests_that_nobody_has_made(monkeypatch):
+    node, looks = node_with(3, Asked()), []
+    ask(node)
+    monkeypatch.setattr(node.core.fsm.queries, "has_pending", lambda: looks.append(True))
+
+    for index in (2, 3, 4):
+        commit(node, index)
+
+    assert (node.core.state.applied_index, looks) == (4, [])
+
+
+def test_a_request_is_served_although_a_wait_within_a_batch_has_taken_its_wakeup():
+    class Pausing(Asked):
+        def apply(self, log):
+            node.core.fsm.queries.submit(b"", answer)
+            node.core.fsm._sleep_in_command()
+            return super().apply(log)
+
+    node, answer = node_with(1, Pausing()), Future()
+    node.runtime.run()
+
+    commit(node, 2)
+
+    assert answer.result(0) == 1
+
+
+def test_a_query_below_the_floor_is_answered_once_later_batches_have_reached_it():
+    node = node_with(3, Asked())
+    node.core.fsm.queries.raise_floor(4)
+    answer = ask(node)
+    commit(node, 3)
+    assert not answer.done()
+
+    commit(node, 4)
+
+    assert answer.result(0) == 3
+
+
 def test_constant_questions_do_not_keep_commands_out():
     counts = []
 

@@ -117,9 +117,9 @@ BUGS = (
     bug(
         "uncommitted entries are applied",
         "the FSM follows the log, not the commit index",
-        "FsmRunner._apply_limit",
-        "        return min(self._commit_index, self._log.last_index())",
-        "        return self._log.last_index()",
+        "FsmRunner._applicable_index",
+        "return min(self._commit_index, end)",
+        "return end",
         caught_by="tests/unit/engine/test_fsm_runner.py::test_only_committed_entries_are_applied_and_published",
     ),
     bug(
