@@ -6,11 +6,12 @@ from typing import cast
 
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import ChangeConfiguration, LeaderCallback
+from raft.consensus.probe import probe
 from raft.errors import PeerUnreachableError, RaftError, WrongServerError
 from raft.interfaces import WithPreVote
-from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RPCHeader
+from raft.messages import AppendEntriesRequest, RPCHeader
 from raft.runtime import Deadline
-from raft.types import NO_INDEX, NO_TERM
+from raft.types import NO_INDEX, Server
 
 _ATTEMPTS_PER_HEARTBEAT_TIMEOUT = 10
 
@@ -108,17 +109,18 @@ class VoterProbe:
         if self.message.server_id != core.local_id:
             return core.transport.append_entries(*target, self._request, timeout).header
         # This leader may get the request itself, and would take AppendEntries for a rival's.
-        request = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
-        return cast(WithPreVote, core.transport).request_pre_vote(*target, request, timeout).header
+        return probe(
+            cast(WithPreVote, core.transport), core.header, Server(*target), timeout
+        ).header
 
     def _unanswered(self) -> list[VoterProbe]:
-        return [probe for probe in (*self._earlier, self) if probe.incarnation is None]
+        return [each for each in (*self._earlier, self) if each.incarnation is None]
 
     def _on_failure(self, error: Exception) -> None:
-        for probe in self._unanswered():
-            probe.error = error
+        for each in self._unanswered():
+            each.error = error
 
     def _on_response(self, header: RPCHeader) -> None:
-        for probe in self._unanswered():
-            probe.incarnation, probe._advertised_address = header.incarnation, header.address
-            probe.since, probe.error = self._core.runtime.monotonic(), None
+        for each in self._unanswered():
+            each.incarnation, each._advertised_address = header.incarnation, header.address
+            each.since, each.error = self._core.runtime.monotonic(), None

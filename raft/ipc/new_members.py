@@ -7,6 +7,7 @@ that is usually a typing mistake, so the command line and the web page ask the s
 import threading
 
 from raft.consensus.held_changes import CATCH_UP_SILENCE_TIMEOUTS
+from raft.consensus.probe import probe
 from raft.errors import (
     ClusterMismatchError,
     InvalidConfigurationError,
@@ -15,10 +16,9 @@ from raft.errors import (
     WrongServerError,
 )
 from raft.interfaces import WithPreVote
-from raft.messages import RequestPreVoteRequest
 from raft.node import Raft
 from raft.runtime import Deadline
-from raft.types import NO_INDEX, NO_TERM, RaftState, ServerID, check_address, check_name
+from raft.types import RaftState, Server, ServerID, check_address, check_name
 from raft.util.network_errors import add_advice
 
 _RETRY_DELAY = 0.1  # seconds
@@ -28,7 +28,7 @@ def probe_new_server(node: Raft, server_id: ServerID, address: str, timeout: flo
     """Raise `NotAppliedError` unless that server answers the leader at `address`. Blocks.
 
     The server may be starting, so it gets `timeout` seconds, or by default as long as in a
-    catch-up. The probe is a pre-vote for an empty log, which changes no state.
+    catch-up.
     """
     core = node._core
     if node.state() is not RaftState.LEADER:
@@ -44,15 +44,12 @@ def probe_new_server(node: Raft, server_id: ServerID, address: str, timeout: flo
     is_known = any(each.address == address for each in node.get_configuration().result().servers)
     if is_known or not isinstance(core.transport, WithPreVote):
         return
-    request = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
     longest = CATCH_UP_SILENCE_TIMEOUTS * core.config.election_timeout
-    deadline = Deadline(core.runtime, timeout or longest)
+    server, deadline = Server(server_id, address), Deadline(core.runtime, timeout or longest)
     while True:
         is_last = deadline.is_over()
         try:
-            core.transport.request_pre_vote(
-                server_id, address, request, core.config.heartbeat_timeout
-            )
+            probe(core.transport, core.header, server, core.config.heartbeat_timeout)
         except (WrongServerError, ClusterMismatchError) as error:
             raise NotAppliedError(f"{server_id!r} was not added: {error}") from None
         except (RaftError, OSError) as error:

@@ -8,12 +8,13 @@ configuration. Used before a recovery, and by `open_node` for `explain`.
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from raft.consensus.probe import probe
 from raft.errors import ClusterMismatchError, ConnectionLostError, PeerUnreachableError, RaftError
 from raft.interfaces import Transport, WithPreVote
-from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
+from raft.messages import KnownVoters, RPCHeader
 from raft.status.findings import Finding, Kind
 from raft.transport.network import NetworkTransport
-from raft.types import NO_INDEX, NO_TERM, ServerAddress, ServerID
+from raft.types import Server, ServerAddress, ServerID
 
 _PROBE_TIMEOUT = 2.0  # seconds to wait for each server's response
 
@@ -48,19 +49,15 @@ class ProbeResults:
 def probe_peers(
     transport: Transport, own: RPCHeader, named: Iterable[tuple[ServerID, ServerAddress]]
 ) -> ProbeResults:
-    """Probe the servers one by one, trying each address until the server reports its voters.
-
-    The probe is a pre-vote request for an empty log, which changes no state. Blocks.
-    """
+    """Probe the servers one by one, at each address until the server reports its voters. Blocks."""
     heard, asked = ProbeResults(), {own.id}
     if not isinstance(transport, WithPreVote):
         return heard
-    request = RequestPreVoteRequest(own, NO_TERM, NO_INDEX, NO_TERM)
     for server_id, address in dict.fromkeys(named):
         if server_id in asked:
             continue
         try:
-            response = transport.request_pre_vote(server_id, address, request, _PROBE_TIMEOUT)
+            response = probe(transport, own, Server(server_id, address), _PROBE_TIMEOUT)
         except ClusterMismatchError:
             heard.foreign.append((server_id, address))
         except (RaftError, OSError) as error:

@@ -8,11 +8,11 @@ has since grown and is still running. So the server first queries all servers th
 from raft.consensus.core import Core
 from raft.consensus.disk_loss.rollback_check import mark_rolled_back
 from raft.consensus.inbox_messages import VoteReceived
+from raft.consensus.probe import probe_request
 from raft.consensus.vote_sender import VoteSender
 from raft.interfaces import WithPreVote
-from raft.messages import RequestPreVoteRequest
 from raft.runtime import Deadline
-from raft.types import NO_INDEX, NO_TERM, Server
+from raft.types import Server
 
 _PROBE_ELECTION_TIMEOUTS = 10  # how long to wait for the other servers, in election timeouts
 # The round number of startup queries, which look like pre-votes but belong to no election.
@@ -45,7 +45,7 @@ class StartupProbe:
             core.logger.warning(
                 "other servers did not respond, leading as the sole voter members=%s", silent
             )
-        request = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
+        request = probe_request(core.header)
         for server_id in core.elections.unprobed_servers:
             server = Server(server_id, core.seed_addresses[server_id])
             VoteSender(core, NO_ROUND, server, request, self._deadline).send()

@@ -8,11 +8,12 @@ from dataclasses import replace
 from functools import partial
 
 from raft.consensus.core import Core
+from raft.consensus.probe import probe
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.errors import NoThreadError, RaftError
 from raft.interfaces import WithHangups, WithPreVote
-from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RPCHeader
-from raft.types import NO_INDEX, NO_TERM, Server
+from raft.messages import AppendEntriesRequest, RPCHeader
+from raft.types import Server
 
 RESTORING = b" restoring"  # ends `RPCHeader.release` in heartbeats during a user restore
 
@@ -66,9 +67,8 @@ class RestoringLeader:
         try:
             if isinstance(transport, WithHangups):  # a pooled connection would hide a lost host
                 transport.check_peer(leader.id, leader.address, timeout)
-            if isinstance(transport, WithPreVote):  # this request changes nothing
-                request = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
-                transport.request_pre_vote(leader.id, leader.address, request, timeout)
+            if isinstance(transport, WithPreVote):
+                probe(transport, core.header, leader, timeout)
             grace = timeout / 2  # if the stall has just ended, a heartbeat is on its way
         except TimeoutError:
             return
