@@ -41,9 +41,9 @@ class EntryCheck:
 
     def compare(self, written: Sequence[Log]) -> None:
         """Read back the first entry that uses each optional field, and log a difference."""
-        for field in tuple(self._unseen):
+        for field in self._unseen:
             if log := next((each for each in written if getattr(each, field)), None):
-                self._unseen.remove(field)
+                self._unseen = [each for each in self._unseen if each != field]
                 if getattr(self._store.get_log(log.index), field) != getattr(log, field):
                     _log.error(
                         "%s does not keep Log.%s exactly. Store it, or a restart will find corrupt"

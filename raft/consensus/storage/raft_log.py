@@ -8,9 +8,9 @@ The *boundary* is the last entry that the newest snapshot covers. The log has no
 index 1, or no later than the entry after the boundary.
 """
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
 from raft.consensus.storage.ported_stores import EntryCheck
 from raft.errors import (
@@ -33,7 +33,6 @@ from raft.types import (
     ENTRY_OVERHEAD,
     NO_ENTRY,
     NO_INDEX,
-    NO_TERM,
     EntryID,
     Log,
     SnapshotMeta,
@@ -49,6 +48,7 @@ _MAX_DELETE_BATCH = 65_536
 # Maximum bytes of intact entries that are rewritten in one transaction to repair a corrupt log.
 _MAX_REWRITE_BYTES = 64 * 1024 * 1024
 _SCAN_BYTES = 4 * 1024 * 1024  # bytes per read when scanning the whole log
+_NO_RANGE = NO_INDEX, NO_INDEX, (), 0
 
 
 class RaftLog:
@@ -157,11 +157,11 @@ class RaftLog:
 
     def is_cached(self, index: int) -> bool:
         """Return True if the entries from `index` on are cached, so reading them needs no I/O."""
-        return self._recent.get(index) is not None
+        return index in self._recent.logs
 
     def cached(self, index: int) -> Log | None:
         """Return the entry at `index` if it is in memory. Takes no lock."""
-        return self._recent.get(index)
+        return self._recent.logs.get(index)
 
     def is_term_compacted(self, index: int) -> bool:
         """Return True if `term_at` has lost the term at `index` to compaction. Needs no I/O."""
@@ -176,14 +176,14 @@ class RaftLog:
             LogCompactedError: the entry was replaced by a snapshot.
             LogNotFoundError: `index` is past the end of the log.
         """
-        if index == NO_INDEX:
-            return NO_TERM
-        with self._lock:
-            for known in (self._boundary, self._last_compacted):
+        log = self._recent.logs.get(index)
+        if log is not None and index != self._boundary.index:
+            return log.term
+        with self._lock:  # waits for a compaction step that has just evicted the entry
+            for known in (NO_ENTRY, self._boundary, self._last_compacted):
                 if index == known.index:
                     return known.term
-            log = self._recent.get(index)
-        return log.term if log is not None else self._read(index, 1, 1)[0].term
+        return self.entries(index, 1, 1)[0].term
 
     def entries(self, first: int, count: int, max_bytes: int) -> tuple[Log, ...]:
         """Return up to `count` entries starting at `first`, limited to `max_bytes`.
@@ -197,8 +197,8 @@ class RaftLog:
             LogNotFoundError: `first` is past the end of the log.
         """
         with self._lock:
-            if self._recent.get(first) is not None:
-                return _limit_to_bytes(self._recent.get_range(first, count), max_bytes)
+            if first in self._recent.logs:
+                return self._recent.get_range(first, first + count - 1, max_bytes)
         return tuple(self._read(first, count, max_bytes))
 
     def _read(self, first: int, count: int, max_bytes: int) -> list[Log]:
@@ -259,15 +259,14 @@ class RaftLog:
         The entries become durable with the next `store_tail`.
         """
         with self._lock:
-            last_index = self._last.index
-            if logs[0].index != last_index + 1:
+            if logs[0].index != self._last.index + 1:
                 raise RaftInternalError(
-                    f"appending entry {logs[0].index} after entry {last_index} would leave"
+                    f"appending entry {logs[0].index} after entry {self._last.index} would leave"
                     " a hole in the log"
                 )
             self._tail_writable = True
             self._recent.append(logs)
-            self._publish_last()
+            self._last = self._recent.last
 
     def store_tail(self, commit_index: int = NO_INDEX) -> int:
         """Write the entries that are only in memory to the store, in one transaction.
@@ -279,7 +278,7 @@ class RaftLog:
             if not self._tail_writable:
                 return self._durable_index
             first = max(self._durable_index + 1, self._recent.first)
-            tail = self._recent.get_range(first, self._recent.last.index).logs
+            tail = self._recent.get_range(first, self._recent.last.index)
         if tail:
             self._stage_commit_index(commit_index, tail)
             self._store.store_logs(tail)
@@ -305,12 +304,13 @@ class RaftLog:
 
         `commit_index` has the same meaning as in `store_tail`.
         """
-        last_index = self._recent.last.index
-        if first > self.last_index() + 1:
+        recent = self._recent
+        if first > self._last.index + 1:
             raise RaftInternalError(
-                f"storing entry {first} after entry {last_index} would leave a hole in the log"
+                f"storing entry {first} after entry {recent.last.index} would leave a hole in the"
+                " log"
             )
-        conflict = first <= last_index or self._corrupt_index != NO_INDEX
+        conflict = first <= recent.last.index or self._corrupt_index != NO_INDEX
         self._stage_commit_index(commit_index, logs)
         if not conflict:
             self._store.store_logs(logs)
@@ -323,13 +323,13 @@ class RaftLog:
             self._entry_check.require_readable(logs[-1].index, first)
         self._entry_check.compare(logs)
         with self._lock:
-            self._corrupt_index = NO_INDEX
             if conflict:
-                self._recent.drop_from(first)
-            self._recent.append(logs)
-            self._durable_index = logs[-1].index
+                self._corrupt_index = NO_INDEX
+                recent.drop_from(first)
+            recent.append(logs)
+            self._durable_index = recent.last.index
             self._first_index = self._first_index or logs[0].index
-            self._recent.shrink(self._memory_bytes, self._durable_index)
+            recent.shrink(self._memory_bytes, self._durable_index)
             self._publish_last()
 
     def truncate(self, first: int) -> None:
@@ -524,15 +524,6 @@ def is_snapshot_usable(snapshot: SnapshotMeta, log: RaftLog) -> bool:
     return not is_replaced and log.is_contiguous_with(snapshot.index)
 
 
-class _EntryRange(NamedTuple):
-    """A range of consecutive log entries, with their approximate size in bytes."""
-
-    first: int = NO_INDEX
-    last: int = NO_INDEX
-    logs: tuple[Log, ...] = ()
-    size: int = 0
-
-
 class RecentEntries:
     """A cache of the newest log entries. Not thread-safe.
 
@@ -540,43 +531,41 @@ class RecentEntries:
     """
 
     def __init__(self) -> None:
-        self._logs: dict[int, Log] = {}
-        # The range that was most recently appended or read. It is kept because the disk thread, the
-        # replicators and the FSM usually ask for the same range.
-        self._last_range = _EntryRange()
+        self.logs: dict[int, Log] = {}  # by index; any thread may look up one entry
+        # The first index, last index, entries and size of the range that was most recently appended
+        # or read. The disk thread, the replicators and the FSM usually ask for the same range.
+        self._last_range: tuple[int, int, tuple[Log, ...], int] = _NO_RANGE
         self.bytes = 0  # total size of the cached entries; any thread may read it
         self.first = 1  # first cached index, or the next index if the cache is empty
         self.last = NO_ENTRY  # last entry of the log, even if it is not cached
 
-    def get(self, index: int) -> Log | None:
-        """Return the entry at `index`, or None if it is not cached."""
-        return self._logs.get(index)
-
-    def get_range(self, first: int, count: int) -> _EntryRange:
-        """Return up to `count` entries, starting at index `first`.
+    def get_range(self, first: int, last: int, max_bytes: float = math.inf) -> tuple[Log, ...]:
+        """Return the entries from `first` to `last` that fit in `max_bytes`, but at least one.
 
         `first` must be in the cache, or past the end of the log.
         """
-        last = min(first + count - 1, self.last.index)
-        if (first, last) != (self._last_range.first, self._last_range.last):
-            logs = tuple([self._logs[index] for index in range(first, last + 1)])
-            self._last_range = _EntryRange(first, last, logs, total_size(logs))
-        return self._last_range
+        last = min(last, self.last.index)
+        known_first, known_last, logs, size = self._last_range
+        if first != known_first or last != known_last:
+            logs = tuple([self.logs[index] for index in range(first, last + 1)])
+            size = total_size(logs)
+            self._last_range = first, last, logs, size
+        return logs if size <= max_bytes else _limit_to_bytes(logs, max_bytes)
 
     def append(self, logs: Sequence[Log]) -> None:
         """Add entries to the end of the cache."""
-        first, last = logs[0].index, logs[-1].index
-        if not self._logs:
-            self.first = first
-        self._logs.update(enumerate(logs, first))
-        self.last = EntryID(logs[-1].term, last)
         logs = tuple(logs)
-        self._last_range = _EntryRange(first, last, logs, total_size(logs))
-        self.bytes += self._last_range.size
+        first, last, size = logs[0].index, logs[-1], total_size(logs)
+        if not self.logs:
+            self.first = first
+        self.logs.update(enumerate(logs, first))
+        self.last = EntryID(last.term, last.index)
+        self._last_range = first, last.index, logs, size
+        self.bytes += size
 
     def shrink(self, max_bytes: int, durable_index: int) -> None:
         """Evict the oldest durable entries until the cache fits in `max_bytes`."""
-        size, first, logs = self.bytes, self.first, self._logs
+        size, first, logs = self.bytes, self.first, self.logs
         while size > max_bytes and first <= durable_index:
             log = logs.pop(first)
             size -= len(log.data) + len(log.extensions) + ENTRY_OVERHEAD  # faster than `log.size()`
@@ -586,20 +575,20 @@ class RecentEntries:
     def drop_from(self, first: int) -> None:
         """Remove the entries from index `first` on from the cache."""
         for index in range(max(first, self.first), self.last.index + 1):
-            self.bytes -= self._logs.pop(index).size()
+            self.bytes -= self.logs.pop(index).size()
         self.first = min(self.first, first)
-        self._last_range = _EntryRange()
+        self._last_range = _NO_RANGE
 
     def drop_upto(self, last: int) -> None:
         """Remove the entries up to and including index `last` from the cache."""
         for index in range(self.first, min(last, self.last.index) + 1):
-            self.bytes -= self._logs.pop(index).size()
+            self.bytes -= self.logs.pop(index).size()
         self.first = max(self.first, last + 1)
 
     def reset(self, last: EntryID, first: int) -> None:
         """Empty the cache. `last` is the log's last entry, and `first` the next index to cache."""
-        self._logs.clear()
-        self._last_range = _EntryRange()
+        self.logs.clear()
+        self._last_range = _NO_RANGE
         self.bytes = 0
         self.first = first
         self.last = last
@@ -614,12 +603,11 @@ def checksum_error(index: int) -> LogCorruptError:
     )
 
 
-def _limit_to_bytes(entry_range: _EntryRange, max_bytes: int) -> tuple[Log, ...]:
+def _limit_to_bytes(logs: tuple[Log, ...], max_bytes: float) -> tuple[Log, ...]:
     """Return the longest prefix of entries that fits in `max_bytes`, but at least one entry."""
-    if entry_range.size > max_bytes:
-        size = 0
-        for position, log in enumerate(entry_range.logs):
-            size += log.size()
-            if size > max_bytes and position:
-                return entry_range.logs[:position]
-    return entry_range.logs
+    size = 0
+    for position, log in enumerate(logs):
+        size += log.size()
+        if size > max_bytes and position:
+            return logs[:position]
+    return logs
