@@ -32,7 +32,11 @@ class Write:
     `begun` is set just before the action runs, and `done` after it has finished or failed.
     """
 
-    __slots__ = ("action", "begun", "done", "error", "is_probe", "name", "on_done")
+    error: BaseException | None = None
+    # Whether this write tests the disk. After a failure, only such writes are attempted.
+    is_probe = False
+    begun = False
+    done = False
 
     def __init__(
         self, name: str, action: Callable[[], None], on_done: Callable[[Write], None] | None
@@ -40,11 +44,6 @@ class Write:
         self.name = name
         self.action = action
         self.on_done = on_done
-        self.error: BaseException | None = None
-        # Whether this write tests the disk. After a failure, only such writes are attempted.
-        self.is_probe = False
-        self.begun = False
-        self.done = False
 
 
 class DiskWriter:
@@ -78,8 +77,8 @@ class DiskWriter:
         self._busy = False  # True while a thread is writing or running maintenance
         # The number of threads that are waiting for their turn in `write_inline`.
         self._inline_waiters = 0
-        # Whether the disk thread went to sleep because another thread was in `write_inline`.
-        self._waiting_for_inline_write = False
+        # Set by the disk thread, which alone watches the time, so that maintenance goes next.
+        self._is_maintenance_due = False
         self._maintenance = StoreMaintenance(runtime, stores, logger)
         self._stopped = False
         # The error of the last failed write, until a test write (`probe`) succeeds. Only the thread
@@ -117,14 +116,14 @@ class DiskWriter:
         Blocks until the write ends, and reports a failure in the `error` of the result. This saves
         two thread switches for a caller that would otherwise just wait for the disk thread.
         """
-        if self._runtime.current() is self._thread:
-            raise RaftInternalError(f"inline write {name!r} on the disk thread would deadlock")
         write = Write(name, action, lambda _: None)
         with self._lock:
-            self._inline_waiters += 1
-            while (self._busy or self._writes or self._maintenance.is_due()) and not self._stopped:
+            while (self._busy or self._writes or self._is_maintenance_due) and not self._stopped:
+                if self._runtime.current() is self._thread:
+                    raise RaftInternalError(f"inline write {name!r} would deadlock the disk thread")
+                self._inline_waiters += 1
                 self._changed.wait()
-            self._inline_waiters -= 1
+                self._inline_waiters -= 1
             if self._stopped:
                 # Wake the disk thread, which cannot exit while a thread is waiting here.
                 self._changed.notify_all()
@@ -139,15 +138,8 @@ class DiskWriter:
         """Release the disk to the next writer, and schedule maintenance if `write` is given."""
         with self._lock:
             self._busy = False
-            rescheduled = write is not None and self._maintenance.schedule(
-                has_failed=write.error is not None
-            )
-            if (
-                rescheduled
-                or self._inline_waiters
-                or self._waiting_for_inline_write
-                or self._has_work()
-            ):
+            rescheduled = write is not None and self._maintenance.schedule(write.error)
+            if rescheduled or self._inline_waiters or self._has_work():
                 self._changed.notify_all()
 
     def _has_work(self) -> bool:
@@ -156,9 +148,9 @@ class DiskWriter:
         Background jobs and shutdown do not count as work while a thread is waiting in
         `write_inline`, so that this thread gets the disk first.
         """
-        if self._writes or self._maintenance.is_due():
+        if self._writes or self._is_maintenance_due:
             return True
-        return not self._inline_waiters and bool(self._background or self._stopped)
+        return (self._stopped or bool(self._background)) and not self._inline_waiters
 
     def submit_background(self, step: Callable[[], bool]) -> None:
         """Queue a background job. `step` is called between writes until it returns False."""
@@ -225,11 +217,15 @@ class DiskWriter:
         while True:
             write: Write | None = None
             with self._lock:
-                while self._busy or not self._has_work():
-                    self._waiting_for_inline_write = self._busy
-                    self._changed.wait(None if self._busy else self._maintenance.remaining())
+                while True:
+                    remaining = self._maintenance.remaining()
+                    self._is_maintenance_due = remaining == 0.0
+                    if not self._busy and self._has_work():
+                        break
+                    self._changed.wait(remaining or None)
                 # Maintenance goes first, or a steady stream of writes would starve it.
-                maintenance_due = self._maintenance.is_due() and not self._stopped
+                maintenance_due = self._is_maintenance_due and not self._stopped
+                self._is_maintenance_due = False
                 if self._writes and not maintenance_due:
                     write = self._writes.popleft()
                 elif self._stopped:
@@ -260,10 +256,9 @@ class DiskWriter:
             write.error = StorageFailedError(
                 f"write skipped because an earlier write failed: {self._failure}"
             )
-        self.average_write_seconds += (
-            self._runtime.monotonic() - began - self.average_write_seconds
-        ) / _LATENCY_AVERAGE_WINDOW
-        self._finish_operation(write.name)
+        seconds = self._finish_operation(write.name, began)
+        average = self.average_write_seconds
+        self.average_write_seconds = average + (seconds - average) / _LATENCY_AVERAGE_WINDOW
         write.done = True
         if write.on_done is not None:
             write.on_done(write)
@@ -274,7 +269,7 @@ class DiskWriter:
 
     def _do_background_step(self) -> None:
         step = self._background[0]  # safe without the lock: only this thread removes jobs
-        self._operation_started_at = self._runtime.monotonic()
+        self._operation_started_at = began = self._runtime.monotonic()
         try:
             more = step()
         # A third-party store may raise anything. The remaining work is retried later.
@@ -282,7 +277,7 @@ class DiskWriter:
             self.is_unhealthy = True
             more = False
             self._logger.exception("background write failed")
-        self._finish_operation("background")
+        self._finish_operation("background", began)
         with self._lock:
             if more:
                 self._background.rotate(-1)
@@ -291,24 +286,25 @@ class DiskWriter:
         self._maintain()
 
     def _maintain(self) -> None:
-        self._operation_started_at = self._runtime.monotonic()
+        self._operation_started_at = began = self._runtime.monotonic()
         self._maintenance.perform(maintains=self._failure is None)
-        self._finish_operation("maintenance")
+        self._finish_operation("maintenance", began)
 
     def schedule_space_check(self) -> None:
         """Schedule a check for free disk space, without writing anything."""
         self.submit_background(lambda: False)
 
-    def _finish_operation(self, name: str) -> None:
-        """Stop timing the current operation, and mark the disk as unhealthy if it stalled."""
-        if self.is_stalled() and self._operation_started_at is not None:
+    def _finish_operation(self, name: str, began: float) -> float:
+        """Return the current operation's seconds, and mark the disk as unhealthy if it stalled."""
+        seconds = self._runtime.monotonic() - began
+        if seconds > self._stall_timeout and self.is_stalled():
             self.is_unhealthy = True
-            seconds = self._runtime.monotonic() - self._operation_started_at
             self._operation_started_at = None
             self._logger.error(
                 "write exceeded disk_stall_timeout name=%s seconds=%.3f", name, seconds
             )
         self._operation_started_at = None
+        return seconds
 
 
 class StoreMaintenance:
@@ -325,19 +321,15 @@ class StoreMaintenance:
         # succeed, because they use reserved space.
         self.is_full = False
 
-    def schedule(self, *, has_failed: bool) -> bool:
+    def schedule(self, error: BaseException | None = None) -> bool:
         """Schedule maintenance after a write, and return True if the schedule changed.
 
-        After a failed write, maintenance is due immediately.
+        If the write has failed with `error`, maintenance is due immediately.
         """
-        if self._due_at is not None and not has_failed:
+        if self._due_at is not None and error is None:
             return False
-        self._due_at = self._runtime.monotonic() + (0.0 if has_failed else _MAINTENANCE_DELAY)
+        self._due_at = self._runtime.monotonic() + (_MAINTENANCE_DELAY if error is None else 0.0)
         return True
-
-    def is_due(self) -> bool:
-        """Return True if maintenance is due, in which case it runs before any further write."""
-        return self._due_at is not None and self._runtime.monotonic() >= self._due_at
 
     def remaining(self) -> float | None:
         """Return the seconds until maintenance is due, or None if it is not scheduled."""
@@ -353,7 +345,7 @@ class StoreMaintenance:
         for store in self._maintained_stores if maintains else ():
             try:
                 if store.maintain() is True:
-                    self.schedule(has_failed=False)
+                    self.schedule()
             # A third-party store may raise anything. A lasting fault will also fail the next write.
             except Exception:
                 self._logger.exception("store maintenance failed")

@@ -415,6 +415,22 @@ def test_maintenance_follows_inline_writes(runtime, careful_disk, notes):
     assert notes == ["a", "maintain"]
 
 
+def test_constant_inline_writes_do_not_starve_maintenance(runtime, careful_disk, notes):
+    def write_slowly():
+        runtime.event().wait(0.02)
+        notes.append("write")
+
+    def write_constantly():
+        for _ in range(10):
+            careful_disk.write_inline("entries", write_slowly)
+
+    runtime.spawn("caller", write_constantly)
+    runtime.advance(1.0)
+
+    assert notes[:6] == ["write"] * 4 + ["maintain", "write"]
+    assert notes.count("write") == 10
+
+
 def test_an_inline_write_is_skipped_after_the_disk_has_stopped(runtime, disk, notes):
     disk.stop()
 

@@ -23,9 +23,9 @@ BUGS = (
         "inline writes keep the disk thread from its work",
         "the end of an inline write does not wake the disk thread, which found the disk busy",
         "DiskWriter._release",
-        "rescheduled or self._inline_waiters or self._waiting_for_inline_write or self._has_work()",
+        "rescheduled or self._inline_waiters or self._has_work()",
         "rescheduled",
-        caught_by="tests/unit/engine/test_log_writer.py::test_the_disk_thread_still_does_maintenance_if_it_wakes_during_an_inline_write",
+        caught_by="tests/unit/engine/test_log_writer.py::test_maintenance_follows_inline_writes",
     ),
     bug(
         "commits are not told while others send",
