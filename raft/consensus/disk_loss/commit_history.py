@@ -12,6 +12,7 @@ began to apply it, or crashed with neither a `FileSnapshotStore` nor `restore_co
 same holds if the leader runs Go, has lost its own record, or is more than 32 terms ahead.
 """
 
+import struct
 import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -34,7 +35,7 @@ from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, EntryID, Log
 
 COMMIT_RECORD_KEY = b"CommitRecord"
 
-_CRC_BYTES = 4
+_RECORD_HEADER = struct.Struct(">IH")  # the checksum and the length of the packed ranges
 
 type TermRanges = tuple[TermRange, ...]
 
@@ -137,8 +138,9 @@ class CommitHistory:
         self._inherited: TermRanges = ()  # from before this start, or from a leader's snapshot
         self._snapshot_term = NO_TERM  # applied ranges of earlier terms were replaced by a snapshot
         self._committed = NO_TERM, NO_INDEX  # the entry at the commit index, if it was cached
-        # The FSM thread writes the following three attributes.
-        self._applied: TermRanges = ()
+        # The FSM thread writes the following four attributes.
+        self._applied: TermRanges = ()  # as of the latest change of term
+        self._last_applied = NO_TERM, NO_INDEX  # extends the latest of those ranges
         # The inherited ranges of the latest record, its packed earlier terms, and its latest term.
         self._record_cache: tuple[TermRanges, bytes, TermRange] | None = None
         self._has_warned = False
@@ -169,8 +171,9 @@ class CommitHistory:
 
     def ranges(self, upto: int = MAX_UINT64) -> TermRanges:
         """Return the ranges of the latest terms, without the entries after index `upto`."""
-        term, index = self._committed
-        seen = merge(self._applied, range_at(EntryID(term, index)))
+        # Read `_last_applied` first, because `before_apply` moves it into `_applied`.
+        ends = range_at(EntryID(*self._last_applied)) + range_at(EntryID(*self._committed))
+        seen = merge(self._applied, ends)
         seen = tuple(each for each in seen if each.term >= self._snapshot_term)
         inherited = self._inherited
         # What this process has seen overrides a record from another history, as after a recovery.
@@ -211,33 +214,33 @@ class CommitHistory:
 
     def before_apply(self, logs: Sequence[Log]) -> None:
         """Add a batch to the record, before any caller learns its results. FSM thread."""
-        applied, last = self._applied, logs[-1]
-        if applied and applied[-1].term == last.term:
-            term, first, end, appended_at = applied[-1]
-            end = max(end, last.index)  # after a failed restore, entries are applied again
-            self._applied = (*applied[:-1], TermRange(term, first, end, appended_at))
-        else:
-            self._applied, self._record_cache = merge(applied, ranges_of(logs)), None
+        last, before = logs[-1], self._last_applied
+        if last.term != before[0]:
+            self._applied = merge(self._applied, range_at(EntryID(*before)), ranges_of(logs))
+            self._record_cache = None
+        # After a failed restore, entries are applied again.
+        self._last_applied = max(before, (last.term, last.index))
         if self.files is None:
             return
         try:
-            self.files.write_commit_record(self._encode(self._pack_after_batch(last)))
+            self.files.write_commit_record(self._encode(self._pack_after_batch()))
         except Exception as error:  # noqa: BLE001 - a store may raise anything; commands go on
             if not self._has_warned:
                 self._has_warned = True
                 self._logger.warning("failed to write the commit record error=%s", error)
 
-    def _pack_after_batch(self, last: Log) -> bytes:
+    def _pack_after_batch(self) -> bytes:
         """Pack all ranges. Usually only the end of the latest one has changed."""
-        inherited, cache = self._inherited, self._record_cache
-        term, index = max(self._committed, (last.term, last.index))
-        if cache is None or cache[0] is not inherited or not cache[2].term == term == last.term:
-            ranges = self.ranges()
-            if ranges and ranges[-1].term == last.term:
-                self._record_cache = inherited, pack_term_ranges(ranges[:-1]), ranges[-1]
-            return pack_term_ranges(ranges)
-        _, earlier, (_, first, end, appended_at) = cache
-        return earlier + pack_term_range(term, first, max(end, index), appended_at)
+        inherited = self._inherited
+        if self._record_cache is not None:
+            term, index = max(self._committed, self._last_applied)
+            cached_for, earlier, (latest_term, first, end, appended_at) = self._record_cache
+            if cached_for is inherited and latest_term == term:
+                return earlier + pack_term_range(term, first, max(end, index), appended_at)
+        ranges = self.ranges()
+        if ranges and ranges[-1].term == self._last_applied[0]:
+            self._record_cache = inherited, pack_term_ranges(ranges[:-1]), ranges[-1]
+        return pack_term_ranges(ranges)
 
     def store_durably(self) -> None:
         """Write and sync the record. Runs as a disk write, or on the disk thread as it exits."""
@@ -264,13 +267,13 @@ class CommitHistory:
     # ---- the record: a checksum, the length of the packed ranges, and those ranges ----
 
     def _encode(self, packed: bytes) -> bytes:
-        crc = zlib.crc32(packed, self._crc_seed)
-        return crc.to_bytes(_CRC_BYTES, "big") + len(packed).to_bytes(2, "big") + packed
+        return _RECORD_HEADER.pack(zlib.crc32(packed, self._crc_seed), len(packed)) + packed
 
     def _decode(self, record: bytes) -> TermRanges:
         """Return the ranges in a record, or none if it is invalid. Ignore trailing bytes."""
-        start = _CRC_BYTES + 2
-        packed = record[start : start + int.from_bytes(record[_CRC_BYTES:start], "big")]
+        start = _RECORD_HEADER.size
+        _, length = _RECORD_HEADER.unpack_from(record.ljust(start))
+        packed = record[start : start + length]
         if record.startswith(self._encode(packed)):
             with suppress(ProtocolError):
                 return unpack_term_ranges(packed, "commit record")
