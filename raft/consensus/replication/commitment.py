@@ -1,22 +1,19 @@
 """Computes the leader's commit index from the voters' match indexes (§5.3, §5.4.2)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 from raft.runtime import Runtime
 from raft.types import NO_INDEX, Configuration, ServerID
 
 
-def majority_index(match_indexes: list[int]) -> int:
+def majority_index(match_indexes: Collection[int]) -> int:
     """Return the highest index that a majority has reached, or 0 if there are no voters.
 
     Used for the commit index, and for the heartbeat rounds that confirm a read
     (`consensus/reads.py`).
     """
-    if not match_indexes:
-        return NO_INDEX
-    ascending = sorted(match_indexes)
-    return ascending[(len(ascending) - 1) // 2]
+    return sorted(match_indexes)[(len(match_indexes) - 1) // 2] if match_indexes else NO_INDEX
 
 
 class MatchSource(Protocol):
@@ -55,7 +52,7 @@ class Commitment:
         self._start_index = start_index
         self._on_advance = on_advance
         self._on_reached = on_reached
-        self._watched_indexes: dict[ServerID, int] = {}
+        self._watched: dict[ServerID, int] = {}
         self._match: dict[ServerID, int] = {s.id: NO_INDEX for s in configuration.voters()}
         # An incarnation identifies a server's data directory, and changes if the disk is wiped.
         # Only the incarnation that the leader has admitted counts toward the quorum. The latest
@@ -90,10 +87,10 @@ class Commitment:
                 self._unadmitted_matches[server_id] = (incarnation, index)
             elif index > self._match.get(server_id, index):
                 self._match[server_id] = index
-                announce = self._recalculate()
-            reached = index >= self._watched_indexes.get(server_id, index + 1)
+                announce = index > self.commit_index and self._recalculate()
+            reached = server_id in self._watched and index >= self._watched[server_id]
             if reached:
-                del self._watched_indexes[server_id]
+                del self._watched[server_id]
         if announce:
             self._on_advance()
         if reached:
@@ -106,10 +103,8 @@ class Commitment:
         already made counts too. If `incarnation` is None, no incarnation of the server counts.
         """
         with self._lock:
-            if (
-                incarnation is not None
-                and self._admitted_incarnations.get(server_id) == incarnation
-            ):
+            admitted = self._admitted_incarnations.get(server_id)
+            if incarnation is not None and incarnation == admitted:
                 return
             self._admitted_incarnations[server_id] = incarnation
             reported, index = self._unadmitted_matches.get(server_id, ("", NO_INDEX))
@@ -133,7 +128,7 @@ class Commitment:
     def watch(self, server_id: ServerID, index: int) -> None:
         """Call `on_reached` once, the next time the server reports at least `index`."""
         with self._lock:
-            self._watched_indexes[server_id] = index
+            self._watched[server_id] = index
 
     def prepare_third_voter(self, index: int, pair: Configuration) -> None:
         """While a cluster grows from two voters to three, require both old voters for commits.
@@ -156,11 +151,7 @@ class Commitment:
             self.configuration_index, self._start_index = index, max(index, self._start_index)
             self._match = {s.id: self._match.get(s.id, NO_INDEX) for s in configuration.voters()}
             # These are not member tables, because other threads write them.
-            for table in (
-                self._admitted_incarnations,
-                self._unadmitted_matches,
-                self._watched_indexes,
-            ):
+            for table in (self._admitted_incarnations, self._unadmitted_matches, self._watched):
                 for server_id in [each for each in table if configuration.server(each) is None]:
                     del table[server_id]
             announce = self._recalculate()
@@ -194,7 +185,7 @@ class Commitment:
 
     def _recalculate(self) -> bool:
         """Advance the commit index if possible. Return True if `on_advance` should be called."""
-        index = majority_index(list(self._match.values()))
+        index = majority_index(self._match.values())
         entry, pair = self._third_voter_change
         if self.commit_index < entry and (both := min(self._match[i] for i in pair)) < entry:
             index = min(index, both)
