@@ -81,9 +81,9 @@ BUGS = (
     bug(
         "operation id counts in one session only",
         "a client asks another server after its timeout",
-        "ExactlyOnce._result_for_operation_id",
-        "        if not key:\n",
-        "        if True:\n",
+        "ExactlyOnce._track_operation",
+        "(key, log) if key else",
+        "(key, log) if False else",
         caught_by="tests/unit/test_sessions.py::test_an_operation_id_counts_in_all_sessions",
     ),
     bug(
