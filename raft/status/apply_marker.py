@@ -29,6 +29,7 @@ _FILE_NAME = "raft.applying"
 # The first and the last entry being applied, and the earlier `Unfinished`. The first is 0 between
 # batches, and the last may be 0 for a single entry.
 _RECORD = struct.Struct("5Q")
+_BATCH, _EARLIER = struct.Struct("2Q"), struct.Struct("3Q")  # its two parts
 
 
 class Unfinished(NamedTuple):
@@ -82,6 +83,7 @@ class ApplyMarker:
     def __init__(self, folder: Path | None = None) -> None:
         self.folder, self._has_file = folder or Path(), folder is not None
         self.unfinished = None if folder is None else read_unfinished(folder)
+        self._earlier = _EARLIER.pack(*(self.unfinished or (0, 0, 0)))
         # The entries that the FSM is working on, or 0. A caller that applies a batch entry by entry
         # narrows them down, so that a hang is reported exactly. That does not reach the file.
         self.first = self.last = 0
@@ -98,31 +100,27 @@ class ApplyMarker:
             finalizer = weakref.finalize(self, os.close, self._descriptor)
             finalizer.atexit = False  # the FSM thread may still write
             self._close_file = finalizer
-        self._write()
+        self.show(0, 0)
 
-    def begin_batch(self, first: int, last: int) -> None:
-        """Record that the entries from `first` to `last` are about to be applied."""
+    def show(self, first: int, last: int) -> None:
+        """Record that the entries from `first` to `last` are about to be applied.
+
+        Pass zeros afterwards, so that a later kill is not blamed on them.
+        """
         self.first, self.last = first, last
-        self._write()
-
-    def end_batch(self) -> None:
-        """Record that no entry is being applied, so that a later kill is not blamed on one."""
-        self.first = self.last = 0
-        self._write()
+        if self._descriptor is not None:
+            try:
+                system.pwrite(self._descriptor, _BATCH.pack(first, last) + self._earlier, 0)
+            except OSError:
+                pass  # on a full disk, for example; the next write tries again
 
     def advance_to(self, index: int) -> None:
         """Forget the unfinished entries if the state at `index` includes them."""
         if self.unfinished is not None and index >= self.unfinished.last:
-            self.unfinished = None
-            self._write()
+            self.unfinished, self._earlier = None, bytes(_EARLIER.size)
+            self.show(0, 0)
 
     def close(self) -> None:
         """Stop writing the file."""
         self._descriptor = None
         self._close_file()
-
-    def _write(self) -> None:
-        if self._descriptor is not None:
-            record = _RECORD.pack(self.first, self.last, *(self.unfinished or (0, 0, 0)))
-            with suppress(OSError):  # on a full disk, for example; the next write tries again
-                system.pwrite(self._descriptor, record, 0)
