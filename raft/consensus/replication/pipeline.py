@@ -1,12 +1,13 @@
 """Per-peer replication state: log progress (§5.3) and in-flight requests (thesis 10.2.1)."""
 
 from collections import deque
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from raft.consensus.replication.heartbeat import ReplicationContext
 from raft.errors import PipelineNotSupportedError, TransportError
 from raft.interfaces import AppendPipeline, PromptPipeline, WithProgress
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
+from raft.runtime import Queue
 from raft.types import NO_INDEX, Server
 
 # One more request may be in flight for each this many seconds of round-trip time.
@@ -96,29 +97,26 @@ class InflightWindow:
         self.inflight: deque[InflightRequest] = deque()
         self.is_sending = False
         self.sent_at = now  # when a thread last claimed a request to send
-        self._min_size = self._size = size  # minimum and current limit on in-flight requests
+        self._min_size = size  # so many requests may always be in flight
+        self.round_trip = 0.0  # as of the latest response; heartbeats measure it without disk time
         # Cached because `isinstance` is slow for protocols.
-        self._supports_nonblocking_send = isinstance(pipeline, PromptPipeline)
+        self._prompt_pipeline = pipeline if isinstance(pipeline, PromptPipeline) else None
         self.acknowledged_bytes = (
             pipeline.acknowledged if isinstance(pipeline, WithProgress) else int
         )
 
     def has_room(self) -> bool:
-        """Return True if no thread is sending and the window has room for another request."""
-        return not self.is_sending and len(self.inflight) < self._size
-
-    def complete_oldest(self, round_trip: float) -> InflightRequest:
-        """Remove and return the oldest in-flight request, and adapt the window to the latency.
+        """Return True if no thread is sending and the window has room for another request.
 
         A distant peer may have more requests in flight. A nearby peer may have only a few, so that
-        waiting entries are batched into a single write to its disk. `round_trip` is measured by
-        heartbeats, and so excludes disk time.
+        waiting entries are batched into a single write to its disk.
         """
-        if self._min_size > 1:
-            self._size = max(
-                self._min_size, min(int(round_trip / _ROUND_TRIP_PER_REQUEST), _MAX_WINDOW_SIZE)
-            )
-        return self.inflight.popleft()
+        if self.is_sending:
+            return False
+        if len(self.inflight) < self._min_size:
+            return True
+        size = min(int(self.round_trip / _ROUND_TRIP_PER_REQUEST), _MAX_WINDOW_SIZE)
+        return self._min_size > 1 and len(self.inflight) < size
 
     def time_until_timeout(self, now: float, limit: float) -> float:
         """Return the seconds until the oldest request times out, or `limit` if none is in flight.
@@ -136,9 +134,7 @@ class InflightWindow:
 
         Called by the sending thread, without the lock.
         """
-        return self._supports_nonblocking_send and cast(PromptPipeline, self.pipeline).has_room(
-            request.size()
-        )
+        return self._prompt_pipeline is not None and self._prompt_pipeline.has_room(request.size())
 
 
 def open_pipeline(context: ReplicationContext, server: Server) -> AppendPipeline:
@@ -155,29 +151,21 @@ class _EmulatedPipeline:
     def __init__(self, context: ReplicationContext, server: Server) -> None:
         self._context = context
         self._server = server
-        self._changed = context.runtime.condition()  # guards _requests and _closed
-        self._requests: deque[AppendEntriesRequest] = deque()
+        self._requests: Queue[AppendEntriesRequest | None] = context.runtime.queue()
         self._closed = False
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
         """Queue a request. The thread that calls `receive` sends it."""
-        with self._changed:
-            self._requests.append(request)
-            self._changed.notify_all()
+        self._requests.put(request)
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
         """Send the oldest queued request and return its response. Blocks while none is queued."""
-        with self._changed:
-            while not self._requests and not self._closed:
-                self._changed.wait(timeout)
-            if self._closed:
-                raise TransportError("the replication pipeline is closed")
-            request = self._requests.popleft()
-        server = self._server
+        request, server = self._requests.get(), self._server
+        if request is None or self._closed:
+            raise TransportError("the replication pipeline is closed")
         return self._context.transport.append_entries(server.id, server.address, request, timeout)
 
     def close(self) -> None:
-        """Close the pipeline, so that no further request is sent."""
-        with self._changed:
-            self._closed = True
-            self._changed.notify_all()
+        """Close the pipeline, so that no further request is sent. `receive` raises once."""
+        self._closed = True
+        self._requests.put(None)

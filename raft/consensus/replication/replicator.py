@@ -11,7 +11,7 @@ full. The replication thread takes over whenever sending might block.
 
 A non-voter gets entries only when the leader asks for that: see `Peers.send_entries`.
 
-A peer is in one of three states (`PeerState`):
+A peer is in one of three states, which `Raft.peers` shows:
 
             empty request accepted: the logs match
            ┌─────────────────────────────────────────┐
@@ -27,7 +27,6 @@ A peer is in one of three states (`PeerState`):
 
 import math
 from dataclasses import dataclass, replace
-from enum import Enum
 from typing import NamedTuple
 
 from raft.consensus.inbox_messages import LogCorrupted, NewerTermSeen, SnapshotNeeded
@@ -53,23 +52,12 @@ from raft.errors import (
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse, RPCHeader
 from raft.metrics import count
 from raft.runtime import Deadline, backoff, random_timeout
-from raft.types import NO_INDEX, NO_TERM, Log, Server
+from raft.types import NO_INDEX, Log, Server
 
 _BACKOFF_BASE = 0.01  # retry delay in seconds after the first failure; doubles each time
 _BACKOFF_CAP = 10.0  # Maximum retry delay in seconds. A successful heartbeat ends the delay early.
 _NONVOTER_IDLE_TIMEOUTS = 2  # heartbeat timeouts between the requests to an idle non-voter
 _OFFER_PAUSE_TIMEOUTS = 2  # election timeouts before the same snapshot is offered again
-
-
-class PeerState(Enum):
-    """A peer's replication state, as shown by `Raft.peers`.
-
-    The module docstring has a diagram of the transitions.
-    """
-
-    PROBING = "probing"  # searching for the last matching entry, one request at a time
-    PIPELINING = "pipelining"  # sending new entries without waiting for earlier responses
-    SNAPSHOT = "snapshot"  # sending the newest snapshot
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,7 +219,8 @@ class PeerReplicator:
     def status(self) -> PeerStatus:
         """Return the peer's replication status. Takes no lock, so any thread may call it."""
         heartbeats, progress = self.heartbeats, self._progress
-        activity = self.snapshot_sender.transfer or self._state().value
+        state = "pipelining" if self._is_pipelining() else "probing"
+        activity = self.snapshot_sender.transfer or state
         match, failures = progress.match_index, max(self._failures, heartbeats.failures)
         next_index = max(progress.next_index, match + 1)
         details = (heartbeats.last_contact, failures, heartbeats.last_error, str(activity))
@@ -250,27 +239,16 @@ class PeerReplicator:
 
     def transfer_progress(self) -> TransferProgress:
         """Return how much the peer has received, including part of a message still in flight."""
-        match, sending, window = (
-            self._progress.match_index,
-            self.snapshot_sender.transfer,
-            self._window,
-        )
-        if sending is not None:
+        match = self._progress.match_index
+        if (sending := self.snapshot_sender.transfer) is not None:
             seconds = self._context.runtime.monotonic() - sending.started_at
             return TransferProgress(match, sending.started_at, seconds, is_snapshot=True)
-        transfer_id, transferred = (
-            (None, 0) if window is None else (window.pipeline, window.acknowledged_bytes())
-        )
-        return TransferProgress(match, transfer_id, transferred)
+        if (window := self._window) is not None:
+            return TransferProgress(match, window.pipeline, window.acknowledged_bytes())
+        return TransferProgress(match, None, 0)
 
-    def _state(self) -> PeerState:
-        if self.snapshot_sender.transfer is not None:
-            return PeerState.SNAPSHOT
-        return (
-            PeerState.PIPELINING
-            if self._window and not self._pipeline_broken
-            else PeerState.PROBING
-        )
+    def _is_pipelining(self) -> bool:
+        return self._window is not None and not self._pipeline_broken
 
     # ---- replication thread ----
 
@@ -348,7 +326,7 @@ class PeerReplicator:
         try:
             if self._wants_snapshot and self._try_acquire_slot():
                 self._send_offered_snapshot()
-            elif self._state() is PeerState.PIPELINING:
+            elif self._is_pipelining():
                 self._send_next()
             else:
                 self._probe()
@@ -385,7 +363,8 @@ class PeerReplicator:
         response = context.transport.append_entries(
             server.id, server.address, request, context.config.heartbeat_timeout
         )
-        _record_append_metrics(context, server, began, 0)
+        if context.metrics is not None:
+            context.metrics.record_append_entries(server.id, began, 0)
         if self._is_newer_term(response.term, response.header):
             return
         self.heartbeats.record_contact(response.header, began)
@@ -514,13 +493,11 @@ class PeerReplicator:
 
         Otherwise, leave them to the replication thread.
         """
-        is_sent = True
-        while is_sent and self._send_pending and (window := self._claim_send()):
-            is_sent = False
+        while self._send_pending and (window := self._claim_send()):
+            next_index, is_sent = self._progress.next_index, False
             try:
-                is_cached = self._context.log.is_cached(self._progress.next_index - 1)
-                if is_cached and not self._are_records_due():
-                    request = _build_request(self._context, self._progress.next_index)
+                if self._context.log.cached(next_index - 1) and not self._are_records_due():
+                    request = _build_request(self._context, next_index)
                     if window.can_send_without_blocking(request):
                         self._send(window, request)
                         is_sent = True
@@ -530,6 +507,8 @@ class PeerReplicator:
                 self._record_failure(error)
             finally:
                 self._release_send(window, is_sent=is_sent)
+            if not is_sent:
+                return
 
     def _send(self, window: InflightWindow, request: AppendEntriesRequest) -> None:
         last = request.prev_log_index + len(request.entries)
@@ -571,26 +550,27 @@ class PeerReplicator:
 
     def _handle_response(self, window: InflightWindow, response: AppendEntriesResponse) -> bool:
         """Handle one pipelined response. Return False if the pipeline must be closed."""
-        if self._is_newer_term(response.term, response.header):
+        context, peer = self._context, response.header
+        if self._is_newer_term(response.term, peer):
             self._mark_broken(window)
             return False
         with self._lock:
             if self._window is not window or not window.inflight:
                 return False
-            sent = window.complete_oldest(self.heartbeats.round_trip)
-            self.heartbeats.record_contact(response.header, sent.sent_at)
+            last_index, sent_at, request = window.inflight.popleft()
+            window.round_trip = self.heartbeats.round_trip
+            self.heartbeats.record_contact(peer, sent_at)
             if response.success:
                 self._failures = 0
-                self._progress.record_success(sent.last_index, sent.request.leader_commit)
+                self._progress.record_success(last_index, request.leader_commit)
             else:
                 self._pipeline_broken = True
             if self._pipeline_broken or self._removal is not None:
                 self._changed.notify_all()
-        _record_append_metrics(self._context, self._server, sent.sent_at, len(sent.request.entries))
+        if context.metrics is not None:
+            context.metrics.record_append_entries(self._server.id, sent_at, len(request.entries))
         if response.success:
-            self._context.commitment.match(
-                self._server.id, sent.last_index, self, response.header.incarnation
-            )
+            context.commitment.match(self._server.id, last_index, self, peer.incarnation)
         return response.success
 
     def _on_peer_reconnected(self) -> None:
@@ -665,13 +645,6 @@ class PeerReplicator:
         self._wants_snapshot = False
 
 
-def _record_append_metrics(
-    context: ReplicationContext, server: Server, began: float, count: int
-) -> None:
-    if context.metrics is not None:
-        context.metrics.record_append_entries(server.id, began, count)
-
-
 def _should_log_failure(count: int) -> bool:
     """Return True if the `count`th occurrence of a failure should be logged."""
     return count in (1, 10, 100) or count % 1000 == 0
@@ -688,12 +661,10 @@ def _build_request(
     """
     config, log = context.config, context.log
     prev_index = next_index - 1
-    prev_term = log.term_at(prev_index) if prev_index else NO_TERM
-    commit = context.commit_index()
-    count = min(config.max_append_entries, log.last_index() - prev_index)
+    prev_term, commit = log.term_at(prev_index), context.commit_index()
     entries: tuple[Log, ...] = ()
-    if count > 0 and not is_empty:
-        entries = log.entries(next_index, count, config.max_append_bytes)
+    if next_index <= log.last_index() and not is_empty:
+        entries = log.entries(next_index, config.max_append_entries, config.max_append_bytes)
     if prev_term > context.term or (entries and entries[-1].term > context.term):
         raise SupersededError
     return AppendEntriesRequest(

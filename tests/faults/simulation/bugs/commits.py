@@ -126,8 +126,8 @@ BUGS = (
         "window of one has no room",
         "hashicorp/raft #612, pyroscope PR #5518: sender and receiver wait for each other (H5)",
         "InflightWindow.has_room",
-        "len(self.inflight) < self._size",
-        "len(self.inflight) + 1 < self._size",
+        "len(self.inflight) < self._min_size",
+        "len(self.inflight) + 1 < self._min_size",
         caught_by="tests/unit/engine/test_replication.py::test_requests_in_flight_are_limited_by_the_window",
     ),
 )
