@@ -248,16 +248,15 @@ class Candidate(Role):
     def _has_vote(self) -> bool:
         return self.core.membership.latest.has_vote(self.core.local_id)
 
-    def on_rpc(self, rpc: RPC) -> None:
-        """Respond to an RPC. If it is a rival's pre-vote, decide which of the two goes on.
+    def on_pre_vote(self, rpc: RPC, rival: RequestPreVoteRequest) -> None:
+        """Respond to a rival's pre-vote request, and decide which of the two goes on.
 
         Followers lose their leader at the same moment, and would split the vote. So the longer log
         goes on, or else the lower id. A candidate yields only its first round, because the rival
         may be unable to reach a majority.
         """
-        super().on_rpc(rpc)
-        rival = rpc.command
-        if not (isinstance(rival, RequestPreVoteRequest) and rival.term == self.campaign_term):
+        super().on_pre_vote(rpc, rival)
+        if rival.term != self.campaign_term:
             return
         sender = self._senders.pop(rival.header.id, None)
         if sender is None or not self.is_pre_vote:

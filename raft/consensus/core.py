@@ -16,15 +16,8 @@ from raft.consensus.disk_loss.commit_history import CommitHistory
 from raft.consensus.disk_loss.first_election import FirstElection
 from raft.consensus.disk_loss.incarnations import CommitFloor, Epochs, Incarnations
 from raft.consensus.election_history import ElectionHistory
-from raft.consensus.inbox import Inbox
-from raft.consensus.inbox_messages import (
-    Apply,
-    Bootstrap,
-    ClientMessage,
-    Message,
-    ReadConfirmed,
-    SnapshotReceived,
-)
+from raft.consensus.inbox import Inbox, fail_request
+from raft.consensus.inbox_messages import Apply, Bootstrap, ClientMessage, Message
 from raft.consensus.lease_promise import LeasePromise
 from raft.consensus.replication.replication_lag import ReplicationLag
 from raft.consensus.replication.silences import Silences
@@ -425,18 +418,8 @@ class Core(NodeContext):
 
     def fail_queued_requests(self) -> None:
         """Fail every request that remains in the closed inbox with a shutdown error."""
-        remaining = self.inbox.drain()
-        error = self.inbox.closed_error()
-        for message in remaining.clients:
-            message.fail(error)
-        for rpc in [
-            *remaining.rpcs,
-            *(m.rpc for m in remaining.control if isinstance(m, SnapshotReceived)),
-        ]:
-            rpc.respond(None, error)
-        for reads in [m for m in remaining.control if isinstance(m, ReadConfirmed)]:
-            for future in reads.futures:
-                future.fail(error)
+        for message in self.inbox.drain():
+            fail_request(message, self.inbox.closed_error())
 
 
 def _write_inline(inbox: Inbox, disk: DiskWriter, name: str, action: Callable[[], None]) -> Write:

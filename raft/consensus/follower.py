@@ -1,5 +1,7 @@
 """The follower role: responds to RPCs, and starts an election if the leader is silent (§5.2)."""
 
+import math
+
 from raft.consensus.core import Core
 from raft.consensus.inbox_messages import (
     Bootstrap,
@@ -26,7 +28,7 @@ _INITIAL_DISK_PROBE_DELAY = 0.1
 # The maximum delay between two test writes to a failed disk, in seconds.
 _MAX_DISK_PROBE_DELAY = 5.0
 # The random part of the wait for a silent leader, in heartbeat timeouts. It can be small, because
-# candidates settle a tie in the pre-vote (`Candidate.on_rpc`).
+# candidates settle a tie in the pre-vote (`Candidate.on_pre_vote`).
 _SILENT_LEADER_JITTER = 0.1
 
 
@@ -47,8 +49,8 @@ class Follower(Role):
         self._contact_before_pause: float | None = None
         self._restoring_leader = RestoringLeader(core)
         self._campaign_at = 0.0
-        # When to test the failed disk next, or None while the disk is healthy.
-        self._probe_at: float | None = None
+        # When to test the failed disk next, or infinity while the disk is healthy.
+        self._probe_at = math.inf
         self._failed_probes = 0  # consecutive test writes that left the disk unhealthy
         self._warned = False  # True once this follower has logged why it does not campaign
 
@@ -95,13 +97,13 @@ class Follower(Role):
         with a write, with exponential backoff, whether or not a leader is known.
         """
         if self.core.storage_error is None and self.core.disk.is_healthy():
-            self._probe_at, self._failed_probes = None, 0
-        elif self._probe_at is None:
+            self._probe_at, self._failed_probes = math.inf, 0
+        elif self._probe_at == math.inf:
             delay = backoff(
                 _INITIAL_DISK_PROBE_DELAY, self._failed_probes + 1, _MAX_DISK_PROBE_DELAY
             )
             self._probe_at = self.core.runtime.monotonic() + delay
-        self.deadline = min(self._campaign_at, self._probe_at or self._campaign_at)
+        self.deadline = min(self._campaign_at, self._probe_at)
 
     def handle(self, message: Message) -> None:
         """Handle a message, then schedule a test write if the disk has failed in the meantime."""
@@ -116,9 +118,9 @@ class Follower(Role):
         core = self.core
         self._run_housekeeping()
         now = core.runtime.monotonic()
-        late = now - (self.deadline or now)
-        if self._probe_at is not None and now >= self._probe_at:
-            self._probe_at, self._failed_probes = None, self._failed_probes + 1
+        late = now - self.deadline
+        if now >= self._probe_at:
+            self._probe_at, self._failed_probes = math.inf, self._failed_probes + 1
             recover_disk(core)
             now = core.runtime.monotonic()
         if now < self._campaign_at:
@@ -189,11 +191,9 @@ class Follower(Role):
             core.logger.warning("the leader hung up and accepts no connection, starting election")
             core.become(RaftState.CANDIDATE)
 
-    def on_rpc(self, rpc: RPC) -> None:
-        """Respond to an RPC. After a pre-vote, a hook may give a reason to campaign at once."""
-        super().on_rpc(rpc)
-        if not isinstance(rpc.command, RequestPreVoteRequest):
-            return
+    def on_pre_vote(self, rpc: RPC, request: RequestPreVoteRequest) -> None:
+        """Respond to a pre-vote request. A hook may then give a reason to campaign at once."""
+        super().on_pre_vote(rpc, request)
         reason = self.core.hooks.reason_to_campaign()
         if reason and self._may_campaign(is_timeout=False):
             self.core.logger.info("%s, starting election", reason)

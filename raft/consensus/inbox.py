@@ -7,7 +7,6 @@ alternate, so that neither can starve the other. Only the client queue is bounde
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 from raft.consensus.batching import RequestBatcher
@@ -18,25 +17,17 @@ from raft.consensus.inbox_messages import (
     ControlMessage,
     Message,
     ReadBarrier,
+    ReadConfirmed,
+    SnapshotReceived,
     TransferLeadership,
     VerifyLeader,
 )
 from raft.consensus.role_lock import RoleLock
-from raft.errors import EnqueueTimeoutError, ShutdownNotAppliedError
+from raft.errors import EnqueueTimeoutError, RaftError, ShutdownNotAppliedError
 from raft.messages import RPC
 from raft.runtime import Deadline, Runtime
 from raft.types import ChangeKind as ChangeKind  # re-exported: applications import it from here
 from raft.util.lockfree import Waiters, drain
-
-
-@dataclass(slots=True)
-class DrainedMessages:
-    """The messages left in a closed inbox. The caller of `Inbox.drain` must fail them."""
-
-    clients: list[ClientMessage] = field(default_factory=list)
-    rpcs: list[RPC] = field(default_factory=list)
-    control: list[ControlMessage] = field(default_factory=list)
-
 
 _NEVER = float("inf")
 # The request types that may be delayed for batching.
@@ -45,6 +36,19 @@ _BATCHED_TYPES = (
     VerifyLeader,
     ReadBarrier,
 )
+
+
+def fail_request(message: Message, error: RaftError) -> None:
+    """Fail the request that a message stands for, if anybody waits for one."""
+    if isinstance(message, ClientMessage):
+        message.fail(error)
+    elif isinstance(message, RPC):
+        message.respond(None, error)
+    elif isinstance(message, SnapshotReceived):
+        message.rpc.respond(None, error)
+    elif isinstance(message, ReadConfirmed):
+        for future in message.futures:
+            future.fail(error)
 
 
 class Inbox:
@@ -106,9 +110,10 @@ class Inbox:
         if not role_lock.try_acquire():
             return False
         try:
-            others = self._rpcs or (self._clients and not self._has_batch_timer)
-            if self.closed or self._interrupted or self._control or others:
+            if self.closed or self._interrupted or self._control or self._rpcs:
                 return False  # earlier messages must be handled first
+            if self._clients and not self._has_batch_timer:
+                return False
             self.inline_handler(message)
             return True
         finally:
@@ -188,9 +193,9 @@ class Inbox:
         self.role_lock.wake()
         self._capacity_waiters.wake_all()
 
-    def drain(self) -> DrainedMessages:
+    def drain(self) -> list[Message]:
         """Remove and return all queued messages. Call this after `close`."""
-        return DrainedMessages(drain(self._clients), drain(self._rpcs), drain(self._control))
+        return [*drain(self._clients), *drain(self._rpcs), *drain(self._control)]
 
     # ---- methods for the main thread ----
 

@@ -1,11 +1,13 @@
 """The base class of the Raft roles, with their common event loop and message handlers."""
 
+import math
 from collections.abc import Callable
 from typing import Any, ClassVar
 
 from raft.consensus.append_entries import receive_append_entries
 from raft.consensus.bootstrap import bootstrap_running_node
 from raft.consensus.core import Core, ProcessPause, StoppingError
+from raft.consensus.inbox import fail_request
 from raft.consensus.inbox_messages import (
     Bootstrap,
     ClientMessage,
@@ -66,7 +68,7 @@ class Role:
     def __init__(self, core: Core, snapshots: SnapshotReceiver) -> None:
         self.core = core
         self.snapshots = snapshots
-        self.deadline: float | None = None
+        self.deadline = math.inf  # when to call `on_deadline`
         # Ends `run` although the node keeps its role, so that a new instance can take over.
         self.is_superseded = False
         # Message types without a handler are meant for another role. Such a message is rejected if
@@ -100,7 +102,7 @@ class Role:
                 message = take(until=self.deadline)
                 if message is not None:
                     self.handle(message)
-                elif self.is_deadline_expired():
+                elif core.runtime.monotonic() >= self.deadline:
                     self.on_deadline()
         finally:
             self.leave()
@@ -123,20 +125,13 @@ class Role:
         finally:
             if core.saturation is not None:
                 core.saturation.sleeping()
-        is_earlier = self.deadline is not None and (
-            previous_deadline is None or self.deadline < previous_deadline
-        )
-        if is_earlier or core.state.role is not self.role:
+        if self.deadline < previous_deadline or core.state.role is not self.role:
             core.inbox.poke()
 
     def on_bootstrap(self, message: Bootstrap) -> None:
         """Store the cluster's initial configuration on this node, unless it is already stored."""
         bootstrap_running_node(self.core, message.configuration, message.cluster_id)
         message.future.respond(None)
-
-    def is_deadline_expired(self) -> bool:
-        """Return True if the role's deadline has passed."""
-        return self.deadline is not None and self.core.runtime.monotonic() >= self.deadline
 
     def handle(self, message: Message) -> None:
         """Pass a message to its handler. If the handler raises, fail the request with the error.
@@ -147,12 +142,7 @@ class Role:
         try:
             self.handlers.get(type(message), self.core.reject_not_leader)(message)
         except RaftError as error:
-            if isinstance(message, SnapshotReceived):
-                message.rpc.respond(None, error)
-            elif isinstance(message, RPC):
-                message.respond(None, error)
-            elif isinstance(message, ClientMessage):
-                message.fail(error)
+            fail_request(message, error)
             if isinstance(error, (StoppingError, RaftInternalError)):
                 raise
             if isinstance(error, LogCorruptError):
@@ -191,8 +181,7 @@ class Role:
             with measure(self.core.metrics, "raft.rpc.requestVote"):
                 receive_request_vote(self.core, rpc, request)
         elif isinstance(request, RequestPreVoteRequest):
-            with measure(self.core.metrics, "raft.rpc.requestPreVote"):
-                receive_request_pre_vote(self.core, rpc, request)
+            self.on_pre_vote(rpc, request)
         elif isinstance(request, InstallSnapshotRequest):
             self.snapshots.begin(rpc, request)
         elif isinstance(request, ReadIndexRequest):
@@ -201,6 +190,11 @@ class Role:
             receive_timeout_now(self.core, rpc, request)
         else:
             self.core.hooks.on_request(self, rpc, request)
+
+    def on_pre_vote(self, rpc: RPC, request: RequestPreVoteRequest) -> None:
+        """Respond to a pre-vote request. Subclasses extend this method."""
+        with measure(self.core.metrics, "raft.rpc.requestPreVote"):
+            receive_request_pre_vote(self.core, rpc, request)
 
     def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
         """Reject a read index request, because this node is not the leader."""

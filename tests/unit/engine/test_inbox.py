@@ -280,11 +280,8 @@ def test_draining_hands_out_everything_once(runtime, inbox):
     inbox.post(CommitAdvanced(1))
     inbox.close()
 
-    left = inbox.drain()
-
-    assert (left.clients, left.rpcs, left.control) == ([client], [asked.rpc], [CommitAdvanced(1)])
-    again = inbox.drain()
-    assert (again.clients, again.rpcs, again.control) == ([], [], [])
+    assert inbox.drain() == [client, asked.rpc, CommitAdvanced(1)]
+    assert inbox.drain() == []
 
 
 # ---- bytes ----
