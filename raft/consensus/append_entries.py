@@ -85,7 +85,8 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
     if (error := core.storage_error) is not None:
         rpc.respond(None, StorageFailedError(f"the disk of {core.local_id} failed: {error}"))
         return
-    _follow(core, rpc, request)
+    is_heartbeat = request.is_heartbeat()
+    _follow(core, rpc, request, is_heartbeat)
     leader_records.take_records(core, request)
 
     # 2. Reject the entries unless the log has the one before them (§5.3).
@@ -99,8 +100,9 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
 
     # 3 and 4. Replace conflicting entries, and store the new ones durably.
     commit = min(request.leader_commit, request.prev_log_index + len(request.entries))
-    _store_entries(core, _new_entries(core, request), commit)
-    if not request.is_heartbeat():
+    if request.entries and (logs := _new_entries(core, request)):
+        _store_entries(core, logs, commit)
+    if not is_heartbeat:
         core.mark_configuration()
     leader_records.store_admission(core, request)
 
@@ -117,11 +119,11 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
     rpc.respond(AppendEntriesResponse(core.header, request.term, last, success=True, **report))
 
 
-def _follow(core: Core, rpc: RPC, request: AppendEntriesRequest) -> None:
+def _follow(core: Core, rpc: RPC, request: AppendEntriesRequest, is_heartbeat: bool) -> None:
     """Accept the sender as the leader of its term (§5.2)."""
     if request.term > core.state.term or core.state.role is not RaftState.FOLLOWER:
         core.become_follower(request.term)
-    if is_heartbeat := request.is_heartbeat():
+    if is_heartbeat:
         _record_heartbeat(core, request)
     else:
         _learn_from_leader(core, request)
@@ -173,7 +175,7 @@ def _new_entries(core: Core, request: AppendEntriesRequest) -> Sequence[Log]:
     Matching entries are left in place. If they were deleted and rewritten, a crash in between could
     lose entries that this node has already acknowledged.
     """
-    if request.entries and request.entries[0].index > core.raft_log.last_index():
+    if request.entries[0].index > core.raft_log.last_index():
         return _verify_checksums(request.entries)  # the usual case, which needs no failed lookup
     boundary = core.raft_log.snapshot_boundary().index
     for position, log in enumerate(request.entries):
@@ -206,8 +208,6 @@ def _verify_checksums(logs: Sequence[Log]) -> Sequence[Log]:
 
 def _store_entries(core: Core, logs: Sequence[Log], commit: int) -> None:
     """Durably replace the log from the first new entry onward, and update the membership."""
-    if not logs:
-        return
     first = logs[0].index
     if kept := core.raft_log.salvageable_entries(logs[-1]):
         logs = [*logs, *kept]
@@ -226,7 +226,7 @@ def _store_entries(core: Core, logs: Sequence[Log], commit: int) -> None:
         core.fsm.size_index.add(sum(log.size() for log in logs), logs[-1].index)
     if first <= members.latest_index:
         core.incarnations.truncate(max(first, members.committed_index + 1))
-    members.truncate(first)
+        members.truncate(first)
     for log, configuration in configurations:
         # A configuration that was committed before it reached this node's disk may be received
         # again. It is already in effect, so it is skipped.

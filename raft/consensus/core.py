@@ -339,7 +339,8 @@ class Core(NodeContext):
     ) -> None:
         """Publish a new commit index, and pass it to `FsmRunner.commit`. Never waits."""
         self.state.set_commit_index(upto)
-        self.commit_history.on_commit(self.raft_log.cached(upto))
+        entry = self.raft_log.cached(upto)
+        self.commit_history.on_commit(entry)
         self.elections.record_commit()
         if self.membership.commit(upto):
             self.incarnations.forget_removed(self.membership.latest)
@@ -356,8 +357,8 @@ class Core(NodeContext):
             # A follower that is catching up may have an old configuration without the leader. The
             # leader was a member when its term began, so only a commit in the current term proves
             # that it was removed.
-            and self.raft_log.is_cached(upto)
-            and self.raft_log.term_at(upto) == self.state.term
+            and entry is not None
+            and entry.term == self.state.term
         ):
             # The leader's removal is committed, so stop following it. Its TLS certificate may now
             # belong to someone else.
@@ -365,7 +366,7 @@ class Core(NodeContext):
         if (restored := self.pending_restore.meta) and upto >= restored.index:
             self.hooks.on_restore_committed()
             self.state.record_event(f"a restore has replaced the state, at entry {restored.index}")
-        self.pending_restore.on_commit(upto)
+            self.pending_restore.on_commit(upto)
         self.fsm.commit(upto, applies, wake=wake)
 
     def known_committed_index(self) -> int:

@@ -60,8 +60,9 @@ class LeasePromise:
         Return a disk write that the caller must run to complete the change, or None if no write is
         needed.
         """
-        longest = min(self._config.heartbeat_timeout, _MAX_PROMISE_SECONDS)
-        wanted = int(longest * 1000) if self._config.lease_reads else 0
+        wanted = 0
+        if self._config.lease_reads:
+            wanted = int(min(self._config.heartbeat_timeout, _MAX_PROMISE_SECONDS) * 1000)
         if wanted == self._duration_ms == self._stored_ms:
             return None
         if wanted <= self._stored_ms:

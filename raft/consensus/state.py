@@ -204,7 +204,7 @@ class NodeState:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._lock = runtime.lock()  # held while role, term, leader or contact change
+        self._lock = runtime.lock()  # held while role, term or leader change, and for a heartbeat
         self.role = RaftState.FOLLOWER
         self.term = NO_TERM  # the latest durable term
         self.commit_index = NO_INDEX
@@ -285,9 +285,9 @@ class NodeState:
 
     def set_leader(self, server_id: ServerID, address: ServerAddress) -> bool:
         """Set the known leader. Return True if it changed."""
+        if self._leader == (address, server_id):
+            return False
         with self._lock:
-            if self._leader == (address, server_id):
-                return False
             self._leader = (address, server_id)
             self.leader_since = self._runtime.monotonic()
         self._waiters.wake_all()
@@ -332,8 +332,7 @@ class NodeState:
 
     def set_last_contact(self, now: float) -> None:
         """Record `now` as the time of the last contact with the leader."""
-        with self._lock:
-            self.last_contact = now
+        self.last_contact = now
 
     def try_record_heartbeat(
         self,

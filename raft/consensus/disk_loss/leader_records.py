@@ -8,7 +8,7 @@ from raft.consensus.disk_loss.rollback_check import check_for_rollback
 from raft.consensus.sender_check import is_known_voter
 from raft.errors import LogNotFoundError
 from raft.messages import AppendEntriesRequest
-from raft.types import NO_ENTRY, NO_INDEX
+from raft.types import NO_ENTRY
 
 
 def take_records(core: Core, request: AppendEntriesRequest) -> None:
@@ -57,11 +57,7 @@ def clear_commit_floor(core: Core, request: AppendEntriesRequest, commit: int) -
 
     That holds as soon as the log has a committed entry of this term (§5.4.2).
     """
-    is_caught_up = commit == request.leader_commit != NO_INDEX
-    if (
-        is_caught_up
-        and core.commit_floor.floor != NO_ENTRY
-        and core.raft_log.is_cached(commit)
-        and core.raft_log.term_at(commit) == request.term
-    ):
-        core.commit_floor.clear(core.write)
+    if core.commit_floor.floor != NO_ENTRY and commit == request.leader_commit:
+        entry = core.raft_log.cached(commit)
+        if entry is not None and entry.term == request.term:
+            core.commit_floor.clear(core.write)

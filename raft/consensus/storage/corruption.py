@@ -123,10 +123,10 @@ class CorruptionTracker:
         last index that it had before the corruption, whatever the terms are. Or it ends in a later
         term than it did before, however short it is.
         """
+        if self.is_intact():
+            return
         last = self._raft_log.last()
-        if not self.is_intact() and (
-            last.index >= self.former_end.index or last.term > self.former_end.term
-        ):
+        if last.index >= self.former_end.index or last.term > self.former_end.term:
             self.former_end = NO_ENTRY
             self._disk.submit("damage covered", lambda: self._stable.set(CORRUPTION_KEY, b"0"))
             self._logger.info("corrupt log has been repaired index=%d", last.index)

@@ -155,12 +155,8 @@ class RaftLog:
         """
         return self._recent.bytes - self._memory_bytes
 
-    def is_cached(self, index: int) -> bool:
-        """Return True if the entries from `index` on are cached, so reading them needs no I/O."""
-        return index in self._recent.logs
-
     def cached(self, index: int) -> Log | None:
-        """Return the entry at `index` if it is in memory. Takes no lock."""
+        """Return the entry at `index` if it is in memory, as all later ones then are. Lock-free."""
         return self._recent.logs.get(index)
 
     def is_term_compacted(self, index: int) -> bool:

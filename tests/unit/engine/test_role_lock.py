@@ -117,7 +117,7 @@ def test_an_internal_error_in_an_inline_handler_halts_the_node(node, monkeypatch
     def fail(*_):
         raise RaftInternalError("broken")
 
-    monkeypatch.setattr(node.core.membership, "truncate", fail)
+    monkeypatch.setattr(node.core.corruption, "clear_if_repaired", fail)
     node.start(Follower)
 
     asked, _ = bring(node, new_entries(1))

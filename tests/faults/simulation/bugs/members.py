@@ -83,7 +83,7 @@ BUGS = (
         "truncated configuration stays",
         "members are not rolled back with the log (H27)",
         "append_entries._store_entries",
-        "    members.truncate(first)\n",
+        "        members.truncate(first)\n",
         "",
         caught_by="tests/unit/engine/test_append_entries.py::test_a_truncated_configuration_is_rolled_back",
     ),
