@@ -41,34 +41,6 @@ def most_up_to_date_voter(
     return max(others, key=lambda server: next_indexes[server.id], default=None)
 
 
-def choose_target(
-    message: TransferLeadership,
-    configuration: Configuration,
-    local_id: ServerID,
-    next_indexes: Mapping[ServerID, int],
-    eligible: Collection[ServerID],
-) -> Server:
-    """Return the requested transfer target, or the best voter if the request names none.
-
-    Raise `LeadershipTransferError` if there is no valid target.
-    """
-    if message.server_id == local_id:
-        raise LeadershipTransferError("cannot transfer leadership to itself")
-    if not message.server_id:
-        target = most_up_to_date_voter(configuration, next_indexes, eligible)
-        if target is None:
-            raise LeadershipTransferError("cannot find peer: no other voter answers")
-        return target
-    known = configuration.server(message.server_id)
-    if known is None or known.id not in next_indexes:
-        raise LeadershipTransferError(
-            f"cannot find replication state for {message.server_id}: it is not a member"
-        )
-    if not configuration.has_vote(known.id):
-        raise LeadershipTransferError(f"{known.id} has no vote, so it cannot lead")
-    return Server(known.id, message.address)
-
-
 class _Phase(Enum):
     CATCHING_UP = "the target has not caught up with the log"
     SENDING_TIMEOUT_NOW = "the target has not responded to TimeoutNow"
@@ -132,13 +104,7 @@ class LeadershipTransfers:
     def begin(self, message: TransferLeadership) -> None:
         """Start a transfer. Raise `LeadershipTransferError` if there is no valid target."""
         core = self._core
-        target = choose_target(
-            message,
-            core.membership.latest,
-            core.local_id,
-            self._peers.next_indexes(),
-            self._hooks().best_successors(),
-        )
+        target = self._choose_target(message)
         if target.id in self._peers.voters.excluded:
             raise LeadershipTransferError(
                 f"{target.id} has lost data and cannot be elected: remove it and add it again"
@@ -150,6 +116,27 @@ class LeadershipTransfers:
         self._peers.kick()
         core.state.record_event(f"{core.local_id} hands leadership to {target.id}")
         core.logger.info("starting leadership transfer target=%s", target.id)
+
+    def _choose_target(self, message: TransferLeadership) -> Server:
+        """Return the requested target, or the best voter if the request names none."""
+        server_id = message.server_id
+        if server_id == self._core.local_id:
+            raise LeadershipTransferError("cannot transfer leadership to itself")
+        if not server_id:
+            if (target := self._best_voter()) is None:
+                raise LeadershipTransferError("cannot find peer: no other voter answers")
+            return target
+        if server_id not in self._peers.next_indexes():
+            raise LeadershipTransferError(
+                f"cannot find replication state for {server_id}: it is not a member"
+            )
+        if not self._core.membership.latest.has_vote(server_id):
+            raise LeadershipTransferError(f"{server_id} has no vote, so it cannot lead")
+        return Server(server_id, message.address)
+
+    def _best_voter(self) -> Server | None:
+        latest, eligible = self._core.membership.latest, self._hooks().best_successors()
+        return most_up_to_date_voter(latest, self._peers.next_indexes(), eligible)
 
     def hand_over(self, reason: str) -> None:
         """Start a transfer on the leader's own initiative, and log `reason`.
@@ -181,11 +168,7 @@ class LeadershipTransfers:
         This is for a leader that has stepped down, because it cannot lead. If it fails, an ordinary
         election follows.
         """
-        core = self._core
-        target = most_up_to_date_voter(
-            core.membership.latest, self._peers.next_indexes(), self._hooks().best_successors()
-        )
-        if target is None:
+        if (target := self._best_voter()) is None:
             return then()
 
         def send() -> None:
@@ -193,7 +176,7 @@ class LeadershipTransfers:
             then()
 
         try:
-            core.threads.spawn(f"transfer-{target.id}", send)
+            self._core.threads.spawn(f"transfer-{target.id}", send)
         except NoThreadError:
             then()
 
