@@ -130,7 +130,12 @@ class HeldChanges:
                 self._fail(probe, error)
             elif probe.incarnation is None and (is_wiped or self._needs_response(probe)):
                 self._report(probe)
-            elif is_wiped and (refusal := self._readmission_refusal(message)):
+            elif is_wiped and self._core.incarnations.is_distrusted(message.server_id):
+                refusal = (
+                    f"the vote of {message.server_id} does not count, because its log has"
+                    " contradicted committed entries. Keep its data directory, and run"
+                    " `raft doctor`"
+                )
                 self._fail(probe, NotAppliedError(refusal))
             else:
                 self._remove(probe)
@@ -236,22 +241,12 @@ class HeldChanges:
             return server_id in self._peers.voters.excluded
         return core.incarnations.verdict(server_id, probe.incarnation) is IncarnationVerdict.ANOTHER
 
-    def _readmission_refusal(self, message: ChangeConfiguration) -> str:
-        """Return why a voter that does not count cannot be made to count, and the cure, or ""."""
-        if self._core.incarnations.is_distrusted(server_id := message.server_id):
-            return (
-                f"the vote of {server_id} does not count, because its log has contradicted"
-                " committed entries. Keep its data directory, and run `raft doctor`"
-            )
-        return ""
-
     def supersede(self, later: ChangeConfiguration) -> None:
         """Fail the held changes that `later` contradicts, so that they cannot undo it."""
         self._unverified.pop(later.server_id, None)
-        for probe in list(self.probes):
+        for probe in self._probes_of(later.server_id):
             held = probe.message
-            is_same = (held.kind, held.address) == (later.kind, later.address)
-            if held.server_id == later.server_id and not is_same:
+            if (held.kind, held.address) != (later.kind, later.address):
                 text = f"a later change of {held.server_id} has replaced this one"
                 self._fail(probe, NotAppliedError(text))
 
@@ -273,10 +268,9 @@ class HeldChanges:
                 )
             self._fail(probe, error)
 
-    def deadlines(self) -> list[float]:
-        """Return the times at which to call `expire`."""
-        deadlines = [each.deadline.at for each in self._asked()]
-        return [at for at in deadlines if at is not None]
+    def deadlines(self) -> list[Deadline]:
+        """Return the deadlines at which to call `expire`."""
+        return [each.deadline for each in self._asked()]
 
     def fail_all(self, error: RaftError) -> None:
         """Fail all held changes with `error`."""
@@ -291,6 +285,5 @@ class HeldChanges:
         self.probes.remove(probe)
         self._reported.pop(probe, None)
         self._core.held_changes = tuple(dict.fromkeys(self._reported.values()))
-        server_id = probe.message.server_id
-        if not any(each.message.server_id == server_id for each in self.probes):
-            self._stop_asking(server_id)
+        if not self._probes_of(probe.message.server_id):
+            self._stop_asking(probe.message.server_id)

@@ -1,7 +1,5 @@
 """The leader role: appends commands to the log, replicates them and commits them (§5.3, §5.4.2)."""
 
-import math
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -30,7 +28,7 @@ from raft.consensus.inbox_messages import (
 from raft.consensus.inflight import InFlight, count_local_requests
 from raft.consensus.install_snapshot import SnapshotReceiver
 from raft.consensus.membership_changes import MembershipChanges
-from raft.consensus.reads import LeaderLease, ReadQueue, Verifications, report_contacts
+from raft.consensus.reads import LeaderLease, ReadQueue, Verifications
 from raft.consensus.replication.commitment import Commitment
 from raft.consensus.replication.peers import Peers, make_replication_context
 from raft.consensus.restore.user_restore import UserRestores
@@ -58,6 +56,7 @@ from raft.messages import (
     InstallSnapshotRequest,
     ReadIndexRequest,
     ReadIndexResponse,
+    Request,
     RequestVoteRequest,
 )
 from raft.metrics import count
@@ -103,7 +102,7 @@ class Leader(Role):
             core,
             self.commitment,
             verify_sequence=lambda: verifications.sequence,
-            overdue=self._seconds_overdue,
+            overdue=lambda: core.runtime.monotonic() - self.deadline,
             is_restoring=lambda: self.restores.is_loading(),
             on_snapshot_wanted=lambda: self.hooks.on_snapshot_wanted(),
         )
@@ -139,14 +138,6 @@ class Leader(Role):
             core, self.commitment, self.peers, self.restores.awaits_commit
         )
         self.handlers |= self._leader_handlers() | self.hooks.handlers()
-        # Each returns when a tick is needed, or infinity. They run after every message, so they
-        # must be fast, and `getattr` is faster than a lambda.
-        self._deadline_sources: list[Callable[[], float]] = [
-            self._members_deadline,
-            self.transfers.deadline,
-            partial(getattr, self.lease, "next_check_at"),
-            *self.hooks.deadline_sources(),
-        ]
 
     def _leader_handlers(self) -> dict[type[Any], Handler]:
         """Return the handlers of the messages that only a leader accepts."""
@@ -213,8 +204,7 @@ class Leader(Role):
         # Reset the last contact time, so that the follower waits a full timeout before it
         # campaigns.
         core.state.set_last_contact(core.runtime.monotonic())
-        address, server_id = core.state.leader()
-        if (address, server_id) == (core.header.address, core.local_id):
+        if core.state.leader() == (core.header.address, core.local_id):
             core.set_leader("", "")
         core.announce_leadership(False)
         core.raft_log.stop_tail_writes()
@@ -503,10 +493,6 @@ class Leader(Role):
         self.hooks.after_tick()
         self._update_deadline()
 
-    def _members_deadline(self) -> float:
-        timeouts = self.changes.deadlines()
-        return min(self.peers.batch_due_at, *timeouts) if timeouts else self.peers.batch_due_at
-
     def _check_progress(self, now: float) -> bool:
         """Step down and return False if this leader cannot store, commit or apply entries."""
         if not self.core.disk.is_healthy():
@@ -526,7 +512,8 @@ class Leader(Role):
         counted = self.restores.excuse_stalled(contacts, self.peers)
         in_contact, next_check = self.lease.check_quorum(latest, core.local_id, counted, now)
         if core.metrics is not None:
-            report_contacts(core.metrics, latest, core.local_id, contacts)
+            for server_id in filter(latest.has_vote, contacts):
+                core.metrics.measure_since("raft.leader.lastContact", contacts[server_id])
         if in_contact:
             self.lease.renew(now, next_check)
         else:
@@ -534,21 +521,15 @@ class Leader(Role):
             core.logger.warning("failed to contact quorum of nodes, stepped down")
             count(core.metrics, "raft.transition.leader_lease_timeout")
 
-    def _seconds_overdue(self) -> float:
-        """Return the seconds by which the main thread has missed its deadline. Thread-safe.
-
-        The result is negative if the deadline has not been reached.
-        """
-        return self.core.runtime.monotonic() - (self.deadline or math.inf)
-
     def _update_deadline(self) -> None:
         """Set `deadline` to the earliest deadline of any component."""
-        earliest = math.inf
-        for source in self._deadline_sources:
-            deadline = source()
-            if deadline < earliest:  # faster than `min`, and this runs after every message
-                earliest = deadline
-        self.deadline = earliest
+        self.deadline = min(
+            self.lease.next_check_at,
+            self.peers.batch_due_at,
+            self.changes.deadline(),
+            self.transfers.deadline(),
+            self.hooks.deadline(),
+        )
 
     def on_reload(self, message: ConfigReloaded) -> None:
         """Send heartbeats now, so that a reloaded heartbeat interval takes effect immediately."""
@@ -569,7 +550,7 @@ class Leader(Role):
         self.check_sender(request)
         if not isinstance(request, RequestVoteRequest) and request.term == self.term:
             self._reject_second_leader(rpc)
-        elif _deposes_leader(self.core, self.term, rpc):
+        elif request.term > self.term and _deposes_leader(self.core, request):
             self.core.inbox.put_back(rpc)
             self.step_down(f"{request.header.id} is in a later term")
         else:
@@ -621,16 +602,11 @@ class Leader(Role):
                 self.peers.announce_commit(sender, core.state.commit_index)
 
 
-def _deposes_leader(core: Core, term: int, rpc: RPC) -> bool:
-    """Return True if `rpc` forces the leader of `term` to step down."""
-    request = rpc.command
-    if isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
-        return request.term > term
+def _deposes_leader(core: Core, request: Request) -> bool:
+    """Return True if an electoral request of a later term forces the leader to step down."""
     if isinstance(request, RequestVoteRequest):
-        if not request.leadership_transfer or request.term <= term:
-            return False
-        return is_trusted_sender(core, request.header.id)
-    return False
+        return request.leadership_transfer and is_trusted_sender(core, request.header.id)
+    return True
 
 
 def run_leader(core: Core, snapshots: SnapshotReceiver) -> None:

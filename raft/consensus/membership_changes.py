@@ -59,7 +59,7 @@ class _CatchUp:
     message: ChangeConfiguration
     round_started_at: float  # start time of the current round
     target_index: int  # the leader's last log index at the start of the current round
-    rounds: int = 1
+    rounds: int
     round_ended_at: float | None = None  # set while the leader waits for the server's restore
     check_at: float = math.inf  # when to look at the server's report again
     is_restoring: bool = False  # the server has reported a pending restore since the round ended
@@ -229,14 +229,15 @@ class MembershipChanges:
         if self._promotions:
             self.advance()
 
-    def deadlines(self) -> list[float]:
-        """Return the deadlines of the queued and held changes, and of the catch-ups in progress."""
+    def deadline(self) -> float:
+        """Return when `expire` is next due, for a queued or held change or for a catch-up."""
         if not self._queue and not self._catching_up and not self._held.probes:
-            return []
+            return math.inf
         waiting = [*self._queue, *(entry.message for entry in self._catching_up.values())]
-        timeouts = [m.deadline.at for m in waiting if m.deadline.at is not None]
+        deadlines = [*(each.deadline for each in waiting), *self._held.deadlines()]
+        timeouts = [each.at for each in deadlines if each.at is not None]
         checks = [entry.check_at for entry in self._catching_up.values()]
-        return timeouts + checks + self._held.deadlines()
+        return min(timeouts + checks, default=math.inf)
 
     def reject_queued(self, error: RaftError) -> None:
         """Fail all queued changes with `error`. Catch-ups in progress continue."""
@@ -371,13 +372,16 @@ class MembershipChanges:
                 or CatchUpError("the leader refused to add the server as a non-voter")
             )
             return
-        now = self._core.runtime.monotonic()
-        goal = self._core.raft_log.last_index()
-        self._catching_up[message.server_id] = _CatchUp(message, now, goal)
-        self._watch_catch_up(message.server_id, goal)
+        self._begin_round(message, 1)
 
-    def _watch_catch_up(self, server_id: ServerID, goal: int) -> None:
-        self._commitment.watch(server_id, goal)
+    def _begin_round(self, message: ChangeConfiguration, number: int) -> None:
+        """Let a server catch up with the present end of the log, unless it had too many rounds."""
+        if number > _MAX_CATCH_UP_ROUNDS:
+            self._fail_catch_up(message.server_id, "is too slow to catch up")
+            return
+        now, goal = self._core.runtime.monotonic(), self._core.raft_log.last_index()
+        self._catching_up[message.server_id] = _CatchUp(message, now, goal, number)
+        self._commitment.watch(message.server_id, goal)
         self._peers.kick()
 
     def on_peer_reached_index(self, server_id: ServerID, index: int) -> None:
@@ -396,15 +400,7 @@ class MembershipChanges:
             entry.round_ended_at = now
             self._promote_if_restored(server_id, entry, now)
         else:
-            self._begin_next_round(server_id, entry)
-
-    def _begin_next_round(self, server_id: ServerID, entry: _CatchUp) -> None:
-        if entry.rounds == _MAX_CATCH_UP_ROUNDS:
-            self._fail_catch_up(server_id, "is too slow to catch up")
-            return
-        now, goal = self._core.runtime.monotonic(), self._core.raft_log.last_index()
-        self._catching_up[server_id] = _CatchUp(entry.message, now, goal, entry.rounds + 1)
-        self._watch_catch_up(server_id, goal)
+            self._begin_round(entry.message, entry.rounds + 1)
 
     def _promote_if_restored(self, server_id: ServerID, entry: _CatchUp, since: float) -> None:
         """Queue the promotion of a server that has had the log `since` then, once it has the state.
@@ -425,7 +421,7 @@ class MembershipChanges:
         elif self._hooks.is_restoring(header):
             entry.is_restoring = True
         elif entry.is_restoring:  # the restore may have left its log behind
-            self._begin_next_round(server_id, entry)
+            self._begin_round(entry.message, entry.rounds + 1)
         else:
             del self._catching_up[server_id]
             # The request's `prev_index` and deadline applied to adding the server as a non-voter.

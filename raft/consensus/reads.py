@@ -7,9 +7,9 @@ quorum. They never rely on the leader lease. They rely on no other clock either,
 explicitly asks for a lease read (see `read_lease.py`).
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from raft.consensus.core import Core
@@ -18,7 +18,6 @@ from raft.consensus.read_lease import ReadLease
 from raft.consensus.replication.commitment import Commitment, majority_index
 from raft.consensus.replication.peers import Peers
 from raft.messages import RPCHeader
-from raft.metrics import Metrics
 from raft.runtime import was_stalled
 from raft.types import Configuration, ServerID
 lazy from raft.engine.leader_hooks import LeaderHooks
@@ -98,19 +97,12 @@ class LeaderLease:
         This node counts toward the quorum if it is a voter. Time for which this process was paused
         is subtracted from the age of each contact.
         """
-        contacted = 0
-        largest_gap = 0.0
-        for server in configuration.voters():
-            if server.id == local_id:
-                contacted += 1
-                continue
-            last = last_contact.get(server.id, float("-inf"))
-            gap = now - last - self.stalled_since(last)
-            if gap <= self._seconds:
-                contacted += 1
-                largest_gap = max(largest_gap, gap)
-        next_check = max(MIN_CHECK_INTERVAL, self._seconds - largest_gap)
-        return contacted >= configuration.quorum(), next_check
+        contacts = {**last_contact, local_id: now}
+        heard_at = [contacts.get(server.id, -math.inf) for server in configuration.voters()]
+        gaps = [now - each - self.stalled_since(each) for each in heard_at]
+        recent = [max(0.0, gap) for gap in gaps if gap <= self._seconds]
+        next_check = max(MIN_CHECK_INTERVAL, self._seconds - max(recent, default=0.0))
+        return len(recent) >= configuration.quorum(), next_check
 
     def stalled_since(self, moment: float) -> float:
         """Return the seconds this process was paused since `moment`, capped at one lease period."""
@@ -121,20 +113,7 @@ class LeaderLease:
         return now >= self._expires_at
 
 
-def report_contacts(
-    metrics: Metrics,
-    configuration: Configuration,
-    local_id: ServerID,
-    last_contact: Mapping[ServerID, float],
-) -> None:
-    """Emit the `raft.leader.lastContact` metric for each other voter."""
-    for server in configuration.voters():
-        if server.id != local_id and server.id in last_contact:
-            metrics.measure_since("raft.leader.lastContact", last_contact[server.id])
-
-
-@dataclass(frozen=True, slots=True)
-class _PendingVerification:
+class _PendingVerification(NamedTuple):
     sequence: int
     message: VerifyLeader | ReadBarrier
 

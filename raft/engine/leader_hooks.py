@@ -34,7 +34,6 @@ from raft.engine.releases.deployments import Deployments
 from raft.engine.releases.effect_log import EffectLog
 from raft.engine.releases.labels import RESTORE_FAILED, ReleaseReport, relabel
 from raft.engine.services import Services
-from raft.engine.versions.sql_coordinator import SQLCoordinator
 from raft.engine.versions.upgrades import Upgrades
 from raft.errors import NotAppliedError, RaftError, RestoreInProgressError
 from raft.messages import ReadIndexRequest, ReadIndexResponse, RPCHeader, SnapshotReader
@@ -217,20 +216,17 @@ class LeaderHooks:
 
     # ---- the steps of a tick, in the order of `Leader.on_deadline` ----
 
-    def deadline_sources(self) -> list[Callable[[], float]]:
-        """Return the functions that say when an addition needs a tick."""
+    def deadline(self) -> float:
+        """Return when an addition next needs a tick. Runs after every message."""
         sql = self.upgrades.sql
-        return [
-            self.commands.forwards.deadline,
-            self.deployments.deadline,
-            self.timers.deadline,
-            partial(getattr, self.results, "deadline"),
-            partial(getattr, self.commands.admission, "deadline"),
-            *([] if sql is None else [partial(self._sql_deadline, sql)]),
-        ]
-
-    def _sql_deadline(self, sql: SQLCoordinator) -> float:
-        return math.inf if self.gate.blocks_version_entries() else sql.deadline()
+        return min(
+            self.commands.forwards.deadline(),
+            self.commands.admission.deadline,
+            self.deployments.deadline(),
+            self.timers.deadline(),
+            self.results.deadline,
+            math.inf if sql is None or self.gate.blocks_version_entries() else sql.deadline(),
+        )
 
     def before_tick(self) -> None:
         self.commands.append_forwarded(self.commands.forwards.take_if_due())

@@ -126,8 +126,12 @@ class Deployments:
 
     def is_holding(self) -> bool:
         """Return True while no command may be appended, because the log may end sealed."""
-        is_open = self._label in ("", self._release.own) and not self._stops_without_seal()
-        return self._release.is_used and (self._release.is_forked or not is_open)
+        release = self._release
+        if not release.is_used:
+            return False
+        if release.is_forked or self._label not in ("", release.own):
+            return True
+        return release.is_stopping and self._stops_without_seal()
 
     def _stops_without_seal(self) -> bool:
         """Return True while a sole voter with state on disk stops, which a seal would copy.
