@@ -589,9 +589,8 @@ class Leader(Role):
             rpc.respond(ReadIndexResponse(core.header, self.term, index, str(error or "")))
 
         future.add_done_callback(respond)
-        if response := self.hooks.intercept_read(request):
-            rpc.respond(response)
-        elif core.membership.latest.server(sender) is None:
+        self.hooks.on_read(request)
+        if core.membership.latest.server(sender) is None:
             future.fail(NotLeaderError(f"{sender} is not a member"))
         elif request.seen_term == self.term and self.reads.is_quorum_with(request.header):
             self.reads.add_confirmed(ReadBarrier(future, sender))

@@ -184,7 +184,7 @@ class Role:
             self.on_pre_vote(rpc, request)
         elif isinstance(request, InstallSnapshotRequest):
             self.snapshots.begin(rpc, request)
-        elif isinstance(request, ReadIndexRequest):
+        elif type(request) is ReadIndexRequest:
             self.on_read_index(rpc, request)
         elif isinstance(request, TimeoutNowRequest):
             receive_timeout_now(self.core, rpc, request)

@@ -16,9 +16,9 @@ from raft.engine.diagnostics.explain import publish_status, update_advertised_he
 from raft.engine.leader_hooks import LeaderHooks
 from raft.engine.releases import elections
 from raft.engine.releases.labels import OtherReleaseError, OutvotedError
-from raft.engine.requests import AddedRequest, receive_request
+from raft.engine.requests import receive_request
 from raft.engine.services import Services
-from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, RPCHeader
+from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Request, RPCHeader
 from raft.status.machine_status import explain_stall
 from raft.types import NO_INDEX, Log, LogType, Server, ServerAddress, ServerID, SnapshotMeta
 
@@ -59,7 +59,7 @@ class NodeHooks:
             ReportChanged: lambda _: update_advertised_health(core),
         }
 
-    def on_request(self, role: Role, rpc: RPC, request: AddedRequest) -> None:
+    def on_request(self, role: Role, rpc: RPC, request: Request) -> None:
         receive_request(self._core, role, rpc, request)
 
     def on_leader_known(self) -> None:

@@ -36,8 +36,7 @@ from raft.engine.releases.labels import RESTORE_FAILED, ReleaseReport, relabel
 from raft.engine.services import Services
 from raft.engine.versions.upgrades import Upgrades
 from raft.errors import NotAppliedError, RaftError, RestoreInProgressError
-from raft.messages import ReadIndexRequest, ReadIndexResponse, RPCHeader, SnapshotReader
-from raft.status.release_state import ReleaseState
+from raft.messages import ReadIndexRequest, RPCHeader, SnapshotReader
 from raft.types import NO_INDEX, ServerID, SnapshotMeta
 
 type Entries = Sequence[tuple[int, Apply]]  # requests with their indexes
@@ -191,28 +190,10 @@ class LeaderHooks:
         """Return a further index that must be committed before any read is served."""
         return self.upgrades.read_floor()
 
-    def intercept_read(self, request: ReadIndexRequest) -> ReadIndexResponse | None:
-        """Tell a stopping server whether it may stop, or a standby or guest whether it is ready.
-
-        Both ask with a read index request, and any index means yes. Return None for a real read.
-        """
-        core, asker = self._core, request.header
+    def on_read(self, request: ReadIndexRequest) -> None:
         self.announcer.on_read(request)
         if self.effect_log is not None:
-            self.effect_log.on_read(asker)
-        if not asker.release or core.membership.latest.server(asker.id) is None:
-            return None
-        report, reason = ReleaseReport.decode(asker.release), None
-        if report.is_stopping:
-            is_delayed = self.results.delays_stop(asker.id)
-            is_granted = self.deployments.may_stop(asker.id, report) and not is_delayed
-        elif report.state in (ReleaseState.STANDBY, ReleaseState.GUEST, ReleaseState.OUTVOTED):
-            reason = self.deployments.reason_not_ready(asker.id, report)
-            is_granted = reason == ""
-        else:
-            return None
-        index = max(self._leader.start_index, core.state.commit_index) if is_granted else NO_INDEX
-        return ReadIndexResponse(core.header, self._leader.term, index, reason or "")
+            self.effect_log.on_read(request.header)
 
     # ---- the steps of a tick, in the order of `Leader.on_deadline` ----
 

@@ -1,27 +1,34 @@
 """The receivers of the RPCs that Raft does not have. They run on the main thread, in any role."""
 
+from functools import partial
+
 from raft.consensus.leader import Leader
 from raft.consensus.role import Role
+from raft.engine.releases.labels import ReleaseReport
 from raft.engine.services import Services
 from raft.errors import NotAppliedError, NotLeaderError
 from raft.messages import (
     RPC,
-    ErrandRequest,
+    AnswersRequest,
     ForwardRequest,
     ForwardResponse,
     ReadIndexRequest,
     ReadIndexResponse,
+    ReadinessRequest,
+    ReadinessResponse,
     RelayRequest,
+    Request,
     Response,
     SettingsRequest,
     SettingsResponse,
+    StopRequest,
+    StopResponse,
 )
+from raft.status.release_state import ReleaseState
 from raft.types import NO_INDEX, ServerID
 
-type AddedRequest = ForwardRequest | SettingsRequest | ErrandRequest
 
-
-def receive_request(core: Services, role: Role, rpc: RPC, request: AddedRequest) -> None:
+def receive_request(core: Services, role: Role, rpc: RPC, request: Request) -> None:
     """Pass an RPC, whose sender has been checked, to the receiver for its request type."""
     if isinstance(request, ForwardRequest):
         if request.line:
@@ -30,10 +37,22 @@ def receive_request(core: Services, role: Role, rpc: RPC, request: AddedRequest)
             _receive_relay(core, role, rpc, request)
         else:
             _receive_forward(core, role, rpc, request)
+    elif isinstance(request, AnswersRequest):
+        _check_member(core, request.header.id)
+        core.peer_answers.serve(rpc, request)
+    elif isinstance(request, StopRequest):
+        rpc.respond(_answer_stop(core, role, request))
+    elif isinstance(request, ReadinessRequest):
+        rpc.respond(_answer_readiness(core, role, request))
     elif isinstance(request, SettingsRequest):
         _receive_settings(core, rpc, request)
     else:
         _receive_admin_request(core, rpc, request.header.id)
+
+
+def _check_member(core: Services, sender: ServerID) -> None:
+    if core.membership.latest.server(sender) is None:
+        raise NotLeaderError(f"{sender} is not a member")
 
 
 def _receive_forward(core: Services, role: Role, rpc: RPC, request: ForwardRequest) -> None:
@@ -46,11 +65,7 @@ def _receive_forward(core: Services, role: Role, rpc: RPC, request: ForwardReque
 
 def _receive_relay(core: Services, role: Role, rpc: RPC, request: RelayRequest) -> None:
     """Run the commands and queries of a member that stands by, and send it the answers."""
-    if core.membership.latest.server(sender := request.header.id) is None:
-        raise NotLeaderError(f"{sender} is not a member")
-    if not request.sequence:  # the member is only busy
-        core.peer_answers.serve(rpc, request)
-        return
+    _check_member(core, request.header.id)
     forwarded, queries = core.relay_server.begin(rpc, request)
 
     def run_queries(response: Response | None, _: Exception | None) -> None:
@@ -68,6 +83,30 @@ def _receive_relay(core: Services, role: Role, rpc: RPC, request: RelayRequest) 
         _receive_forward(core, role, forwarded, request)
     else:
         forwarded.respond(ForwardResponse(core.header, core.state.term))
+
+
+def _answer_stop(core: Services, role: Role, request: StopRequest) -> StopResponse:
+    sender, report, is_granted = request.header.id, ReleaseReport.decode(request.release), False
+    if isinstance(role, Leader) and core.membership.latest.server(sender) is not None:
+        is_delayed = role.hooks.results.delays_stop(sender)
+        is_granted = role.hooks.deployments.may_stop(sender, report) and not is_delayed
+    return StopResponse(core.header, core.state.term, is_granted=is_granted)
+
+
+def _answer_readiness(core: Services, role: Role, request: ReadinessRequest) -> ReadinessResponse:
+    sender, report = request.header.id, ReleaseReport.decode(request.release)
+    respond = partial(ReadinessResponse, core.header, core.state.term)
+    if not isinstance(role, Leader):
+        return respond(reason=f"{core.local_id} does not lead")
+    if core.membership.latest.server(sender) is None:
+        return respond(reason=f"{sender} is not a member")
+    if report.state == ReleaseState.GUEST and role.hooks.effect_log is not None:
+        role.hooks.effect_log.welcomes(request.header)
+    objection = role.hooks.deployments.reason_not_ready(sender, report)
+    if objection is None:
+        return respond(is_undecided=True)
+    index = NO_INDEX if objection else max(role.start_index, core.state.commit_index)
+    return respond(index, objection)
 
 
 def _receive_settings(core: Services, rpc: RPC, request: SettingsRequest) -> None:

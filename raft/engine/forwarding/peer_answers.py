@@ -15,8 +15,8 @@ These wait for the local state machine instead:
 - Everything with a hand-written machine, which may keep files that its clients read.
 - Everything, if each other voter is down or busy, as in a digest or a switch, or runs other code.
 
-The messages and answers are those of `relay.py`, with the `sequence` 0. A relay's channel would not
-do, because only the leader serves it, and that may be busy.
+The answers are encoded as in `relay.py`. A relay's channel would not do, because only the leader
+serves it, and that may be busy.
 """
 
 import math
@@ -36,7 +36,7 @@ from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.state_machine import Applier
 from raft.errors import NotAppliedError, NoThreadError, RaftError, RPCTimeoutError
 from raft.futures import AnyFuture, Future, IndexFuture
-from raft.messages import RPC, RelayRequest, RelayResponse
+from raft.messages import RPC, AnswersRequest, AnswersResponse
 from raft.runtime import Deadline, ThreadGroup
 from raft.sessions import OPERATION_PREFIX, opens_session
 from raft.types import MAX_COMMAND_BYTES, NO_INDEX, Server
@@ -77,7 +77,7 @@ class PeerAnswers:
         self.has_endpoint = False
         self.is_answered = False  # True while a peer's state machine stands in for this one
         self._queries: dict[Future[Any], bytes] = {}
-        self._serving: set[Future[RelayResponse]] = set()
+        self._serving: set[Future[AnswersResponse]] = set()
         self._snapshots = 0  # only the thread of the latest one keeps asking
         self._failed_at: dict[str, float] = {}  # by peer
 
@@ -160,7 +160,7 @@ class PeerAnswers:
             return True
         questions = tuple((key, question) for key, (question, _) in due.items())
         code = self._describe_code().encode()
-        request = RelayRequest(self._leader_client.header, (), channel=code, queries=questions)
+        request = AnswersRequest(self._leader_client.header, code=code, queries=questions)
         response = None
         try:
             response = self._leader_client.ask_peer(peer, request)
@@ -169,13 +169,13 @@ class PeerAnswers:
         except RaftError, OSError:
             pass  # it is down
         now = self._runtime.monotonic()
-        if not (isinstance(response, RelayResponse) and response.first_index):
+        if response is None or not response.index:
             failed = self._failed_at | {peer.id: now}
             self._failed_at = {i: at for i, at in failed.items() if self._state.address_of(i)}
             return False
-        if not self._await_commit(response.first_index):
+        if not self._await_commit(response.index):
             return False
-        self._fsm.queries.raise_floor(response.first_index)  # before a client can see that state
+        self._fsm.queries.raise_floor(response.index)  # before a client can see that state
         answers = dict(response.answers)
         for key, (_, waiter) in due.items():
             if answers.get(key):
@@ -209,14 +209,16 @@ class PeerAnswers:
 
     # ---- the peer ----
 
-    def serve(self, rpc: RPC, request: RelayRequest) -> None:
+    def serve(self, rpc: RPC, request: AnswersRequest) -> None:
         """Respond to a busy member once the FSM thread has the answers. Never blocks."""
-        future = Future[RelayResponse]()
+        future = Future[AnswersResponse]()
 
         def respond(_: object) -> None:
             self._serving.discard(future)
             error = future.exception(0)
-            refusal = RelayResponse(self._leader_client.header, self._state.term, reason=str(error))
+            refusal = AnswersResponse(
+                self._leader_client.header, self._state.term, reason=str(error)
+            )
             rpc.respond(future.result(0) if error is None else refusal)
 
         def read(barrier: AnyFuture[int]) -> None:
@@ -227,7 +229,7 @@ class PeerAnswers:
 
         self._serving.add(future)  # before the check, so that `on_snapshot` cannot miss it
         future.add_done_callback(respond)
-        if not self._is_enabled or request.channel != self._describe_code().encode():
+        if not self._is_enabled or request.code != self._describe_code().encode():
             future.fail(NotAppliedError("this server runs other code"))
         elif self._fsm.is_capturing or not self._fsm.restores.is_ready():
             future.fail(NotAppliedError("this server is busy too"))
@@ -239,7 +241,7 @@ class PeerAnswers:
         barrier.add_done_callback(callback)
         self._reads.add(barrier, Deadline(self._runtime, self._config.election_timeout / 2))
 
-    def _read_answers(self, request: RelayRequest, machine: Applier) -> RelayResponse:
+    def _read_answers(self, request: AnswersRequest, machine: Applier) -> AnswersResponse:
         """Omit what has no answer yet. An empty answer means that asking again is useless."""
         answers, size, deadline = [], 0, Deadline(self._runtime, _MAX_ANSWER_SECONDS)
         for key, question in request.queries[:MAX_ITEMS]:
@@ -258,6 +260,6 @@ class PeerAnswers:
         # Beyond the commit index, the state is a user's restore that may still be rolled back.
         index = machine.position.index
         index = index if index <= self._state.commit_index else NO_INDEX
-        return RelayResponse(
+        return AnswersResponse(
             self._leader_client.header, self._state.term, index, answers=tuple(answers)
         )

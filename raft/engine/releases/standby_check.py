@@ -61,9 +61,9 @@ class StandbyCheck:
         if report.state == ReleaseState.GUEST and self.objection == "":
             return None
         with suppress(RaftError, OSError):
-            response = self._leader.read_index(report.encode())
-            if response.index or response.reason:
-                self.objection = response.reason
+            response = self._leader.ask_readiness(report.encode())
+            if not response.is_undecided:
+                self.objection = "" if response.index else response.reason
             if response.index:
                 self._track_snapshots(response.index)
         is_voter = self._state.has_vote(self._config.local_id)

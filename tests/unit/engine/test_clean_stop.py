@@ -29,12 +29,12 @@ class Stopping(FakeCore):
         return round(self.runtime.now - self.began, 1)
 
     def ask(self, *, consent_at=NEVER, leader_lost_at=NEVER):
-        def read_index(_report):
+        def may_stop(_report):
             if self.runtime.now >= self.began + leader_lost_at:
                 raise PeerUnreachableError("no leader is known")
-            return Fake(index=int(self.runtime.now >= self.began + consent_at))
+            return self.runtime.now >= self.began + consent_at
 
-        self.leader_client.read_index = read_index
+        self.leader_client.may_stop = may_stop
         ask_to_stop(self, self.began)
         return self.waited()
 

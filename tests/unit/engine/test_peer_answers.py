@@ -6,7 +6,7 @@ from raft.encoding.results import decode_answer, dump_answer
 from raft.engine.forwarding.relay import RESULT
 from raft.errors import RPCTimeoutError
 from raft.futures import REMOTE, Future
-from raft.messages import AppendEntriesRequest, RelayRequest, RelayResponse
+from raft.messages import AnswersRequest, AnswersResponse, AppendEntriesRequest
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, entries, header
 
@@ -34,7 +34,7 @@ def ask_peer(node, applied):
     answers, query = node.core.peer_answers, Future(REMOTE)
     answers.add_query(b"count", query)
     answer = b"0", RESULT + dump_answer(applied - 1)
-    response = RelayResponse(header("n2"), 1, applied, answers=(answer,))
+    response = AnswersResponse(header("n2"), 1, applied, answers=(answer,))
     node.core.leader_client.ask_peer = lambda *_: response
     node.core.threads.spawn("answers", lambda: answers._ask(answers._peers()[0], {}))
     node.runtime.run()
@@ -74,14 +74,14 @@ def test_a_floor_never_falls(node):
 @pytest.mark.parametrize(("commit_index", "reported"), [(3, 3), (2, 0)])
 def test_a_peer_does_not_vouch_for_a_state_beyond_its_commit_index(node, commit_index, reported):
     node.core.state.commit_index = commit_index
-    request, response = RelayRequest(header("n3"), (), queries=((b"0", b"count"),)), Future()
+    request, response = AnswersRequest(header("n3"), queries=((b"0", b"count"),)), Future()
 
     node.core.fsm.queries.submit(
         lambda machine: node.core.peer_answers._read_answers(request, machine), response
     )
     node.runtime.run()
 
-    assert response.result(0).first_index == reported
+    assert response.result(0).index == reported
 
 
 def test_a_query_that_has_timed_out_at_one_peer_is_not_passed_to_the_next(node):

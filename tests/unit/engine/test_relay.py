@@ -18,7 +18,7 @@ from raft.errors import (
     ShutdownNotAppliedError,
 )
 from raft.futures import REMOTE, Future
-from raft.messages import ForwardResponse, ReadIndexResponse, RPCHeader
+from raft.messages import ForwardResponse, ReadinessResponse, RPCHeader
 from raft.sessions import Refused
 from raft.testing.script import Asked, header
 from raft.types import Server
@@ -244,20 +244,14 @@ def test_queries_and_answers_are_split_into_bounded_messages(host, monkeypatch, 
 
 
 @pytest.mark.parametrize(
-    ("index", "reason", "objection"),
-    [
-        (1, "", ""),
-        (0, "", None),
-        (0, "wait", "wait"),
-    ],
+    ("fields", "objection"),
+    [({"index": 1}, ""), ({"is_undecided": True}, None), ({"reason": "wait"}, "wait")],
 )
 @pytest.mark.parametrize(
     "later", [ReleaseReport("new", "active"), ReleaseReport("new", "standby", is_stopping=True)]
 )
-def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
-    host, index, reason, objection, later
-):
-    host.read_index = lambda _: ReadIndexResponse(RPCHeader("n2"), 1, index, reason)
+def test_readiness_needs_the_leaders_word_for_each_time_on_standby(host, fields, objection, later):
+    host.ask_readiness = lambda _: ReadinessResponse(RPCHeader("n2"), 1, **fields)
     host.core.state.has_vote = lambda _: True
     reports = [later, ReleaseReport("new", "standby")]
     check = StandbyCheck(host.core, host.core.state, host, host.core.features.release, reports.pop)
@@ -267,7 +261,7 @@ def test_readiness_needs_the_leaders_word_for_each_time_on_standby(
 
 
 def test_a_server_that_stands_by_for_long_warns_once(host, caplog):
-    host.read_index = lambda _: ReadIndexResponse(RPCHeader("n2"), 1, 1)
+    host.ask_readiness = lambda _: ReadinessResponse(RPCHeader("n2"), 1, 1)
     host.core.state.has_vote = lambda _: True
     report, release = ReleaseReport("0123456789ab+py3.15", "standby"), host.core.features.release
     check = StandbyCheck(host.core, host.core.state, host, release, lambda: report)
