@@ -7,8 +7,8 @@ term only by as much as a long outage could explain. This keeps the maximum out 
 
 from raft.errors import RemoteError
 from raft.messages import (
+    AdminRequest,
     AppendEntriesRequest,
-    ErrandRequest,
     ForwardRequest,
     InstallSnapshotRequest,
     ReadIndexRequest,
@@ -30,7 +30,7 @@ _UNCHECKED_REQUEST_TYPES = (
     ForwardRequest,
     ReadIndexRequest,
     SettingsRequest,
-    ErrandRequest,
+    AdminRequest,
 )
 
 

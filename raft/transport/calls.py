@@ -4,10 +4,10 @@ from abc import ABC, abstractmethod
 from typing import TypeVar
 
 from raft.messages import (
+    AdminRequest,
+    AdminResponse,
     AppendEntriesRequest,
     AppendEntriesResponse,
-    ErrandRequest,
-    ErrandResponse,
     ForwardRequest,
     ForwardResponse,
     ReadIndexRequest,
@@ -120,8 +120,8 @@ class Calls(ABC):
         self,
         server_id: ServerID,
         address: ServerAddress,
-        request: ErrandRequest,
+        request: AdminRequest,
         timeout: float | None = None,
-    ) -> ErrandResponse:
+    ) -> AdminResponse:
         """Forward a client's admin request to the leader, or poll for the request's result."""
-        return self._call(server_id, address, request, ErrandResponse, timeout)
+        return self._call(server_id, address, request, AdminResponse, timeout)

@@ -11,7 +11,7 @@ from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import NoSuchServerError, NotLeaderError, OutcomeUnknownError, SnapshotError
 from raft.ipc.admin import _ForwardedRequest, encode_result
-from raft.messages import ErrandRequest, ErrandResponse
+from raft.messages import AdminRequest, AdminResponse
 from raft.testing.cluster import Cluster, Member, wait_for
 from raft.transport import InmemTransport
 from tests.integration.cluster.helpers import WAIT_TIMEOUT, apply_count, header_of
@@ -110,14 +110,16 @@ def test_a_server_without_a_vote_changes_nothing(cluster: Cluster, client: RaftC
 # ---- messages ----
 
 
-def errand(leader: Member, sender: Member, number: bytes, question: bytes = b"") -> ErrandResponse:
+def ask_leader(
+    leader: Member, sender: Member, number: bytes, question: bytes = b""
+) -> AdminResponse:
     transport = InmemTransport("somebody", WAIT_TIMEOUT)
     transport.connect(leader.address, leader.transport)
-    request = ErrandRequest(header_of(sender), number, question)
+    request = AdminRequest(header_of(sender), number, question)
     return transport.run_errand(leader.id, leader.address, request, WAIT_TIMEOUT)
 
 
-def test_a_question_that_comes_twice_is_one_errand(
+def test_a_question_that_comes_twice_runs_once(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
@@ -127,16 +129,16 @@ def test_a_question_that_comes_twice_is_one_errand(
         "snapshot",
         lambda: done.append("snapshot"),
     )
-    assert errand(leader, follower, b"").is_known  # this one may ask
-    assert not errand(leader, follower, b"1").is_known
+    assert ask_leader(leader, follower, b"").is_known  # this one may ask
+    assert not ask_leader(leader, follower, b"1").is_known
     for _ in range(2):
-        assert errand(leader, follower, b"1", encode_result(["snapshot"])).is_known
-    wait_for(lambda: errand(leader, follower, b"1").answer)
+        assert ask_leader(leader, follower, b"1", encode_result(["snapshot"])).is_known
+    wait_for(lambda: ask_leader(leader, follower, b"1").answer)
 
     assert done == ["snapshot"]
 
 
-def test_an_errand_whose_leader_is_lost_is_in_doubt(
+def test_a_forwarded_request_whose_leader_is_lost_is_in_doubt(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.ipc.admin._LEADER_RETRY_TIMEOUT", 0.2)
@@ -162,9 +164,9 @@ def test_the_removal_of_a_leader_that_ends_without_an_answer_is_done(
     monkeypatch.setattr("raft.ipc.admin._LONG_POLL_TIMEOUT", 0.01)
     leader, end = cluster.leader(), _ForwardedRequest.complete
 
-    def end_unheard(errand: _ForwardedRequest, answer: object) -> None:
+    def end_unheard(forwarded: _ForwardedRequest, answer: object) -> None:
         cluster.disconnect(leader)
-        end(errand, answer)
+        end(forwarded, answer)
 
     monkeypatch.setattr(_ForwardedRequest, "complete", end_unheard)
     leader.is_running = False
