@@ -207,14 +207,6 @@ class PeerIncarnationSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class DigestComputed:
-    """The state machine has computed the digest of its state at `index`."""
-
-    index: int
-    digest: bytes
-
-
-@dataclass(frozen=True, slots=True)
 class ReportChanged:
     """The state machine has something to report that the leader is waiting for."""
 
@@ -340,7 +332,6 @@ ControlMessage = (
     | NewerTermSeen
     | HeartbeatAcknowledged
     | PeerIncarnationSeen
-    | DigestComputed
     | ReportChanged
     | BatchApplied
     | LeaderCallback

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, TypedDict
 
-from raft.consensus.inbox_messages import Apply, DigestComputed, ReportChanged
+from raft.consensus.inbox_messages import Apply, ReportChanged
 from raft.consensus.leader import Leader
 from raft.consensus.role import Handler, Role
 from raft.engine.diagnostics.entry_types import scan_with_types
@@ -53,11 +53,7 @@ class NodeHooks:
 
     def handlers(self) -> dict[type[Any], Handler]:
         """Return the handlers of the additions' inbox messages."""
-        core = self._core
-        return {
-            DigestComputed: lambda message: core.advertise_digest(message.index, message.digest),
-            ReportChanged: lambda _: update_advertised_health(core),
-        }
+        return {ReportChanged: lambda _: update_advertised_health(self._core)}
 
     def on_request(self, role: Role, rpc: RPC, request: Request) -> None:
         receive_request(self._core, role, rpc, request)

@@ -95,10 +95,6 @@ class Services(Core):
 
     # ---- the header of outgoing messages ----
 
-    def advertise_digest(self, index: int, digest: bytes) -> None:
-        """Put the state machine's digest at `index` in the header of future messages."""
-        self.header = replace(self.header, digest=(index, digest))
-
     def advertise_health(self, *, is_unhealthy: bool) -> None:
         """Report this server's health in future messages. An unhealthy server has priority 0."""
         # The last results of an outvoted server show the operator which server has differed.

@@ -497,7 +497,6 @@ class Peers:
             failures=status.failures,
             last_error=status.last_error,
             activity=status.activity,
-            digest=status.header.digest,
             priority=status.header.priority,
             round_trip=status.round_trip,
         )

@@ -1,4 +1,4 @@
-"""Compares the state digests of all servers, periodically and for `Raft.compare_replicas`.
+"""Names the servers whose digests differ at a check. `result_checks.py` has the protocol.
 
 A nondeterministic state machine, such as one that reads a clock or iterates over a set, reaches a
 different state on each server. Raft itself cannot detect that, because the logs are identical.
@@ -7,26 +7,22 @@ different state on each server. Raft itself cannot detect that, because the logs
 from collections import Counter
 from collections.abc import Callable
 
-from raft.engine.determinism.digests import DIGEST_REQUEST
+from raft.codec import dumps
+from raft.engine.determinism.result_checks import CHECK, COMPARISON, Answer, ResultReport
+from raft.engine.determinism.state_hash import PENDING, UNAVAILABLE, is_of_digest
 from raft.engine.releases.labels import ReleaseReport
 from raft.engine.services import Services
 from raft.engine.versions.tracker import advertised_versions
-from raft.errors import FSMError, RaftError
+from raft.errors import FSMError
 from raft.futures import ApplyFuture
 from raft.metrics import count_later
 from raft.observer import ReplicaDivergedObservation
 from raft.runtime import Deadline
-from raft.status.machine_status import WithStatus, status_of
-from raft.types import LogType, RaftState, ReplicaComparison, ServerID
+from raft.status.machine_status import WithStatus
+from raft.types import NO_INDEX, LogType, ReplicaComparison, ServerID
 
-_POLL_INTERVAL = 0.05  # seconds between checks for the peers' digests
-_MIGRATION_POLL = 5.0  # seconds between checks whether a dataclass has run a migration
-_COMPARE_TIMEOUT = 30.0  # timeout of a periodic comparison, in seconds
-# A large state takes longer to digest. A periodic comparison therefore waits up to this many
-# seconds for the leader's own digest, and allows the other servers a multiple of the time it took.
-_SLOW_DIGEST_TIMEOUT = 600.0
-_SLOW_PEER_FACTOR = 3
-_DOWN_TIMEOUT = 10.0  # seconds for which a comparison waits for a server that does not respond
+_POLL_INTERVAL = 0.05  # seconds between looks at the reports
+_DOWN_TIMEOUT = 10.0  # seconds for which a caller waits for a server that does not respond
 
 REPAIR_ADVICE = (
     "Find out whose state is right, which need not be the majority's.",
@@ -36,6 +32,19 @@ REPAIR_ADVICE = (
 )
 
 Submit = Callable[[LogType, bytes, bytes, float | None], ApplyFuture]
+Reports = dict[ServerID, ResultReport]
+
+
+def read_reports(core: Services) -> Reports:
+    """Return the latest report of each server that has one. Only a leader has those of peers."""
+    reports = {each.id: ResultReport.decode(each.results) for each in core.peer_headers()}
+    reports[core.local_id] = core.fsm.checks.report()
+    return {i: each for i, each in reports.items() if each is not None}
+
+
+def find_idle(core: Services) -> set[ServerID]:
+    """Return the peers that apply no entries, and so answer no check."""
+    return {h.id for h in core.peer_headers() if not ReleaseReport.decode(h.release).can_apply()}
 
 
 def find_incomparable(core: Services) -> set[ServerID]:
@@ -49,128 +58,66 @@ def find_incomparable(core: Services) -> set[ServerID]:
     return {each.id for each in core.peer_headers() if advertised_versions(each).own != own}
 
 
-def find_diverged(
-    core: Services, index: int, digests: dict[ServerID, bytes] | None = None
-) -> tuple[list[ServerID], list[ServerID]]:
-    """Return the servers whose digest at `index` differs, and those that have not reported one.
+def compare_digests(core: Services, answer: Answer | None) -> ReplicaComparison:
+    """Add the new reports to `answer.states`, and return the outcome so far. For any thread.
 
-    `digests` holds the digests that earlier calls for this index found, and is updated. A server
-    reports only its latest digest, which may be replaced while a slower server is still working.
+    A restart of a peer does not repair its state, so its digest counts until it has a new disk.
     """
-    reports = {core.local_id: core.header.digest} | {p.id: p.digest for p in core.peers()}
-    digests = {} if digests is None else digests
-    incomparable = find_incomparable(core)
-    for server_id, (at, digest) in reports.items():
-        if at == index and server_id not in incomparable:
-            digests[server_id] = digest
+    members = [each.id for each in core.state.published().configuration.servers]
+    if answer is None:
+        return ReplicaComparison(NO_INDEX, (), tuple(members))
+    reports, incomparable = read_reports(core), find_incomparable(core)
+    for header in (core.header, *core.peer_headers()):
+        server_id, report = header.id, reports.get(header.id)
+        if report and report.answered == answer.check and report.state != PENDING:
+            answer.states[server_id] = UNAVAILABLE if server_id in incomparable else report.state
+            answer.disks[server_id] = header.incarnation
+        elif header.incarnation not in ("", answer.disks.get(server_id)):
+            answer.states.pop(server_id, None)
+    states = {i: answer.states.get(i, UNAVAILABLE) for i in members}
+    digests = {i: state for i, state in states.items() if is_of_digest(state)}
     counts = Counter(digests.values())
     most_common = [digest for digest in counts if counts[digest] == max(counts.values())]
-    # If several digests tie for most common, none can be trusted, so every server counts as
-    # diverged.
-    diverged = [server_id for server_id, digest in digests.items() if [digest] != most_common]
-    return diverged, [server_id for server_id in reports if server_id not in digests]
+    # If several digests tie for most common, none can be trusted, so all servers differ.
+    different = tuple(i for i, digest in digests.items() if [digest] != most_common)
+    return ReplicaComparison(answer.check, different, tuple(i for i in states if i not in digests))
 
 
-class ReplicaComparer:
-    """Compares the replicas' digests. Thread-safe; comparisons may run concurrently."""
-
-    def __init__(self, core: Services, submit: Submit, has_digest: bool) -> None:
-        self._core = core
-        self._submit = submit
-        self._has_digest = has_digest
-
-    def is_enabled(self) -> bool:
-        """Return True if periodic comparison is enabled, and therefore needs a thread."""
-        return self._has_digest and self._core.config.compare_interval > 0.0
-
-    def run(self) -> None:
-        """While leading, compare every `Config.compare_interval`, and soon after a migration.
-
-        A rehearsal runs in one process, so it cannot notice that a migration iterates over a set.
-        """
-        core = self._core
-        compared, interval = None, core.config.compare_interval
-        began = core.runtime.monotonic()
-        is_dataclass = isinstance(core.fsm_layers[-1], WithStatus)
-        while not core.main_exited.wait(
-            min(interval, _MIGRATION_POLL) if is_dataclass else interval
-        ):
-            status = status_of(core.fsm_layers[-1])
-            migrated, now = status.migrated, core.runtime.monotonic()
-            is_due = now >= began + status.comparison_interval(interval) or not is_dataclass
-            if is_due:
-                began = now
-            is_new = bool(migrated) and migrated is not compared and not core.is_alone()
-            is_wasted = status.is_digest_slow and core.is_alone()
-            is_wanted = (is_due and not is_wasted) or (is_new and not core.fsm.standby())
-            if core.state.role is RaftState.LEADER and is_wanted:
-                try:
-                    self.compare(_COMPARE_TIMEOUT, extend=True)
-                    compared = migrated
-                except (RaftError, TimeoutError) as error:
-                    core.logger.info("failed to compare replicas error=%s", error)
-
-    def compare(self, timeout: float | None, *, extend: bool = False) -> ReplicaComparison:
-        """Request a digest from every server at the same index, and return which ones differ.
-
-        Blocks until all servers have reported or are down, or until `timeout` expires. With
-        `extend`, waits longer if the leader's own digest is slow. Raises `FSMError` if the state
-        machine has no `digest`.
-        """
-        core, deadline = self._core, Deadline(self._core.runtime, timeout)
-        if not self._has_digest:
-            raise FSMError(
-                "the state machine has no method that can be called as digest(): see"
-                " raft.ComparableFSM"
-            )
-        barrier = self._submit(LogType.BARRIER, b"", DIGEST_REQUEST, deadline.remaining())
-        barrier.result(deadline.remaining())
-        index = barrier.index()
-        digests: dict[ServerID, bytes] = {}
-        started_at, own_seconds = core.runtime.monotonic(), 0.0
-        diverged, silent = find_diverged(core, index, digests)
-        while silent:
-            elapsed = core.runtime.monotonic() - started_at
-            if core.local_id in silent:
-                own_seconds = elapsed
-            limit = (
-                _SLOW_DIGEST_TIMEOUT if core.local_id in silent else _SLOW_PEER_FACTOR * own_seconds
-            )
-            is_extended = extend and elapsed < limit and core.state.role is RaftState.LEADER
-            is_over = deadline.is_over() and not is_extended
-            is_futile = elapsed > _DOWN_TIMEOUT and not self._may_respond(silent)
-            standing_by = {
-                i.id for i in core.peer_headers() if not ReleaseReport.decode(i.release).can_apply()
-            }
-            is_futile |= (standing_by | find_incomparable(core)).issuperset(silent)
-            if is_over or is_futile or core.main_exited.wait(_POLL_INTERVAL):
-                core.logger.info(
-                    "replica comparison is incomplete index=%d silent=%s", index, ",".join(silent)
-                )
-                break
-            diverged, silent = find_diverged(core, index, digests)
-        for server_id in diverged:
-            self._report(server_id, index)
-        return ReplicaComparison(index, tuple(diverged), tuple(silent))
-
-    def _may_respond(self, servers: list[ServerID]) -> bool:
-        """Return True if one of `servers` may still be computing. Only a leader hears of peers."""
-        core = self._core
-        return core.state.role is RaftState.LEADER and (
-            core.local_id in servers
-            or any(
-                p.id in servers and (p.last_contact or 0.0) < _DOWN_TIMEOUT for p in core.peers()
-            )
+def compare_replicas(core: Services, submit: Submit, timeout: float | None) -> ReplicaComparison:
+    """Append a check, and block until all servers have answered or are down, or until `timeout`."""
+    checks, deadline = core.fsm.checks, Deadline(core.runtime, timeout)
+    if not checks.hasher.has_digest:
+        raise FSMError(
+            "the state machine has no method that can be called as digest(): see raft.ComparableFSM"
         )
+    barrier = submit(LogType.BARRIER, dumps(COMPARISON), CHECK, deadline.remaining())
+    barrier.result(deadline.remaining())
+    found, patience = compare_digests(core, None), Deadline(core.runtime, _DOWN_TIMEOUT)
+    # The servers report only their answer to the latest check, which may be a later one.
+    while (answer := checks.answer) is not None:
+        found = compare_digests(core, answer)
+        awaited = set(found.silent) - answer.states.keys() - find_idle(core)
+        if patience.is_over():
+            alive = [p.id for p in core.peers() if (p.last_contact or 0.0) < _DOWN_TIMEOUT]
+            awaited &= {core.local_id, *alive} if core.leadership is not None else set()
+        if not awaited or deadline.is_over() or core.main_exited.wait(_POLL_INTERVAL):
+            break
+    report_comparison(core, found)
+    return found
 
-    def _report(self, server_id: ServerID, index: int) -> None:
-        core = self._core
+
+def report_comparison(core: Services, found: ReplicaComparison) -> None:
+    """Log and count the servers that differ, and tell the observers."""
+    if found.silent:
+        silent = ",".join(found.silent)
+        core.logger.info("replica comparison is incomplete index=%d silent=%s", found.index, silent)
+    for server_id in found.different:
         count_later(core.metrics, "raft.replica.diverged", peer_id=server_id)
-        core.emit(ReplicaDivergedObservation(server_id, index))
+        core.emit(ReplicaDivergedObservation(server_id, found.index))
         core.logger.error(
             "the state machine of %s differs from the others, at entry %d or before: commands must"
             " be deterministic. %s",
             server_id,
-            index,
+            found.index,
             " ".join(REPAIR_ADVICE),
         )

@@ -12,6 +12,9 @@ the entry, and the state confirms it:
    Each stops at that entry, keeps a copy of its state, and stands by. After a restart, it continues
    from a later snapshot, which is the majority's.
 
+A difference may also show in no result. So a timer and `Raft.compare_replicas` cause a `CHECK`
+without marks, a *comparison*, in which digests alone can outvote a server.
+
 A voter's clean stop causes a `CHECK` without marks. If only the hashes differ, the verdict names a
 *minority*. Such a server does the same, but continues from that snapshot at once.
 
@@ -21,6 +24,7 @@ Go servers take no part. These entries are barriers, and none changes a state.
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import pairwise
 from operator import mul
 from typing import NamedTuple
@@ -31,12 +35,12 @@ from raft.engine.determinism.replay_check import ReplayCheck
 from raft.engine.determinism.result_record import WINDOW, ResultRecord
 from raft.engine.determinism.state_hash import PENDING, StateHasher
 from raft.errors import ProtocolError
-from raft.futures import AnyFuture
 from raft.types import NO_INDEX, Log, LogType, ServerID, SnapshotMeta
 
 # The extensions of the barriers. Their data is a list of the arguments of their handlers.
 CHECK, VERDICT, ACCEPT = b"results check", b"results verdict", b"results accept"
 BARRIERS = (CHECK, VERDICT, ACCEPT)
+COMPARISON = NO_INDEX, NO_INDEX, b"", True  # the arguments of such a `CHECK`
 _BARRIER = LogType.BARRIER  # looking up an enum's member costs as much as a call
 MAX_COMPARED = WINDOW // 2  # entries; the rest of the ring allows for the age of a report
 # Servers have marks from different entries on. So the checksums are of ever longer ranges, which
@@ -75,13 +79,20 @@ class ResultReport(NamedTuple):
         return cls._make((*fields[:9], fields[9:]))
 
 
-class _Answer(NamedTuple):
+@dataclass(slots=True)
+class Answer:
+    """This server's answer to a check."""
+
     check: int
     start: int
     marks: tuple[int, ...]  # the ring may have lost them when the verdict comes
     differing: int
-    state: AnyFuture[int]
-    reported: set[int]  # the values of `state` that the leader may have seen
+    state: int = PENDING
+    is_judged: bool = False
+    reported: set[int] = field(default_factory=set)  # the states that the leader may have seen
+    # A leader collects each server's hash here, and the incarnation that has reported it.
+    states: dict[ServerID, int] = field(default_factory=dict)
+    disks: dict[ServerID, str] = field(default_factory=dict)
 
 
 def _unpack(marks: bytes) -> tuple[int, ...]:
@@ -111,18 +122,21 @@ class ResultChecks:
         self.hash_seconds = 0.0  # how long the state's latest hash took
         self._start = self._applied = NO_INDEX
         self._is_replaying = record.highest > NO_INDEX
-        self._answer: _Answer | None = None
+        self.answer: Answer | None = None  # to the latest check
+        self.compared: Answer | None = None  # to the latest comparison, until it is accepted
+        self.compared_at = hasher.timings.now()
+        self.is_restored = False  # the state has been replaced since the latest comparison
 
     # ---- for any thread ----
 
     def report(self) -> ResultReport | None:
         """Return the report without checksums, or None during a replay."""
-        applied, found, answer = self._applied, self.record.findings, self._answer
+        applied, found, answer = self._applied, self.record.findings, self.answer
         if self._is_replaying:
             return None
         answered = NO_INDEX, NO_INDEX, 0, 0
         if answer is not None:
-            state = answer.state.result() if answer.state.done() else PENDING
+            state = answer.state
             mark = answer.marks[answer.differing - answer.start - 1] if answer.differing else 0
             answered = answer.check, answer.differing, state, mark
             answer.reported.add(state)
@@ -159,11 +173,12 @@ class ResultChecks:
             start -= 1
         self.replay.reset()
         self._is_replaying = meta.index < self.record.highest
-        self._start, self._applied, self._answer = start, meta.index, None
+        self._start, self._applied, self.is_restored = start, meta.index, True
+        self.answer = self.compared = None
 
     def end_at_verdict(self, logs: Sequence[Log]) -> Sequence[Log]:
         """Cut a batch after a verdict, which may be the last entry that this state gets."""
-        if self._answer is None or self._answer.check < self.record.findings.decided:
+        if self.answer is None or self.answer.is_judged:
             return logs
         return logs[: next((i for i, log in enumerate(logs, 1) if log.extensions == VERDICT), None)]
 
@@ -285,19 +300,26 @@ class ResultChecks:
                 self._check(log.index, *loads(log.data))
         return True
 
-    def _check(self, index: int, checked: int, start: int, marks: bytes) -> None:
+    def _check(
+        self, index: int, checked: int, start: int, marks: bytes, is_comparison: bool = False
+    ) -> None:
         theirs = _unpack(marks)
         end, judged = start + len(theirs), min(checked, self.record.findings.checked)
         own_start = min(end, max(start, self._start, index - WINDOW))
         own = _unpack(self.record.marks(own_start, end))
         pairs = enumerate(zip(own, theirs[own_start - start :], strict=False), own_start + 1)
         differing = next((i for i, (a, b) in pairs if a != b and i > judged and differ(a, b)), 0)
-        began, state = self.hasher.timings.now(), self.hasher.hash()
-        self._answer = _Answer(index, own_start, own, differing, state, set())
-        state.add_done_callback(lambda _: self._on_hashed(began))
+        # The answer is pending from now on, so that the leader waits for a slow hash.
+        answer = self.answer = Answer(index, own_start, own, differing)
+        began = self.hasher.timings.now()
+        if is_comparison:
+            self.compared, self.compared_at, self.is_restored = answer, began, False
+        state = self.hasher.hash(logged_index=index if is_comparison else NO_INDEX)
+        state.add_done_callback(lambda _: self._on_hashed(answer, state.result(), began))
 
-    def _on_hashed(self, began: float) -> None:
+    def _on_hashed(self, answer: Answer, state: int, began: float) -> None:
         self.hash_seconds = self.hasher.timings.now() - began
+        answer.state = state
         self.on_news()
 
     def _conclude(
@@ -315,8 +337,9 @@ class ResultChecks:
         `outvoted` and `minority` have the hashes of the states that were judged. A server that
         rebuilds its state from the log meets the verdicts on its former one.
         """
-        found, answer, mark = self.record.findings, self._answer, self.record.mark(entry)
+        found, answer, mark = self.record.findings, self.answer, self.record.mark(entry)
         if answer is not None and answer.check == check:
+            answer.is_judged = True
             mark = dict(enumerate(answer.marks, answer.start + 1)).get(entry, mark)
             if self._server_id in judged:
                 found.checked = max(found.checked, answer.start + len(answer.marks))
@@ -339,5 +362,5 @@ class ResultChecks:
             self.record.accept(each)
         found.checked = found.decided = index
         found.changed = found.disputed = NO_INDEX
-        self._answer = None
+        self.answer = self.compared = None
         self.record.save()

@@ -1,4 +1,4 @@
-"""Compares the servers' results on the leader. `result_checks.py` has the protocol."""
+"""Compares the servers' results and states on the leader. `result_checks.py` has the protocol."""
 
 import math
 from collections.abc import Callable
@@ -7,10 +7,18 @@ from itertools import combinations
 
 from raft.codec import dumps
 from raft.consensus.inbox_messages import Apply
-from raft.engine.determinism.digest_comparison import REPAIR_ADVICE, find_incomparable
+from raft.engine.determinism.digest_comparison import (
+    REPAIR_ADVICE,
+    Reports,
+    compare_digests,
+    find_idle,
+    find_incomparable,
+    read_reports,
+    report_comparison,
+)
 from raft.engine.determinism.marks import STATES_DIFFER, differ
 from raft.engine.determinism.outvoting import find_minority, find_outvoted
-from raft.engine.determinism.result_checks import CHECK, VERDICT, ResultReport
+from raft.engine.determinism.result_checks import CHECK, COMPARISON, VERDICT, ResultReport
 from raft.engine.determinism.state_hash import (
     BUSY,
     PENDING,
@@ -26,6 +34,7 @@ from raft.errors import RaftError
 from raft.metrics import count
 from raft.observer import ReplicaDivergedObservation
 from raft.status.findings import Finding, Kind
+from raft.status.machine_status import status_of
 from raft.status.release_state import ReleaseState
 from raft.types import NO_INDEX, LogType, ServerID
 
@@ -38,12 +47,12 @@ _MIN_PAUSE, _MAX_PAUSE = 1.0, 60.0
 # the time that hashing the state took, and the multiple doubles with each check.
 _MIN_COST_FACTOR, _MAX_COST_FACTOR = 10, 100
 _LAG_TIMEOUT, _DIGEST_TIMEOUT = 5.0, 600.0  # seconds that a check waits for its answers
+_COMPARISON_LAG_TIMEOUT = 30.0  # longer, because a comparison is not repeated soon
+_MIGRATION_DELAY = 5.0  # seconds in which the slower hosts of a switch restore the state
 _STOP_TIMEOUT = 1.0  # the longest that a stop waits for the comparison of the states
 _STOP_GAP = 5.0  # a server that has not asked for this many seconds has begun another stop
 _CHEAP_SECONDS = 0.1  # a stop compares only a state that is hashed, saved and restored this quickly
 _LARGE_BYTES = 1 << 20  # a smaller snapshot is slow only because its host is, which may pass
-
-Reports = dict[ServerID, ResultReport]
 
 
 class ResultComparison:
@@ -61,7 +70,9 @@ class ResultComparison:
         # Each peer's latest report that showed no difference.
         self._agreeing: Reports = core.membership.member_table()
         self._situation: object = None
-        self._checked_digests: object = None  # the latest difference that has caused a check
+        self._elected_at = core.runtime.monotonic()
+        self._comparison = core.raft_log.last_index()  # none up to this entry still needs a verdict
+        self._timed_comparison = NO_INDEX  # no caller reports its outcome
         self._stop_asked_at: dict[ServerID, float] = core.membership.member_table()
         self._stops_wait_until = -math.inf
         self._stop_check = NO_INDEX  # the barrier that compares the states for the latest stop
@@ -82,7 +93,7 @@ class ResultComparison:
         if is_new and now >= self._stops_wait_until and self._has_witnesses(server_id):
             if self._is_cheap():
                 self._stops_wait_until, self.deadline = now + _STOP_TIMEOUT, now
-                self._stop_check, self._minority = NO_INDEX, None
+                self._stop_check = NO_INDEX
             elif self._core.features.sql is None and self._is_large():
                 self._warn_of_size()
         return now < self._stops_wait_until
@@ -145,18 +156,20 @@ class ResultComparison:
             self.deadline = now + _POLL_INTERVAL if is_eager else math.inf
 
     def _look(self, now: float, *, is_refused: bool) -> None:
-        core, own = self._core, self._checks.report()
-        if own is None:
+        core, reports, compared = self._core, read_reports(self._core), self._checks.compared
+        if (own := reports.get(core.local_id)) is None:
             return
-        reports = {h.id: r for h in core.peer_headers() if (r := ResultReport.decode(h.results))}
-        reports[core.local_id] = own
+        if compared is not None:
+            compare_digests(core, compared)  # before a restart or a later check drops an answer
+            if compared.check > self._comparison:
+                self._comparison = compared.check
+                if compared.check > max(self._check, self._stop_check):  # it replaces their answers
+                    self._check, self._stop_check, self._appended_at = compared.check, NO_INDEX, now
         # A switch makes the states equal, whichever was right. So only the operator ends a finding.
         is_lasting = _uses_releases(core)
         entry, marks = _find_dispute(reports, is_lasting=is_lasting)
         self._publish(now, entry, marks)
-        idle = {
-            h.id for h in core.peer_headers() if not ReleaseReport.decode(h.release).can_apply()
-        }
+        idle = find_idle(core)
         for peer in core.peers():
             if peer.failures or peer.id in idle:
                 reports.pop(peer.id, None)
@@ -173,14 +186,31 @@ class ResultComparison:
             self._await_answers(now, reports, entry, set(marks) if may_end else None)
         elif self._stop_check and now < self._stops_wait_until:
             self._await_states(reports)
-        elif now >= self._next_check_at and (
-            self._has_suspect(own, reports) or self._note_differing_digests()
-        ):
+        elif now >= self._next_check_at and self._has_suspect(own, reports):
             self._begin_check(own, reports, is_review=False)
         elif now >= self._next_review_at and (may_end or (entry and self._is_recount_due)):
             self._begin_check(own, reports, is_review=True)
         elif now < self._stops_wait_until:
             self._stop_check = self._append(CHECK, own.checked, own.applied, b"")
+            self._minority = None
+        elif self._is_comparison_due(now):
+            self._check = self._append(CHECK, *COMPARISON)
+            self._comparison = self._timed_comparison = self._check
+
+    def _is_comparison_due(self, now: float) -> bool:
+        """Return True after each `Config.compare_interval`, and soon after a migration.
+
+        A rehearsal runs in one process, so it cannot notice that a migration iterates over a set.
+        """
+        core, checks, interval = self._core, self._checks, self._core.config.compare_interval
+        if not (checks.hasher.has_digest and interval > 0.0):
+            return False
+        status = status_of(core.fsm_layers[-1])
+        is_due = now >= checks.compared_at + status.comparison_interval(interval)
+        if core.is_alone():
+            return is_due and not status.is_digest_slow
+        is_migrated = bool(status.migrated) and checks.is_restored
+        return is_due or (is_migrated and now >= self._elected_at + _MIGRATION_DELAY)
 
     def _await_states(self, reports: Reports) -> None:
         """Replace a minority's state with the majority's, and then let waiting voters stop."""
@@ -228,21 +258,6 @@ class ResultComparison:
                 self._agreeing[server_id] = report
         return False
 
-    def _note_differing_digests(self) -> bool:
-        """Return True once if `ReplicaComparer` has found that the same code has another state."""
-        core = self._core
-        index, own = core.header.digest
-        digests = {each.id: each.digest for each in core.peer_headers()}
-        others = {i for i, (at, digest) in digests.items() if at == index and digest != own}
-        # Under any other name, an edit may keep every rule and still add a field to the digest.
-        is_same_digest = core.features.sql is not None or covers_code(core.features.release.own)
-        if not (index and others and is_same_digest):
-            return False
-        others &= self._servers_with_own_code(only_voters=False)
-        is_new = (index, others) != self._checked_digests
-        self._checked_digests = index, others
-        return is_new and bool(others)
-
     def _await_answers(
         self, now: float, reports: Reports, entry: int, parties: set[ServerID] | None
     ) -> None:
@@ -256,14 +271,18 @@ class ResultComparison:
             return
         self._check = NO_INDEX
         equal, unequal = _split_by_state(own, answers) if own else (set(), set())
-        self._schedule(now, is_complete=reports.keys() <= equal | unequal)
+        if check != self._comparison:
+            self._schedule(now, is_complete=reports.keys() <= equal | unequal)
+        elif check == self._timed_comparison:
+            report_comparison(self._core, compare_digests(self._core, self._checks.compared))
         if own is None:
             return
         if not entry:
             self._give_verdict(check, answers, equal, unequal, outvoted)
         elif parties is not None and parties <= equal and not outvoted:
             self._verdict = self._append(VERDICT, check, sorted(equal), entry, False)
-        elif outvoted or not self._is_review:  # the finding stands, and keeps its entry
+        elif outvoted or check == self._comparison or not self._is_review:
+            # The finding stands, and keeps its entry.
             judged = sorted(equal | unequal | {i for i in answers if not answers[i].differing})
             self._verdict = self._append(VERDICT, check, judged, NO_INDEX, False, outvoted)
         if outvoted:  # their own snapshots end at the verdict, so a later one is the majority's
@@ -283,6 +302,10 @@ class ResultComparison:
     def _find_outvoted(self, answers: Reports, standing: int) -> list[ServerID]:
         """Judge by the first new entry whose results differ, or else by the `standing` one."""
         core, other_versions = self._core, find_incomparable(self._core)
+        # Under any other name, an edit may keep every rule and still add a field to the digest.
+        is_same_digest = core.features.sql is not None or covers_code(core.features.release.own)
+        if self._check == self._comparison and not is_same_digest:
+            return []
         answers = {i: each for i, each in answers.items() if i not in other_versions}
         entry = min(filter(None, (each.differing for each in answers.values())), default=standing)
         own = self._checks.record.mark(entry)
@@ -302,8 +325,12 @@ class ResultComparison:
 
     def _should_wait(self, waited: float, reports: Reports, answers: Reports) -> bool:
         """Return True while a server has time left to reach the check, or to hash its state."""
+        if reports[self._core.local_id].applied < self._check:  # a further check would come later
+            return True
         is_late = any(each.applied < self._check for each in reports.values())
-        if is_late and waited < _LAG_TIMEOUT + self._pause:
+        is_comparison = self._check == self._comparison
+        limit = _COMPARISON_LAG_TIMEOUT if is_comparison else _LAG_TIMEOUT + self._pause
+        if is_late and waited < limit:
             return True
         is_hashing = any(each.state == PENDING for each in answers.values())
         return is_hashing and waited < _DIGEST_TIMEOUT

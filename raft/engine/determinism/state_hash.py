@@ -3,7 +3,7 @@
 The hash is that of `digest`, or else of a snapshot. All servers hash at the same entry, and one
 long call such as `json.dumps` stops their heartbeats. So a large state needs `digest`.
 
-A node hashes when results differ, and before it replays acknowledged commands. A snapshot's hash
+A node hashes at each check, and before it replays acknowledged commands. A snapshot's hash
 cannot show a field that `snapshot` leaves out.
 """
 
@@ -21,13 +21,18 @@ from raft._snapshot_file import write_view
 from raft.encoding.results import IMMUTABLE_TYPES
 from raft.engine.determinism.marks import VALUE_MASK, hash_unordered
 from raft.engine.fsm.application_locks import is_locked
+from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.timings import Timings
 from raft.engine.fsm.validation import is_comparable
 from raft.futures import AnyFuture
 from raft.interfaces import FSM, SnapshotStore, fsm_layers, take_fsm_snapshot
+from raft.logs import Logger, get_logger
 from raft.persistent import PersistentFSM
 from raft.runtime import reraise_if_thread_exit
 from raft.status.machine_status import status_of
+from raft.types import NO_INDEX
+
+_log = get_logger(__name__)
 
 # These stand in for a hash. `BUSY` means that a later attempt may succeed.
 UNAVAILABLE, PENDING, BUSY = range(3)
@@ -54,10 +59,12 @@ def without_order(state: int) -> int:
     return state >> 24 << 24 if state >> 56 == ord(_OF_SNAPSHOT) else state
 
 
-def _hash(kind: bytes, data: bytes) -> int:
+def _hash(kind: bytes, data: object) -> int:
+    if not isinstance(data, bytes | bytearray | memoryview):
+        raise TypeError(f"`digest` returned {type(data).__name__}, not bytes")
     exact = hashlib.blake2b(data, digest_size=7).digest()
     if kind == _OF_SNAPSHOT:
-        exact = (hash_unordered(data) & VALUE_MASK).to_bytes(4) + exact[4:]
+        exact = (hash_unordered(bytes(data)) & VALUE_MASK).to_bytes(4) + exact[4:]
     return int.from_bytes(kind + exact)
 
 
@@ -92,29 +99,38 @@ class StateHasher:
         keeps_state: bool = False,
         timings: Timings | None = None,
         is_taking_snapshot: Callable[[], bool] = lambda: False,
+        logger: Logger = _log,
     ) -> None:
         """With `keeps_state`, no snapshot is taken for a replay, because it may dump a database."""
-        self._digest = fsm.digest if is_comparable(fsm) else None
+        self._comparable = fsm if is_comparable(fsm) else None
+        self.has_digest = self._comparable is not None
+        self._logger, self._logged_error = logger, ""
         *_, self._application = fsm_layers(fsm)
         self._snapshots, self.timings = snapshots, timings or Timings()
         self._keeps_state = keeps_state
         # A state machine may rely on one snapshot being released before it is asked for the next.
         self._is_taking_snapshot = is_taking_snapshot
 
-    def hash(self) -> AnyFuture[int]:
-        """Return a future for the hash of the present state. It never fails."""
+    def hash(self, logged_index: int = NO_INDEX) -> AnyFuture[int]:
+        """Return a future for the hash of the present state. It never fails.
+
+        With `logged_index`, an error is logged, unless it is the same as the last one.
+        """
         result: AnyFuture[int] = AnyFuture()
 
-        def complete(compute: Callable[[], object], kind: bytes) -> None:
-            when_computed(
-                compute,
-                lambda found: result.set_result(_hash(kind, found)),
-                lambda _: result.set_result(UNAVAILABLE),
-            )
+        def fail(error: BaseException) -> None:
+            if logged_index and self.has_digest and safe_repr(error) != self._logged_error:
+                self._logged_error = safe_repr(error)
+                message = "failed to compute state machine digest index=%d"
+                self._logger.error(message, logged_index, exc_info=error)
+            result.set_result(UNAVAILABLE)
 
-        if self._digest is not None:
+        def complete(compute: Callable[[], object], kind: bytes) -> None:
+            when_computed(compute, lambda found: result.set_result(_hash(kind, found)), fail)
+
+        if self._comparable is not None:
             with self.timings.timing("digest"):
-                complete(self._digest, _OF_DIGEST)
+                complete(self._comparable.digest, _OF_DIGEST)
         elif self._is_taking_snapshot():
             result.set_result(BUSY)
         else:
@@ -123,7 +139,7 @@ class StateHasher:
 
     def hash_and_wait(self) -> int:
         """Return the hash of a state that a restart replays, which one on disk is not."""
-        is_costly = self._keeps_state and self._digest is None
+        is_costly = self._keeps_state and not self.has_digest
         with suppress(TimeoutError):
             if not (is_costly or isinstance(self._application, PersistentFSM)):
                 return self.hash().result(DIGEST_TIMEOUT)

@@ -10,7 +10,7 @@ from typing import Any
 
 from raft.consensus.leader import Leader
 from raft.encoding.health import Health, ServerStatus
-from raft.engine.determinism.digest_comparison import find_diverged
+from raft.engine.determinism.digest_comparison import compare_digests
 from raft.engine.diagnostics.explain import is_ready
 from raft.engine.diagnostics.peer_reports import Link, PeerReports
 from raft.engine.services import Services
@@ -76,7 +76,7 @@ def _assess_cluster(core: Services, leadership: Leader, reports: PeerReports) ->
         failure_tolerance=0 if obstacle else max(0, min(spare_votes, len(successors))),
         silent=reports.silent,
         successors=successors,
-        diverged=sorted({*disputing, *find_diverged(core, core.header.digest[0])[0]}),
+        diverged=sorted({*disputing, *compare_digests(core, core.fsm.checks.compared).different}),
     )
 
 

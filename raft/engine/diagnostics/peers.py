@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from raft.encoding.health import MAX_CLOCK_SKEW, MAX_LAG_ENTRIES
-from raft.engine.determinism.digest_comparison import REPAIR_ADVICE, find_diverged
+from raft.engine.determinism.digest_comparison import REPAIR_ADVICE, compare_digests
 from raft.engine.diagnostics.members import advise_on_peer, duplicate_ids
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.diagnostics.slow_hosts import slow_hosts
@@ -68,8 +68,7 @@ def peer_problems(core: Services, common: Finding | None) -> Iterator[Finding]:
     yield from slow_hosts(core, reports)
     if disputed := core.result_finding:
         yield disputed
-    latest, _ = core.header.digest
-    odd, silent_ones = find_diverged(core, latest)
+    _, odd, silent_ones = compare_digests(core, core.fsm.checks.compared)
     if odd and not set(odd) <= set(disputed.affected() if disputed else ()):
         # True if every server that reported a digest counts as diverged, because no digest is more
         # common than all others.
@@ -79,7 +78,7 @@ def peer_problems(core: Services, common: Finding | None) -> Iterator[Finding]:
             Kind.DIVERGED,
             f"The state{what.format(' and '.join(odd))}, as last compared.",
             steps=["Find the command that is not deterministic.", *REPAIR_ADVICE],
-            servers=odd,
+            servers=list(odd),
         )
 
 

@@ -103,7 +103,7 @@ def test_a_migration_runs_once_at_a_switch_and_on_an_old_backup(hosts):
 
 
 def test_the_servers_are_compared_after_a_migration(hosts, monkeypatch):
-    monkeypatch.setattr("raft.engine.determinism.digest_comparison._MIGRATION_POLL", 0.05)
+    monkeypatch.setattr("raft.engine.determinism.result_comparison._MIGRATION_DELAY", 0.05)
     begin(hosts, "a", 3)
 
     deploy(hosts, IN_CENTS, "b", ["n1"])

@@ -105,11 +105,11 @@ def test_a_sole_voter_computes_a_slow_digest_only_on_request(monkeypatch):
     monkeypatch.setattr(machine_status, "_MAX_DIGEST_SECONDS", 60.0)
     with Cluster(1, make_fsm=Notes, configure=configure) as cluster:
         node, ticks = cluster.leader().node, []
-        monkeypatch.setattr("raft.engine.determinism.digest_comparison.status_of", count_ticks)
+        monkeypatch.setattr("raft.engine.determinism.result_comparison.status_of", count_ticks)
         cluster.wait_for(lambda: len(set(ticks)) > 2)  # each comparison appends an entry
 
         monkeypatch.setattr(machine_status, "_MAX_DIGEST_SECONDS", -1.0)
-        cluster.wait_for(lambda: ticks.count(ticks[-1]) > 5)
+        cluster.wait_for(lambda: ticks.count(ticks[-1]) > 2)
 
         index = node.last_index()
         assert tuple(node.compare_replicas()) == (index + 1, (), ())

@@ -77,7 +77,6 @@ def test_no_command_is_accepted_once_shutdown_has_returned(server):
         "snapshots",
         "forward",
         "read",
-        "compare",
         "main",
         "metrics",
         "rpc",
@@ -86,13 +85,13 @@ def test_no_command_is_accepted_once_shutdown_has_returned(server):
 def test_a_start_that_lacks_a_thread_leaves_the_stores_and_the_transport_usable(server, name):
     server.runtime.no_thread_for, began = f"n1-{name}", server.runtime.now
     with pytest.raises(NoThreadError):
-        server.start(transport=Filtering, metrics=InmemSink(), compare_interval=60)
+        server.start(transport=Filtering, metrics=InmemSink())
     assert (server.transport.is_closed, server.runtime.now) == (False, began)
     server.runtime.no_thread_for = ""
     server.run()
 
 
-@pytest.mark.parametrize("name", ["read", "compare", "metrics"])
+@pytest.mark.parametrize("name", ["read", "metrics"])
 def test_an_unused_feature_costs_no_thread(server, name):
     server.runtime.no_thread_for = f"n1-{name}"
     assert server.start(RecordingFSM()).apply(b"x").result(1) == 1

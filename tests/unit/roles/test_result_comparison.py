@@ -1,18 +1,23 @@
 """Test that servers are reported as diverged only if both their results and their states differ."""
 
 from concurrent.futures import Future
+from dataclasses import replace
 from itertools import count
 
 import pytest
 
+from raft.codec import dumps
 from raft.consensus.inbox_messages import Apply
+from raft.engine.determinism.digest_comparison import compare_digests
 from raft.engine.determinism.marks import mark_of
-from raft.engine.determinism.result_checks import ACCEPT, CHECK, VERDICT, ResultChecks
+from raft.engine.determinism.result_checks import ACCEPT, CHECK, COMPARISON, VERDICT, ResultChecks
 from raft.engine.determinism.result_comparison import ResultComparison
 from raft.engine.determinism.result_record import ResultRecord
 from raft.engine.determinism.state_hash import BUSY, UNAVAILABLE
 from raft.engine.fsm.timings import Timings
 from raft.observer import ReplicaDivergedObservation
+from raft.status.machine_status import WithStatus
+from raft.testing.script import servers
 from raft.types import LogType, SnapshotMeta
 from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore
 
@@ -20,11 +25,11 @@ SAME, OTHER = 1 << 56, (1 << 56) + 1  # hashes of states
 
 
 class Replica:
-    def __init__(self, name):
+    def __init__(self, name, runtime):
         self.results, self.applied, self.is_stuck = {}, 0, False
         self.set_state(SAME)
         record = ResultRecord(None, "", FakeCore.logger)
-        hasher = Fake(hash=lambda: self.state, timings=Timings())
+        hasher = Fake(hash=lambda **_: self.state, timings=Timings(runtime), has_digest=True)
         self.checks = ResultChecks(
             name,
             record,
@@ -50,7 +55,7 @@ class Cluster(FakeCore):
     def __init__(self, state=OTHER, result="odd", release="", configuration=THREE):
         super().__init__(configuration, release=release)
         self.fsm_layers = [None]
-        self.replicas = {each.id: Replica(each.id) for each in configuration.servers}
+        self.replicas = {each.id: Replica(each.id, self.runtime) for each in configuration.servers}
         self.fsm.checks, self.third = self.replicas["n1"].checks, self.replicas["n3"]
         self.third.set_state(state)
         self.third.results[5] = result
@@ -222,10 +227,86 @@ def test_the_last_entry_that_was_judged_harmless_is_not_disputed_later():
 def test_a_server_that_has_missed_the_check_still_stores_the_verdict():
     cluster = Cluster()
     cluster.run()
-    late = Replica("n4")
+    late = Replica("n4", cluster.runtime)
     late.checks.startup_index = cluster.raft_log.last_index()
     late.catch_up(cluster.raft_log.logs)
     assert (late.checks.report().answered, late.checks.report().disputed) == (0, 5)
+
+
+def compare_periodically(cluster, interval=10.0):
+    cluster.config.compare_interval = interval
+    return cluster
+
+
+def test_a_periodic_comparison_names_a_server_whose_results_are_right(caplog):
+    cluster = compare_periodically(Cluster(result=None))
+    assert (cluster.run(10), cluster.run(1)) == ([], [CHECK, VERDICT])
+    assert cluster.events == [ReplicaDivergedObservation("n3", 10)]
+    assert caplog.text.count("the state machine of n3 differs from the others") == 1
+
+
+@pytest.mark.parametrize("slow", ["n1", "n3"])
+def test_a_periodic_comparison_waits_for_a_slow_digest(slow):
+    cluster = compare_periodically(Cluster(result=None))
+    replica, state = cluster.replicas[slow], cluster.replicas[slow].state.result()
+    replica.state = Future()
+    assert cluster.run(150) == [CHECK]
+    replica.state.set_result(state)
+    assert cluster.run(0.25) == [VERDICT]
+    assert cluster.events == [ReplicaDivergedObservation("n3", 10)]
+
+
+def test_a_periodic_comparison_gives_up_on_a_stuck_server():
+    cluster = compare_periodically(Cluster(SAME, result=None), 100.0)
+    cluster.run(99)
+    cluster.third.is_stuck = True
+    assert (cluster.run(30), cluster.run(2)) == ([CHECK], [VERDICT])
+
+
+def test_an_election_neither_postpones_a_comparison_nor_forgets_its_outcome():
+    cluster = compare_periodically(Cluster(result=None))
+    cluster.run(9)
+    cluster.elect()
+    assert cluster.run(2) == [CHECK, VERDICT]
+    cluster.fsm.checks.compared.states.clear()  # as on a former follower
+    cluster.elect()
+    assert cluster.run(1) == []
+    assert compare_digests(cluster, cluster.fsm.checks.compared).different == ("n3",)
+
+
+def test_a_digest_counts_until_its_server_has_a_new_disk():
+    cluster = compare_periodically(Cluster(result=None))
+    cluster.run(11)
+    cluster.others.say("n3")
+    assert compare_digests(cluster, cluster.fsm.checks.compared).different == ("n3",)
+    cluster.others.said["n3"] = replace(cluster.others.said["n3"], incarnation="new")
+    assert compare_digests(cluster, cluster.fsm.checks.compared)[1:] == ((), ("n3",))
+
+
+@pytest.mark.parametrize("delay", [0.25, 0.5], ids=["before the verdict", "after the verdict"])
+def test_a_requested_comparison_does_not_hide_a_differing_result(delay):
+    cluster = Cluster()
+    cluster.run(delay)
+    cluster.dispatch(Apply(LogType.BARRIER, dumps(COMPARISON), CHECK))
+    cluster.run(3)
+    assert "Entry 5" in str(cluster.result_finding)
+    assert cluster.third.checks.outvoting_verdict
+
+
+def test_the_digest_barrier_of_an_earlier_version_is_an_ordinary_barrier():
+    cluster = Cluster(result=None)
+    cluster.dispatch(Apply(LogType.BARRIER, b"", b"digest"))
+    assert (cluster.run(3), cluster.third.checks.answer) == ([], None)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "voters", "count"), [(0.01, THREE, 4), (0.2, THREE, 2), (0.2, servers("n1"), 0)]
+)
+def test_the_interval_of_a_dataclass_grows_with_the_time_of_its_digest(seconds, voters, count):
+    cluster, machine = compare_periodically(Cluster(SAME, result=None)), WithStatus()
+    cluster.fsm_layers, cluster.membership.latest = [machine], voters
+    machine._raft_status.digest_seconds = seconds
+    assert cluster.run(45).count(CHECK) == count
 
 
 def test_a_server_that_returns_is_checked_without_the_long_pause():
