@@ -48,7 +48,7 @@ class CommandPath:
 
     def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
         """Append the commands that a member has forwarded, now or with those of other members."""
-        if request.line and not request.commands:  # it only wants its receipts
+        if not request.commands:  # it only wants its receipts
             self.admission.read_request(request)
             rpc.respond(ForwardResponse(self._core.header, self._leader.term))
             return

@@ -31,8 +31,7 @@ from raft.types import NO_INDEX, ServerID
 def receive_request(core: Services, role: Role, rpc: RPC, request: Request) -> None:
     """Pass an RPC, whose sender has been checked, to the receiver for its request type."""
     if isinstance(request, ForwardRequest):
-        if request.line:
-            rpc = core.receipts.attach(rpc, request)
+        rpc = core.receipts.attach(rpc, request)
         if isinstance(request, RelayRequest):
             _receive_relay(core, role, rpc, request)
         else:

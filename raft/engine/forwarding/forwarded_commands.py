@@ -51,8 +51,6 @@ def admit_forwarded_commands(
         return _reject_commands(
             too_large, f"the command is larger than max_command_bytes ({limit}) of {core.local_id}"
         )
-    if not sizes:
-        return ForwardRejection("the forward request contains no commands")
     faults = [
         core.features.rejection_reason(data)
         or upgrades.admit_command(request.header, call_id, data)

@@ -21,14 +21,14 @@ from typing import cast
 from raft._deadlines import OVERLOADED, ExpiringFuture
 from raft.consensus.backpressure import ByteBudget
 from raft.consensus.inbox_messages import Apply
-from raft.encoding.line import TOO_LATE, TRY_AGAIN, ApplyProgress, LineRequest, LineResponse
 from raft.engine.forwarding.forward_queue import Forwarded
 from raft.engine.overload.line import Waiting, WaitingLine
 from raft.engine.overload.window import MIN_SIZE, WINDOW_SECONDS
+from raft.engine.overload.workload import ApplyProgress
 from raft.engine.services import Services
 from raft.engine.versions.tracker import LIBRARY_PREFIX, is_library_command
 from raft.errors import EnqueueTimeoutError, ProtocolError
-from raft.messages import RPC, ForwardRequest, ForwardResponse, Response
+from raft.messages import RPC, ForwardRequest, ForwardResponse, Receipt, Response
 from raft.runtime import Deadline
 from raft.sessions import opens_session
 from raft.types import NO_INDEX, LogType, ServerID
@@ -82,12 +82,15 @@ class CommandAdmission:
             self._commit_seconds = min(seconds, self._last_commit_seconds)
             self._last_commit_seconds = seconds
 
-    def read_request(self, request: ForwardRequest) -> LineRequest:
-        """Take note of what a member says about itself, and return it."""
-        details = LineRequest.decode(request.line, len(request.commands))
-        self._record_progress(details.progress)
-        self._shedding_until = max(self._shedding_until, self._now() + details.shedding_seconds)
-        return details
+    def read_request(self, request: ForwardRequest) -> None:
+        """Take note of what a member says about itself, or raise `ProtocolError`."""
+        progress, shedding = ApplyProgress(*request.progress), request.shedding_seconds
+        is_bounded = all(0.0 <= each < 2**32 for each in (shedding, progress.size, progress.cost))
+        has_timeouts = len(request.timeouts) == len(request.commands)
+        if not (is_bounded and has_timeouts and all(each >= 0.0 for each in request.timeouts)):
+            raise ProtocolError("a forwarded request has an invalid timeout or progress")
+        self._record_progress(progress)
+        self._shedding_until = max(self._shedding_until, self._now() + shedding)
 
     def _record_progress(self, progress: ApplyProgress) -> None:
         """Stop counting the commands that a state machine has applied."""
@@ -144,21 +147,19 @@ class CommandAdmission:
         for each in batch:
             try:
                 admitted += self._issue_tickets(each.rpc, each.request)
-            except ProtocolError as error:  # the field `line` is read only when it is needed
+            except ProtocolError as error:  # its numbers are checked only when they are needed
                 each.rpc.respond(None, error)
         return admitted
 
     def _issue_tickets(self, rpc: RPC, request: ForwardRequest) -> list[Forwarded]:
         """Put the commands of a request into the line, and return those of the library."""
-        core, sender = self._core, request.header.id
-        timeouts = self.read_request(request).timeouts
+        core, sender, timeouts = self._core, request.header.id, request.timeouts
+        self.read_request(request)
         is_exempt = [is_library_command(data) or opens_session(i) for i, data in request.commands]
         if all(is_exempt) or core.membership.latest.server(sender) is None:
             return [Forwarded(rpc, request)]
         first_ticket = core.receipts.issue_tickets(len(request.commands))
-        rpc.respond(
-            ForwardResponse(core.header, self._term, line=LineResponse(first_ticket).encode())
-        )
+        rpc.respond(ForwardResponse(core.header, self._term, first_ticket=first_ticket))
         exempt, now, idle = [], self._now(), self._window.idle_seconds()
         no_wait, refused_in_order = Deadline(core.runtime, 0.0), list[int]()
         is_full = False  # for the commands without a deadline
@@ -176,7 +177,7 @@ class CommandAdmission:
                 self.line.add(sender, Waiting(call, now, expires_at, idle))
             else:
                 is_full |= is_ordered
-                core.receipts.add(sender, ticket, TRY_AGAIN)
+                core.receipts.add(sender, Receipt(ticket))
         return exempt
 
     def _add_receipt(
@@ -192,9 +193,9 @@ class CommandAdmission:
         if not (isinstance(response, ForwardResponse) and response.first_index):
             refused.append(ticket)
         if isinstance(response, ForwardResponse):
-            self._core.receipts.add(sender, ticket, response.first_index or TRY_AGAIN)
+            self._core.receipts.add(sender, Receipt(ticket, response.first_index))
         elif isinstance(error, EnqueueTimeoutError):  # another error ends the term
-            self._core.receipts.add(sender, ticket, TOO_LATE)
+            self._core.receipts.add(sender, Receipt(ticket, is_too_late=True))
 
     # ---- departures ----
 

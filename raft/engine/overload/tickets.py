@@ -11,15 +11,16 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import islice
 
 from raft.consensus.context import NodeContext
 from raft.consensus.state import NodeState
-from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse
 from raft.engine.forwarding.forwarded_calls import ForwardedCall, ForwardedCalls
-from raft.messages import RPC, ForwardRequest, ForwardResponse, RelayRequest, Response
+from raft.messages import RPC, ForwardRequest, ForwardResponse, Receipt, RelayRequest, Response
 from raft.types import ServerID
 
 _TICKET_BYTES = 7  # of the random first ticket, which keeps those of different servers apart
+_MAX_RECEIPTS = 1024  # in one response, which the codec limits; twice the commands of a request
 
 
 class Tickets:
@@ -34,31 +35,28 @@ class Tickets:
         """`on_refused` gets a call that was not appended, and whether it was too late."""
         self._calls, self._wake, self._on_refused = calls, wake, on_refused
         self._waiting: dict[int, ForwardedCall] = {}
-        self._own_receipts: deque[tuple[int, int]] = deque()
+        self._own_receipts: deque[Receipt] = deque()
         self._oldest_term: float = math.inf  # no ticket is from an earlier term
-        self.acknowledged: Sequence[int] = ()
+        self.acknowledged: tuple[int, ...] = ()
 
     def __bool__(self) -> bool:
         return bool(self._waiting or self._own_receipts)
 
-    def add(self, batch: Sequence[ForwardedCall], response: ForwardResponse) -> bool:
-        """Record that the calls wait at the leader. Return False if it has refused them instead."""
-        first_ticket = LineResponse.decode(response.line).first_ticket
-        for ticket, call in enumerate(batch if first_ticket else (), first_ticket):
+    def add(self, batch: Sequence[ForwardedCall], response: ForwardResponse) -> None:
+        """Record that the calls wait at the leader, which has responded with their tickets."""
+        for ticket, call in enumerate(batch, response.first_ticket):
             call.ticket, call.sent_in = ticket, (response.term, call.sent_in[1])
             self._waiting[ticket] = call
             self._oldest_term = min(self._oldest_term, response.term)
-        return bool(first_ticket)
 
-    def deliver(self, ticket: int, index: int) -> None:
+    def deliver(self, receipt: Receipt) -> None:
         """Queue a receipt from this node's own line."""
-        self._own_receipts.append((ticket, index))
+        self._own_receipts.append(receipt)
         self._wake()
 
-    def receive(self, response: ForwardResponse) -> None:
-        """Handle the receipts in a response, or raise `ProtocolError`."""
-        receipts = LineResponse.decode(response.line).receipts if response.line else ()
-        self.acknowledged = [ticket for ticket, _ in receipts]
+    def receive(self, receipts: Sequence[Receipt]) -> None:
+        """Handle the receipts in a response. The next request acknowledges them."""
+        self.acknowledged = tuple([each.ticket for each in receipts])
         for each in receipts:
             self._handle_receipt(*each)
 
@@ -69,12 +67,12 @@ class Tickets:
         if self._waiting and self._oldest_term < term:
             self._resend_lost(term)
 
-    def _handle_receipt(self, ticket: int, index: int) -> None:
+    def _handle_receipt(self, ticket: int, index: int, is_too_late: bool) -> None:
         call = self._waiting.pop(ticket, None)
         if call is None or call.ticket != ticket:
             return  # it says nothing about a later attempt
-        if index in (TRY_AGAIN, TOO_LATE):
-            self._on_refused(call, index == TOO_LATE)
+        if not index:
+            self._on_refused(call, is_too_late)
         elif call.is_relayed:
             call.future.set_index(index)
         else:
@@ -101,35 +99,35 @@ class Receipts:
     def __init__(self, context: NodeContext, state: NodeState, own_tickets: Tickets) -> None:
         self._local_id, self._state, self._own_tickets = context.config.local_id, state, own_tickets
         self._next_ticket = 1 + int.from_bytes(context.runtime.random_bytes(_TICKET_BYTES))
-        self._by_member: dict[ServerID, dict[int, int]] = {}
+        self._by_member: dict[ServerID, dict[int, Receipt]] = {}
 
     def issue_tickets(self, count: int) -> int:
         """Return the first of `count` new tickets."""
         self._next_ticket += count
         return self._next_ticket - count
 
-    def add(self, member: ServerID, ticket: int, index: int) -> None:
+    def add(self, member: ServerID, receipt: Receipt) -> None:
         """Record what has become of a waiting command."""
         if member == self._local_id:
-            self._own_tickets.deliver(ticket, index)
+            self._own_tickets.deliver(receipt)
             return
         if member not in self._by_member:
             kept = self._by_member.items()
             self._by_member = {i: each for i, each in kept if self._state.address_of(i)}
-        self._by_member.setdefault(member, {})[ticket] = index
+        self._by_member.setdefault(member, {})[receipt.ticket] = receipt
 
     def attach(self, rpc: RPC, request: ForwardRequest) -> RPC:
         """Drop the receipts that a request acknowledges. Return an RPC that sends the others."""
         member = request.header.id
         if not (self._by_member.get(member) or isinstance(request, RelayRequest)):
             return rpc  # only a relay's response may take long, so a new receipt can wait
-        for ticket in LineRequest.decode(request.line, len(request.commands)).acknowledged:
+        for ticket in request.acknowledged:
             self._by_member.get(member, {}).pop(ticket, None)
 
         def respond(response: Response | None, error: Exception | None) -> None:
             if isinstance(response, ForwardResponse) and (receipts := self._by_member.get(member)):
-                line = LineResponse.decode(response.line)._replace(receipts=list(receipts.items()))
-                response = replace(response, line=line.encode())
+                oldest = tuple(islice(receipts.values(), _MAX_RECEIPTS))
+                response = replace(response, receipts=oldest)
             rpc.respond(response, error)
 
         return RPC(request, respond)

@@ -1,7 +1,7 @@
 """Measures where the FSM thread's time goes, and notes the requests that it could not serve."""
 
 import math
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from raft.consensus.context import NodeContext
 from raft.metrics import count_later
@@ -14,6 +14,14 @@ _DECAY_PER_QUERY = 0.9  # the estimate falls slowly, so one quick query cannot h
 # The names come from the callers' queries, so their memory needs a limit.
 _MAX_QUERY_NAMES, _MAX_NAME_BYTES = 1024, 80
 _SHEDDING_SECONDS = 10.0  # how long shedding lasts after the last request has timed out
+
+
+class ApplyProgress(NamedTuple):
+    """How far a state machine has got, and the size and cost of its `Window`."""
+
+    applied_index: int = 0
+    size: float = 0.0
+    cost: float = 0.0
 
 
 class Workload:

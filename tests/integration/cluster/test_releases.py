@@ -652,11 +652,12 @@ def test_the_leader_checks_the_sender_of_relayed_commands():
         leader = site.cluster.leader()
         send = partial(site.cluster["n1"].transport.forward, leader.id, leader.address)
         header, commands = site.cluster["n1"].node._core.header, ((b"call/n2/x", b"forged"),)
-        assert "does not name n1" in send(RelayRequest(header, commands, 0, b"c", 1)).reason
+        first = partial(RelayRequest, channel=b"c", sequence=1)
+        assert "does not name n1" in send(first(header, commands)).reason
         with pytest.raises(RemoteError, match="has dropped"):
-            send(RelayRequest(header, commands, 0, b"c", 1))
+            send(first(header, commands))
         with pytest.raises(RemoteError, match="not a member"):
-            send(RelayRequest(RPCHeader("n9", "n9:1"), (), 0, b"c", 1, ((b"1", b""),)))
+            send(first(RPCHeader("n9", "n9:1"), (), queries=((b"1", b""),)))
 
 
 # ---- backups and recovery ----

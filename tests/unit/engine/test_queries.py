@@ -90,7 +90,7 @@ def test_a_server_that_stands_by_answers_nothing_from_its_stale_state(node):
 
 
 def relayed(sender="n2", commands=(), queries=(), sequence=1):
-    return RelayRequest(header(sender), commands, 0, b"channel", sequence, queries)
+    return RelayRequest(header(sender), commands, channel=b"c", sequence=sequence, queries=queries)
 
 
 def test_only_a_member_may_relay(node):

@@ -18,7 +18,7 @@ from raft.errors import (
     ShutdownNotAppliedError,
 )
 from raft.futures import REMOTE, Future
-from raft.messages import ForwardResponse, ReadinessResponse, RPCHeader
+from raft.messages import ForwardRequest, ForwardResponse, ReadinessResponse, RPCHeader
 from raft.sessions import Refused
 from raft.testing.script import Asked, header
 from raft.types import Server
@@ -61,7 +61,7 @@ class Relay(ForwardedCallsHarness):
         return asked.response
 
     def command(self):
-        self.client.exchange([call := self.call()], b"")
+        self.client.exchange([call := self.call()], ForwardRequest(self.header, ((call.id, b"x"),)))
         return call.future
 
     def query(self, future=None, question=b"?"):
@@ -72,7 +72,7 @@ class Relay(ForwardedCallsHarness):
     def poll(self, after=0):
         self.wait(after)
         if self.client.poll_delay() is not None:
-            self.client.exchange([], b"")
+            self.client.exchange([], ForwardRequest(self.header, ()))
 
     def answer(self, result):
         self.running.pop().respond(result)

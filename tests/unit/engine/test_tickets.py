@@ -5,23 +5,24 @@ from collections import deque
 
 import pytest
 
-from raft.encoding.line import TOO_LATE, TRY_AGAIN, LineRequest, LineResponse
 from raft.encoding.results import dump_answer
 from raft.errors import (
     ConnectionLostError,
     EnqueueTimeoutError,
     OutcomeUnknownError,
+    ProtocolError,
     ResultTimeoutError,
     ShutdownOutcomeUnknownError,
 )
 from raft.futures import ApplyFuture
-from raft.messages import ForwardResponse, RelayRequest, RelayResponse
+from raft.messages import ForwardResponse, Receipt, RelayRequest, RelayResponse
 from raft.runtime import Deadline
 from raft.testing.script import header
 from raft.types import Log, LogType
 from tests.unit.engine.forwarding import TERM, Way
 
 TICKET, INDEX = 100, 7
+TRY_AGAIN, TOO_LATE = 0, -1  # in place of an index
 POLL = 0.03  # seconds, in which a node asks for its receipts once
 
 
@@ -32,25 +33,27 @@ class LineLeader:
         self.next_ticket, self.receipts, self.answers, self.term = TICKET, {}, [], TERM
         self.commands, self.timeouts, self.polls = [], [], 0
         self.lost_responses = 0
-        self.garbled_line = b""
+        self.is_garbled = False
 
     def forward(self, server_id, address, request, timeout=None):
-        details = LineRequest.decode(request.line, len(request.commands))
-        for ticket in details.acknowledged:
+        for ticket in request.acknowledged:
             self.receipts.pop(ticket, None)
         first_ticket = self.next_ticket if request.commands else 0
         self.next_ticket += len(request.commands)
         self.commands += [command for _, command in request.commands]
-        self.timeouts += details.timeouts
+        self.timeouts += request.timeouts
         self.polls += not request.commands
         if self.lost_responses:
             self.lost_responses -= 1
             raise ConnectionLostError("reset")
-        line = self.garbled_line or LineResponse(first_ticket, [*self.receipts.items()]).encode()
+        if self.is_garbled:
+            raise ProtocolError("invalid ForwardResponse")
+        receipts = [Receipt(i, max(each, 0), each == TOO_LATE) for i, each in self.receipts.items()]
+        line = {"first_ticket": first_ticket, "receipts": tuple(receipts)}
         if isinstance(request, RelayRequest):
             answers, self.answers = tuple(self.answers), []
-            return RelayResponse(header("n2"), self.term, answers=answers, line=line)
-        return ForwardResponse(header("n2"), self.term, line=line)
+            return RelayResponse(header("n2"), self.term, answers=answers, **line)
+        return ForwardResponse(header("n2"), self.term, **line)
 
 
 class Node(Way):
@@ -209,11 +212,10 @@ def test_a_call_at_this_nodes_own_line_needs_no_request_for_its_receipt():
     node, batch = Node(leader="n1"), deque()
     call = node.forwarder.submit(b"x", ApplyFuture(), batch=batch)
     node.forwarder.send(batch)
-    line = LineResponse(TICKET).encode()
-    node.delivered.pop().respond(ForwardResponse(header("n1"), TERM, line=line))
+    node.delivered.pop().respond(ForwardResponse(header("n1"), TERM, first_ticket=TICKET))
     node.runtime.advance(1.0)
 
-    node.forwarder.tickets.deliver(TICKET, TOO_LATE)
+    node.forwarder.tickets.deliver(Receipt(TICKET, is_too_late=True))
     node.runtime.run()
 
     assert isinstance(call.future.exception(0), EnqueueTimeoutError)
@@ -290,7 +292,7 @@ def test_the_receipt_for_an_unknown_ticket_is_ignored(node):
 
 
 def test_a_malformed_response_leaves_the_outcome_unknown(node):
-    node.leader.garbled_line = b"bad"
+    node.leader.is_garbled = True
     call = node.call()
 
     node.runtime.advance(6)
@@ -301,11 +303,11 @@ def test_a_malformed_response_leaves_the_outcome_unknown(node):
 
 def test_a_malformed_receipt_does_not_end_the_wait(node):
     call = node.call()
-    node.leader.garbled_line = b"bad"
+    node.leader.is_garbled = True
     node.receive(TICKET, TOO_LATE)
     assert not call.future.done()
 
-    node.leader.garbled_line = b""
+    node.leader.is_garbled = False
     node.runtime.advance(POLL)
 
     assert isinstance(call.future.exception(0), EnqueueTimeoutError)

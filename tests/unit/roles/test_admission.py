@@ -7,7 +7,7 @@ import pytest
 
 from raft._deadlines import ExpiringFuture
 from raft.consensus.inbox_messages import Apply
-from raft.encoding.line import ApplyProgress, LineRequest
+from raft.engine.overload.workload import ApplyProgress
 from raft.errors import EnqueueTimeoutError
 from raft.futures import STANDALONE
 from raft.messages import ForwardRequest
@@ -57,10 +57,8 @@ class StuckLeader(LeaderHarness):
         """Send so many commands from a member, or the given ones. Return the response."""
         calls = [b"call"] * calls if isinstance(calls, int) else calls
         commands = tuple((b"call/n2/%d" % next(self._numbers), each) for each in calls)
-        line = LineRequest(
-            shedding, progress or ApplyProgress(), (), [timeout] * len(calls)
-        ).encode()
-        request = ForwardRequest(header("n2"), commands, line=line)
+        line = (timeout,) * len(calls), progress or ApplyProgress(), shedding
+        request = ForwardRequest(header("n2"), commands, 0, *line)
         asked = self.node.deliver(request)
         self.runtime.advance(0.011)
         return asked.response
@@ -135,7 +133,7 @@ def test_the_window_covers_the_time_of_a_commit_but_not_a_single_stall(stuck, co
 def test_a_request_that_fits_is_appended_at_once_without_tickets(stuck):
     response = stuck.forward(int(stuck.window))
 
-    assert (response.first_index > 0, response.line) == (True, b"")
+    assert (response.first_index > 0, response.first_ticket) == (True, 0)
 
 
 def test_a_members_library_commands_pass_the_calls_of_their_request(stuck):

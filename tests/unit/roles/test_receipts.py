@@ -5,13 +5,15 @@ from itertools import count
 
 import pytest
 
-from raft.encoding.line import TOO_LATE, TRY_AGAIN, ApplyProgress, LineRequest, LineResponse
+from raft.codec import decode_message, encode_message
+from raft.engine.overload.workload import ApplyProgress
 from raft.errors import ProtocolError
-from raft.messages import AppendEntriesRequest, ForwardRequest, RelayRequest
+from raft.messages import AppendEntriesRequest, ForwardRequest, Receipt, RelayRequest
 from raft.testing.script import header
 from tests.unit.roles.fixtures import TERM, LeaderHarness
 
 TIMEOUT = 0.05
+TRY_AGAIN, TOO_LATE = 0, -1  # in place of an index
 
 
 class BusyLeader(LeaderHarness):
@@ -30,12 +32,11 @@ class BusyLeader(LeaderHarness):
         self.runtime.advance(TIMEOUT)
 
     def send(self, *commands, timeout=math.inf, acknowledged=(), sender="n2", kind=ForwardRequest):
-        """Send a request, and return the field `line` of its response."""
-        line = LineRequest(0.0, ApplyProgress(), acknowledged, [timeout] * len(commands)).encode()
+        line = {"timeouts": (timeout,) * len(commands), "acknowledged": tuple(acknowledged)}
         named = tuple((b"call/%b/%d" % (sender.encode(), next(self._numbers)), i) for i in commands)
         more = {"channel": b"c", "sequence": 1} if kind is RelayRequest else {}
-        self.response = self.answer(kind(header(sender), named, line=line, **more)).response
-        return LineResponse.decode(self.response.line)
+        self.response = self.answer(kind(header(sender), named, **line, **more)).response
+        return self.response
 
     def answer(self, request):
         asked = self.node.deliver(request)
@@ -43,7 +44,8 @@ class BusyLeader(LeaderHarness):
         return asked
 
     def receipts(self, **options):
-        return dict(self.send(**options).receipts)
+        receipts = self.send(**options).receipts
+        return {ticket: TOO_LATE if is_late else index for ticket, index, is_late in receipts}
 
     def index_of(self, command):
         return next((log.index for log in self.node.fsm.logs() if log.data == command), None)
@@ -89,10 +91,23 @@ def test_a_deposed_leader_tells_a_member_to_send_its_command_again(busy):
     busy.node.deliver(AppendEntriesRequest(header("n3"), TERM + 1))
     assert not busy.is_leading()
 
-    line = LineRequest(0.0, ApplyProgress(), (), ()).encode()
-    response = busy.node.ask(ForwardRequest(header("n2"), (), line=line)).response
+    response = busy.node.ask(ForwardRequest(header("n2"), ())).response
 
-    assert LineResponse.decode(response.line).receipts == [(ticket, TRY_AGAIN)]
+    assert response.receipts == (Receipt(ticket),)
+
+
+def test_many_receipts_arrive_in_several_responses_that_can_be_decoded(busy):
+    tickets, received = set(range(2**55, 2**55 + 3000)), set()
+    for ticket in tickets:
+        busy.core.receipts.add("n2", Receipt(ticket, is_too_late=True))
+
+    latest = []
+    for _ in range(3):
+        response = decode_message(*encode_message(busy.send(acknowledged=latest)))
+        latest = [each.ticket for each in response.receipts]
+        received.update(latest)
+
+    assert received == tickets
 
 
 def test_a_transfer_returns_the_waiting_calls_to_their_members(busy):
@@ -123,15 +138,20 @@ def test_a_server_that_is_no_member_gets_no_ticket(busy):
 @pytest.mark.parametrize(
     "line",
     [
-        b"?",
-        LineRequest(0.0, ApplyProgress(), (), ()).encode(),
-        LineRequest(0.0, ApplyProgress(), (), (math.nan,)).encode(),
-        LineRequest(0.0, ApplyProgress(size=math.inf), (), (1.0,)).encode(),
+        {"timeouts": ()},
+        {"timeouts": (math.nan,)},
+        {"timeouts": (-1.0,)},
+        {"progress": ApplyProgress(size=math.inf)},
+        {"progress": ApplyProgress(cost=-1.0)},
+        {"shedding_seconds": 1e300},
     ],
-    ids=["garbage", "no timeout", "timeout is no number", "infinite window"],
+    ids=str,
 )
 def test_a_malformed_request_is_refused_and_does_no_harm(busy, line, kind):
-    asked = busy.answer(kind(header("n2"), ((b"call/n2/1", b"x"),), line=line))
+    fields = {"timeouts": (1.0,)} | line
+    if kind is RelayRequest:
+        fields |= {"channel": b"c", "sequence": 1}
+    asked = busy.answer(kind(header("n2"), ((b"call/n2/1", b"x"),), **fields))
 
     assert isinstance(asked.error, ProtocolError)
     busy.resume()
@@ -149,12 +169,9 @@ def test_an_extreme_timeout_does_no_harm(busy, timeout):
 
 
 def test_a_member_that_reports_an_uncommitted_index_as_applied_opens_no_window(busy):
-    before, line = (
-        busy.core.raft_log.last_index(),
-        LineRequest(0.0, ApplyProgress(2**63, 1e6), (), ()),
-    )
+    before = busy.core.raft_log.last_index()
 
-    busy.answer(ForwardRequest(header("n2"), (), line=line.encode()))
+    busy.answer(ForwardRequest(header("n2"), (), progress=ApplyProgress(2**63, 1e6)))
 
     assert busy.core.raft_log.last_index() == before
 
