@@ -17,6 +17,7 @@ from raft.state.schema import Schema
 from raft.state.values import JSON_TYPES, SCALARS, built_in_tag
 
 _BATCH_OBJECTS = 4096  # a loop in C holds the GIL, so it must be short enough for heartbeats
+_FEW = 32  # a group of fewer objects costs more than a Python loop over them
 _SEQUENCES, _MAPPINGS = (list, deque), (dict, Counter, OrderedDict)
 _IMMUTABLE_CONTAINERS = tuple, frozendict
 _UNSET = sentinel("_UNSET")  # the value of an empty slot
@@ -30,12 +31,16 @@ class Checkpoint:
         self.size = 0  # the number of keys and values
         self.is_complete = True  # False if a value was skipped
         self._schema = schema
+        self._with_content = {*schema.fields, *_SEQUENCES, *_MAPPINGS, *_IMMUTABLE_CONTAINERS}
         self._groups: list[_Group] = []
         seen: set[int] = set()
         pending = [[root]]
         while pending:
             for values in batched(pending.pop(), _BATCH_OBJECTS, strict=False):
-                for kind, objects in self._find_new_objects(values, seen):
+                found = dict(self._find_new_objects(values, seen))
+                if sum(map(len, found.values())) < _FEW:
+                    self._add_descendants(found, seen)
+                for kind, objects in found.items():
                     group = _Group(kind, objects)
                     self._groups.append(group)
                     self.size += sum(map(len, group.columns))
@@ -50,10 +55,7 @@ class Checkpoint:
         """Yield the values that have content, by their class, and add them to `seen`."""
         kinds = set(map(type, values))
         for kind in kinds - JSON_TYPES:
-            if (
-                kind in self._schema.fields
-                or kind in _SEQUENCES + _MAPPINGS + _IMMUTABLE_CONTAINERS
-            ):
+            if kind in self._with_content:
                 objects = list(
                     compress(values, map(is_, map(type, values), repeat(kind)))
                     if len(kinds) > 1
@@ -68,6 +70,18 @@ class Checkpoint:
                     yield kind, objects
             elif not (built_in_tag(kind) in SCALARS or issubclass(kind, (Enum, sentinel))):
                 self.is_complete = False
+
+    def _add_descendants(self, found: dict[type, list[Any]], seen: set[int]) -> None:
+        """Search ahead, or each link of a chain would be a group. The groups find all the rest."""
+        queue = list(_flatten(found.values()))
+        for owner in queue:  # grows during the loop
+            if len(queue) >= _BATCH_OBJECTS:
+                return
+            for part in islice(_parts_of(owner), _FEW):
+                if type(part) in self._with_content and id(part) not in seen:
+                    seen.add(id(part))
+                    queue.append(part)
+                    found.setdefault(type(part), []).append(part)
 
     def restore(self) -> None:
         """Give each object the content that it had. Unchanged objects are left alone."""
@@ -156,6 +170,15 @@ class _Group:
                     object.__setattr__(record, name, value)
                 elif hasattr(record, name):
                     object.__delattr__(record, name)
+
+
+def _parts_of(owner: Any) -> Iterable[Any]:
+    if isinstance(owner, (dict, frozendict)):
+        return owner.values()
+    if isinstance(owner, (list, deque, tuple)):
+        return owner
+    in_slots = [getattr(owner, name, None) for name in _slots_of(type(owner))]
+    return chain(in_slots, vars(owner).values()) if type(owner).__dictoffset__ else in_slots
 
 
 @cache

@@ -9,14 +9,16 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
 from raft import FSMHaltError
 from raft.encoding.undo_mark import without_undo_mark
 from raft.state import checkpoint, monitor, undo
+from raft.state.machine import _define
 from tests.amounts import amount
-from tests.unit.state.graphs import entry
+from tests.unit.state.graphs import Cell, Graph, Link, entry
 from tests.unit.state.random_commands import check_machine
 from tests.unit.state.versions import load
 
@@ -185,6 +187,25 @@ def test_random_commands_leave_no_change_after_an_exception(repeats, work, monke
     raised = sum(check_machine(seed)["raised"] for seed in range(amount(8, full=200)))
 
     assert 0.1 < work.count("restore") / raised < 0.9  # the others were proved to need no undo
+
+
+def test_a_checkpoint_reads_the_links_of_a_chain_together_and_restores_each(monkeypatch):
+    cells = [Cell(None)]
+    for _ in range(300):
+        cells.append(Cell(Link([{"next": (cells[-1],)}])))
+    machine, links = Graph([cells[-1]]), [each.number for each in cells[1:]]
+    digest = machine.digest()
+    monkeypatch.setattr(checkpoint, "_BATCH_OBJECTS", 500)
+    monkeypatch.setattr(checkpoint, "_Group", groups := Mock(wraps=checkpoint._Group))
+
+    saved = checkpoint.Checkpoint(_define(Graph).schema, machine)
+    for cell, link in zip(cells[1:], links, strict=True):
+        link.target[0].clear(), link.target.clear()
+        cell.number = link.target = None
+    saved.restore()
+
+    assert machine.digest() == digest
+    assert groups.call_count < 50
 
 
 @pytest.mark.parametrize("body", REFUSALS)
