@@ -398,12 +398,18 @@ class StateReader(Reader):
                 while piece := list(islice(items, 2 * MAX_ROWS)):
                     if id(target) in self._waiting:
                         self._waiting[id(target)][1].extend(piece)
-                    elif self._with_parts.isdisjoint(map(type, piece[::2])):
+                    elif self._are_complete(piece[::2]):
                         _fill_dict(target, piece)
                     else:
                         self._waiting[id(target)] = target, piece
             else:
                 target.extend(items)
+
+    def _are_complete(self, keys: list[Any]) -> bool:
+        """Return True if the keys contain nothing that is filled later. A tuple never is."""
+        while (kinds := self._with_parts.intersection(map(type, keys))) == {tuple}:
+            keys = [part for each in keys if type(each) is tuple for part in each]
+        return not kinds
 
     def _fill_records(self, records: list[Any], class_name: str, in_place: bool = False) -> None:
         kind = type(records[0])

@@ -1,10 +1,12 @@
 """A snapshot has a table for each class. It restores exactly, and so does the legacy format."""
 
 import random
+from unittest.mock import Mock
 
 import pytest
 
 from raft.state.export import export_state
+from raft.state.reader import StateReader
 from raft.testing.determinism import snapshot_bytes
 from tests.amounts import amount
 from tests.unit.state.graphs import CONSTANTS, Graph, Link, restored, set_limits, survey
@@ -208,6 +210,14 @@ def test_a_key_is_complete_before_it_is_hashed(write, make_key):
         (copy,) = restored(app.Shop(), write(app.Shop(first, [index]))).indexes
 
         assert [copy.get(key) for key in index] == list(copy.values()) == [0, 1, 2]
+
+
+def test_tuples_of_plain_values_are_hashed_without_a_search_for_their_parts(monkeypatch):
+    machine = Graph([{("shelf", (number, None)): number for number in range(3)}])
+    monkeypatch.setattr(StateReader, "_parts", spy := Mock(return_value=()))
+
+    assert restored(Graph(), machine) == machine
+    spy.assert_not_called()
 
 
 @FORMATS
