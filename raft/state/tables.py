@@ -11,11 +11,12 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import batched, chain, count
+from operator import length_hint
 from typing import Any
 
 from raft.state.schema import ENUM, RECORD, SENTINEL, Schema, check_frozen_key, is_constant
 from raft.state.search import check_storable
-from raft.state.values import CONTAINERS, SCALARS, is_json_scalar
+from raft.state.values import CONTAINERS, JSON_TYPES, SCALARS, is_json_scalar
 from raft.state.writer import check_depth, to_line
 
 # A call into C holds the GIL, so columns and lines must be short enough for heartbeats.
@@ -129,10 +130,10 @@ class TableWriter:
             return
         first = values[0]
         tag = self._schema.tag(first)
-        size = sum(map(len, values)) if tag in ("str", "bytes") else 0
         if is_json_scalar(first):
-            yield from _leaves(["json"], values, size)
+            yield from _leaves(["json"], values, sum(map(length_hint, values)))  # of the texts
         elif tag in SCALARS:
+            size = sum(map(len, values)) if tag == "bytes" else 0
             yield from _leaves([tag], list(map(SCALARS[tag].dump, values)), size)
         elif tag in (ENUM, SENTINEL):
             for member in dict(zip(map(id, values), values, strict=True)).values():
@@ -152,16 +153,18 @@ class TableWriter:
     def _labels(self, values: Sequence[Any], in_place: bool) -> Sequence[Hashable]:
         """Label the values by their forms. The result may be empty if all have the same form."""
         kinds = list(map(type, values))
-        kind = kinds[0]
-        if kinds.count(kind) < len(kinds):
+        distinct = set(kinds)
+        if _fit_json(distinct, values):
+            return ()
+        if len(distinct) > 1:
             samples = dict(zip(kinds, values, strict=True))
             tags = {i: self._schema.tag(each) for i, each in samples.items()}
             # The dates of freezegun share the tags of the real ones.
             labels = {i: i if tag in (RECORD, ENUM) else tag for i, tag in tags.items()}
             return list(map(labels.__getitem__, kinds))
-        if kind in self._schema.fields and not in_place:
+        if kinds[0] in self._schema.fields and not in_place:
             return list(map(self._numbers.__contains__, map(id, values)))
-        return () if _fit_json(kind, values) else list(map(is_json_scalar, values))
+        return list(map(is_json_scalar, values)) if kinds[0] in JSON_TYPES else ()
 
 
 class DigestWriter(TableWriter):
@@ -175,11 +178,13 @@ def _split(items: Iterable[Any]) -> Iterator[Sequence[Any]]:
     return batched(items, MAX_ROWS, strict=False)
 
 
-def _fit_json(kind: type, values: Sequence[Any]) -> bool:
-    """Return False if the values are numbers, and one is too large or not finite."""
-    if kind is int:
-        return max(map(int.bit_length, values)) < 64
-    return kind is not float or all(map(math.isfinite, values))
+def _fit_json(kinds: set[type], values: Sequence[Any]) -> bool:
+    """Return True if `is_json_scalar` holds for all values, whose types are `kinds`."""
+    if not kinds <= JSON_TYPES:
+        return False
+    if int in kinds and max(i.bit_length() for i in values if type(i) is int) >= 64:
+        return False
+    return float not in kinds or all(math.isfinite(i) for i in values if type(i) is float)
 
 
 def _leaves(head: list[str], items: Sequence[Any], size: int) -> Iterator[bytes]:

@@ -51,6 +51,31 @@ def test_a_chain_has_no_more_lines_than_a_list_of_its_length():
     )
 
 
+def test_plain_values_of_several_types_share_one_column():
+    values = [None, 1, 1.0, True, "1"]
+
+    data = snapshot_bytes(Graph(values))
+
+    assert b'["json"]\n[null,1,1.0,true,"1"]\n' in data
+    assert repr(restored(Graph(), data).roots) == repr(values)
+
+
+@pytest.mark.parametrize("odd", [2**63, -(2**63), float("inf")])
+def test_a_number_that_json_lacks_leaves_the_column_of_plain_values(odd):
+    values = [None, 1, 1.5, odd]
+
+    data = snapshot_bytes(Graph(values))
+
+    assert b'["mixed"' in data
+    assert restored(Graph(), data).roots == values
+
+
+def test_long_texts_among_other_plain_values_are_written_in_short_lines():
+    data = snapshot_bytes(Graph([None, "x" * 1000] * 1000))
+
+    assert max(map(len, data.splitlines())) < 80_000
+
+
 def test_a_shared_frozen_record_stays_shared():
     app = load(SHOP.format(fields="", classes=""))
     fee = app.Money(5)
