@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from functools import partial
+from operator import length_hint
 from typing import Any
 
 import cbor2
@@ -18,6 +19,7 @@ from raft.encoding.guard import LEAF_TYPES, UNLIMITED, OversizedError, Unreadabl
 from raft.errors import CommandTooLargeError, ProtocolError
 from raft.types import MAX_COMMAND_BYTES, MAX_RESULT_BYTES, REQUEST_OVERHEAD_BYTES
 
+_SCALAR_TYPES = frozenset({type(None), bool, int, float, str, bytes})
 _MAX_REQUEST_BYTES = MAX_COMMAND_BYTES + REQUEST_OVERHEAD_BYTES
 
 
@@ -30,7 +32,7 @@ def dump_value(value: object, max_bytes: int = UNLIMITED) -> bytes:
         if type(value) is bytes or type(value) is str:
             if len(value) > max_bytes:
                 raise OversizedError(max_bytes)
-        elif type(value) not in LEAF_TYPES:  # most arguments of a request need no check
+        elif type(value) not in LEAF_TYPES:
             check_limits(value, _dump_with_frozen_dates, max_bytes)
         try:
             data = cbor2.dumps(value)
@@ -61,6 +63,17 @@ def dump_request(value: object) -> bytes:
         return dump_value(value, _MAX_REQUEST_BYTES)
     except OversizedError:
         raise _oversized_request() from None
+
+
+def dump_arguments(*arguments: object) -> bytes:
+    """Encode a client's request, which is a short array, like `dump_request`."""
+    is_flat = _SCALAR_TYPES.issuperset(map(type, arguments))
+    if is_flat and sum(map(length_hint, arguments)) <= MAX_COMMAND_BYTES:  # within every limit
+        try:
+            return cbor2.dumps(arguments)
+        except UnicodeEncodeError:
+            pass  # `dump_request` explains it
+    return dump_request(arguments)
 
 
 def check_request_size(size: int) -> None:

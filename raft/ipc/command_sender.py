@@ -180,10 +180,10 @@ class CommandSender:
 
     def wait_for_own_commands(self, deadline: Deadline) -> None:
         """Block until this thread's ordered commands are done, so that a `call` follows them."""
-        thread = threading.get_ident()
-        for future in [i for i, each in self._pending.copy().items() if each.thread == thread]:
+        for future, command in self._pending.copy().items():
             try:
-                future.exception(deadline.remaining())
+                if command.thread == threading.get_ident():
+                    future.exception(deadline.remaining())
             except ResultTimeoutError:
                 raise EnqueueTimeoutError(
                     f"{_NOT_SENT}: timed out waiting for this thread's earlier calls of `apply`"

@@ -66,7 +66,7 @@ class Line:
                         return None
                 elif not (piece := self.sock.recv(_READ_BYTES)):
                     break
-                elif frames := list(self._frames.feed(memoryview(piece))):
+                elif frames := list(self._frames.feed(piece)):
                     return frames[0][1] or b""  # an oversized response is undecodable
         except OSError as error:
             raise self._translate(error) from None
@@ -94,9 +94,10 @@ class DirectLine:
         """Return the line if it is idle and suits the request. Then call `give_back` or `drop`."""
         if len(request) > _MAX_REQUEST_BYTES:
             return None
-        for line in drain(self._idle):
-            return line
-        self._missed_calls += 1
+        try:
+            return self._idle.pop()
+        except IndexError:
+            self._missed_calls += 1
         if self._is_due():
             self._wake_opener()
         return None

@@ -129,7 +129,7 @@ class Route:
 
     def start_test_node(self) -> None:
         """Start the running test's node, if this client follows it."""
-        if self._follows_tests:
+        if self._follows_tests and isolation.may_run_tests():
             isolation.fresh_node_address(start=True)
 
     def _own_name(self) -> str:
@@ -154,7 +154,7 @@ class Route:
 
     def current_address(self) -> Nodes:
         """Return the address to use now. Raise `InvalidConfigError` if a test must not use it."""
-        if self._follows_tests:
+        if self._follows_tests and (self._guarded or isolation.may_run_tests()):
             if test_node := self._test_node():
                 self.start_test_node()
                 return test_node

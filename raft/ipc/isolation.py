@@ -75,6 +75,11 @@ def _current_redirect() -> _Redirect | None:
     return last[0] if last else None
 
 
+def may_run_tests() -> bool:
+    """Return False if this process has no fresh node, and has not even imported a test runner."""
+    return "unittest" in sys.modules or "pytest" in sys.modules or bool(_redirects)
+
+
 def is_between_tests() -> bool:
     """Return True unless a single test has a fresh node."""
     return all(each.is_outer for each in _redirects)
