@@ -41,8 +41,8 @@ class Client(Protocol):
     def data_received(self, data: memoryview) -> None:
         """Handle received bytes. An exception closes the connection."""
 
-    def data_to_send(self) -> bytes:
-        """Return the next bytes to send, or b"" if there are none."""
+    def data_to_send(self) -> bytearray:
+        """Return the next bytes to send, which are empty if there are none."""
 
     def buffered_bytes(self) -> int:
         """Return the number of bytes buffered for this client. Thread-safe."""
@@ -110,16 +110,11 @@ class IOLoop:
         nothing.
         """
         # A signal handler that raises on this thread could leave the I/O lock held.
-        is_safe = is_alone and not can_run_signal_handlers(THREADS)
-        if is_safe and self._io_lock.acquire(blocking=False):
+        if is_alone and not can_run_signal_handlers(THREADS) and self._io_lock.acquire(False):
             try:
-                if client not in self.stalled_writes:  # otherwise sent once the socket is writable
-                    self._send(client)
-                is_unread = client in self.stalled_writes
+                self._send(client)
             finally:
                 self._io_lock.release()
-            if is_unread:  # the I/O thread must wait for the socket to become writable
-                self._wake()
         else:
             self._ready.append(client)
             self._wake()
@@ -176,10 +171,11 @@ class IOLoop:
                     key.data.close()
                     continue
                 if events & EVENT_WRITE:
-                    self._send(key.data)
+                    self._resume_sending(key.data)
                 if events & EVENT_READ:
                     self._receive(key.data, piece)
-            for client in drain(self._new_clients):
+            while self._new_clients:
+                client = self._new_clients.popleft()
                 try:
                     self._selector.register(client.stream.sock, EVENT_READ, client)
                     if client.pidfd() >= 0:
@@ -188,8 +184,8 @@ class IOLoop:
                     self._disconnect(client, None)
                 self._receive(client, piece)  # data may have arrived with the handshake
             seconds = self._after_reads()
-            for client in dict.fromkeys(drain(self._ready)):
-                if client not in self.stalled_writes:
+            if self._ready:
+                for client in dict.fromkeys(drain(self._ready)):
                     self._send(client)
 
     def _wait(self, seconds: float | None) -> list[tuple[selectors.SelectorKey, int]]:
@@ -231,27 +227,38 @@ class IOLoop:
             self._disconnect(client, error)
 
     def _send(self, client: Client) -> None:
-        """Write as much of a client's pending output as its socket accepts without blocking."""
-        if client not in self.clients or client in self._failed:
+        """Write a client's pending output, unless it must wait until the socket is writable."""
+        if client not in self.stalled_writes and (rest := self._write(client, b"")):
+            self._selector.modify(client.stream.sock, EVENT_READ | EVENT_WRITE, client)
+            self.stalled_writes[client] = THREADS.monotonic() + _SLOW_CLIENT_TIMEOUT, rest
+            self._wake()  # the I/O thread may be waiting without that event and deadline
+
+    def _resume_sending(self, client: Client) -> None:
+        """Continue a stalled write, because the socket is writable."""
+        if client not in self.stalled_writes:  # it has been disconnected in this round
             return
-        _, rest = self.stalled_writes.get(client, (0.0, memoryview(b"")))
+        rest = self._write(client, self.stalled_writes[client][1])
+        del self.stalled_writes[client]
+        if rest:
+            self.stalled_writes[client] = THREADS.monotonic() + _SLOW_CLIENT_TIMEOUT, rest
+        elif client not in self._failed:
+            self._selector.modify(client.stream.sock, EVENT_READ, client)
+
+    def _write(self, client: Client, rest: bytes | memoryview) -> memoryview | None:
+        """Write `rest` and then the client's output. Return what the socket has not accepted."""
+        if client not in self.clients or client in self._failed:
+            return None
         try:
-            while rest or (rest := memoryview(client.data_to_send())):
-                sent = client.stream._try_send(rest)
-                rest = rest[sent:]
-                if rest:
-                    break
+            while data := rest or client.data_to_send():
+                sent = client.stream._try_send(data)
+                if sent < len(data):
+                    return memoryview(data)[sent:]
+                rest = b""
         except Exception as error:  # noqa: BLE001 - close only this connection
             # Leave that to the I/O thread, whose select() may fail if another closes a socket.
             self._failed[client] = None if isinstance(error, OSError) else error
             self._wake()
-            return
-        if bool(rest) != (client in self.stalled_writes):
-            wanted = EVENT_READ | (EVENT_WRITE if rest else 0)
-            self._selector.modify(client.stream.sock, wanted, client)
-        self.stalled_writes.pop(client, None)
-        if rest:
-            self.stalled_writes[client] = (THREADS.monotonic() + _SLOW_CLIENT_TIMEOUT, rest)
+        return None
 
     def _disconnect(self, client: Client, error: Exception | None) -> None:
         if client in self.clients:
