@@ -210,14 +210,13 @@ class HashicorpConnection(Connection):
         return b"".join(pieces)
 
     def _feed(self, timeout: float | None) -> None:
-        with memoryview(self._buffer) as view:
-            count = self.stream.receive_into(view, timeout)
-            if not count:
-                raise ConnectionLostError(f"{self.stream.peer} closed the connection")
-            try:
-                self._unpacker.feed(view[:count])
-            except BufferFull as error:
-                raise ProtocolError(f"a message from {self.stream.peer} is too large") from error
+        count = self.stream.receive_into(self._buffer, timeout)
+        if not count:
+            raise ConnectionLostError(f"{self.stream.peer} closed the connection")
+        try:
+            self._unpacker.feed(self._buffer[:count])
+        except BufferFull as error:
+            raise ProtocolError(f"a message from {self.stream.peer} is too large") from error
         self._bytes_fed += count
         self.on_buffer_growth()
 

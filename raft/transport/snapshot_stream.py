@@ -69,7 +69,7 @@ def send_snapshot(
 
 def _poll_early_response(connection: Connection, timeout: float) -> tuple[int, bytes] | None:
     while connection.has_input():
-        frame = connection.receive_response_frame(timeout)
+        frame = connection.receive(timeout, is_response=True)
         if frame[0] != KEEPALIVE_FRAME:
             return frame
     return None
@@ -80,7 +80,7 @@ def _await_final_response(
 ) -> tuple[int, bytes]:
     limit = Deadline(runtime, max(timeout, _INSTALL_TIMEOUT))
     while not limit.is_over():
-        frame = connection.receive_response_frame(max(timeout, _KEEPALIVE_TIMEOUT))
+        frame = connection.receive(max(timeout, _KEEPALIVE_TIMEOUT), is_response=True)
         if frame[0] != KEEPALIVE_FRAME:
             return frame
     raise RPCTimeoutError(f"{connection.stream.peer} did not finish installing the snapshot")

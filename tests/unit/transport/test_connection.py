@@ -5,6 +5,7 @@ import socket
 import struct
 import tracemalloc
 import zlib
+from types import SimpleNamespace
 
 import pytest
 
@@ -20,8 +21,9 @@ from raft.errors import (
     UnsupportedProtocolError,
     WrongServerError,
 )
+from raft.runtime import THREADS
 from raft.testing.transport_contract import InBackground, raised_by
-from raft.transport.connection import ERROR_FRAME, MAX_FRAME, Greeting
+from raft.transport.connection import ERROR_FRAME, MAX_FRAME, Connection, Greeting
 from tests.unit.transport.tools import REQUEST, WAIT_TIMEOUT, bare, connected, identity
 
 
@@ -181,6 +183,33 @@ def test_frames_of_any_size_arrive_whole(size):
         sending.outcome()
 
 
+def test_frames_that_arrive_together_are_kept_apart_and_a_large_buffer_is_released():
+    sizes = [5, 70_000, 0, 9, 3_000_000, 7, 16_375, 40_000, 1]
+    payloads = [bytes([number]) * size for number, size in enumerate(sizes)]
+    with connected() as (ours, theirs):
+        pieces = []
+        spy = Connection(SimpleNamespace(send=lambda data, _: pieces.append(data)), THREADS)
+        for payload in payloads:
+            spy.send(0, payload, None)
+        sending = InBackground(lambda: ours.stream.send(b"".join(pieces), WAIT_TIMEOUT))
+
+        assert [theirs.receive(WAIT_TIMEOUT)[1] for _ in payloads] == payloads
+        assert theirs.memory_usage() < 100_000
+        sending.outcome()
+
+
+def test_a_buffer_that_has_grown_admits_no_frame_over_the_limit():
+    with connected() as (ours, theirs):
+        frames = [(0, bytes(500_000)), (1, bytes(65_537))]
+        sending = InBackground(lambda: [ours.send(*each, WAIT_TIMEOUT) for each in frames])
+        theirs.receive(WAIT_TIMEOUT)
+
+        with pytest.raises(ProtocolError, match="announced"):
+            theirs.receive(WAIT_TIMEOUT)
+        theirs.close()
+        sending.outcome()
+
+
 def test_a_message_comes_out_as_it_went_in():
     with connected() as (ours, theirs):
         ours.send_message(REQUEST, WAIT_TIMEOUT)
@@ -223,7 +252,7 @@ def test_a_damaged_frame_is_no_frame():
             frame[at] ^= 0x10
             sock.sendall(frame)
             error = raised_by(lambda: ours.receive(WAIT_TIMEOUT))
-            ours._start = ours._end = 0
+            ours._held = 0
             frame[at] ^= 0x10
             assert isinstance(error, ProtocolError), at
 
@@ -280,7 +309,7 @@ def test_an_error_frame_is_raised():
         theirs.send_error(ValueError("no such luck"), WAIT_TIMEOUT)
 
         with pytest.raises(RemoteError, match="no such luck"):
-            ours.receive_response_frame(WAIT_TIMEOUT)
+            ours.receive(WAIT_TIMEOUT, is_response=True)
 
 
 @pytest.mark.parametrize(
@@ -291,7 +320,7 @@ def test_errors_that_a_caller_acts_on_keep_their_type(error):
         theirs.send_error(error, WAIT_TIMEOUT)
 
         with pytest.raises(type(error)):
-            ours.receive_response_frame(WAIT_TIMEOUT)
+            ours.receive(WAIT_TIMEOUT, is_response=True)
 
 
 def test_a_malformed_error_frame_is_no_frame():
@@ -299,7 +328,7 @@ def test_a_malformed_error_frame_is_no_frame():
         theirs.send(ERROR_FRAME, dumps("oops"), WAIT_TIMEOUT)
 
         with pytest.raises(ProtocolError):
-            ours.receive_response_frame(WAIT_TIMEOUT)
+            ours.receive(WAIT_TIMEOUT, is_response=True)
 
 
 # ---- streams ----

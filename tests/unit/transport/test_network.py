@@ -490,7 +490,7 @@ def test_an_answer_is_never_large():
     theirs.send(64, bytes(64 * 1024 + 1), WAIT_TIMEOUT)
 
     with pytest.raises(ProtocolError, match="announced a frame"):
-        ours.receive_response_frame(WAIT_TIMEOUT)
+        ours.receive(WAIT_TIMEOUT, is_response=True)
 
     ours.close()
     theirs.close()
@@ -1023,7 +1023,7 @@ def test_a_snapshot_at_fault_is_logged_by_the_receiver(make, caplog):
         link.client_handshake(identity("a"), "b", WAIT_TIMEOUT)
         link.send_message(snapshot(10), WAIT_TIMEOUT)
         link.send(129, b"12345678901", WAIT_TIMEOUT)
-        error = raised_by(lambda: link.receive_response_frame(WAIT_TIMEOUT))
+        error = raised_by(lambda: link.receive(WAIT_TIMEOUT, is_response=True))
         link.close()
     b.close()
 

@@ -1,6 +1,7 @@
 """Test the pacing of large frames over simulated links, in virtual time."""
 
 from collections import deque
+from types import SimpleNamespace
 
 import pytest
 
@@ -166,17 +167,11 @@ class FarConnection:
 
     def __init__(self, *arrived, is_paced=True):
         self._arrived = list(arrived)  # bytes, each time somebody asks
-        self._is_paced = is_paced
+        self.pacer = SimpleNamespace(in_flight=is_paced, acknowledged=lambda: self._arrived[0])
         self.sent = 0
 
     def send_message(self, message, timeout):
         self.sent += 1
-
-    def acknowledged_bytes(self):
-        return self._arrived[0]
-
-    def is_pacing(self):
-        return self._is_paced
 
     def receive_response(self, kind, timeout):
         self._arrived.pop(0)
