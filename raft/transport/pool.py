@@ -24,7 +24,6 @@ class ConnectionPool:
         self._size = size
         self._lock = runtime.lock()  # guards the attributes below
         self._idle: dict[Target, list[Connection]] = {}
-        self._closed = False
         self.generation = 0
         """Incremented by `clear`. Callers read it before they take or dial a connection."""
 
@@ -40,8 +39,6 @@ class ConnectionPool:
                 if not idle:
                     return None
                 connection = idle.pop()
-                if not idle:
-                    del self._idle[target]
             if connection.sent_cluster_id == cluster_id and _is_reusable(connection):
                 return connection
             connection.close()
@@ -53,14 +50,11 @@ class ConnectionPool:
         the pool has been cleared since then, the connection is closed.
         """
         with self._lock:
-            idle = self._idle.get(target, [])
-            is_current = not self._closed and generation == self.generation
-            keep = is_current and len(idle) < self._size
-            if keep:
+            idle = self._idle.setdefault(target, [])
+            if generation == self.generation and len(idle) < self._size:
                 idle.append(connection)
-                self._idle[target] = idle
-        if not keep:
-            connection.close()
+                return
+        connection.close()
 
     def close_stale(self) -> None:
         """Close stale idle connections to all targets, including targets that are no longer used.
@@ -77,9 +71,9 @@ class ConnectionPool:
                 if connection not in idle or _is_reusable(connection):
                     continue
                 idle.remove(connection)
-                if not idle:
-                    del self._idle[target]
             connection.close()
+        with self._lock:
+            self._idle = {target: idle for target, idle in self._idle.items() if idle}
 
     def clear(self) -> None:
         """Close all idle connections. Connections in use are closed when they are returned."""
@@ -93,7 +87,7 @@ class ConnectionPool:
     def close(self) -> None:
         """Close all idle connections, and every connection that is returned from now on."""
         with self._lock:
-            self._closed = True
+            self._size = 0
         self.clear()
 
 
