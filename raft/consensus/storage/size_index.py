@@ -21,13 +21,14 @@ class LogSizeIndex:
 
     def __init__(self) -> None:
         self._mib_end_indexes: deque[int] = deque(maxlen=_MAX_TRACKED_MIB)
-        self._bytes = 0
+        self._bytes = 0  # after the last whole MiB
         self.before_start: LogSizeIndex | None = None  # set once, when it is complete
 
     def add(self, size: int, index: int) -> None:
         """Record that another `size` bytes were applied, ending with the entry at `index`."""
-        before, self._bytes = self._bytes, self._bytes + size
-        if passed := self._bytes // MIB - before // MIB:
+        self._bytes += size
+        if self._bytes >= MIB:
+            passed, self._bytes = divmod(self._bytes, MIB)
             self._mib_end_indexes.extend([index] * passed)
 
     def index_before_last_mib(self, mib: int) -> int:

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from raft.encoding.results import Raised
-from raft.engine.versions.tracker import LIBRARY_PREFIX
+from raft.engine.versions.tracker import LIBRARY_PREFIX, is_application_command
 from raft.interfaces import FSM, PartsFSM, fsm_layers
 from raft.sessions import opens_session
 from raft.types import Log, LogType
 
 _WINDOW_SECONDS = 5  # the rate is the average of this many whole seconds
 _MAX_FAILURES = 10
+_COMMAND = LogType.COMMAND  # looking up an enum's member costs as much as a call
 # Only a command of `raft.state` has a name. Its arguments are user data, which statistics omit.
 _NAME = re.compile(r"@(\w+) ")
 
@@ -27,9 +28,9 @@ def name_application(fsm: FSM) -> str:
 
 def count_application_commands(logs: Sequence[Log]) -> int:
     """Return how many of the entries are commands for the user's `apply`."""
-    count, command = 0, LogType.COMMAND
+    count = 0
     for log in logs:
-        if log.type is command and not log.data.startswith(LIBRARY_PREFIX):
+        if log.type is _COMMAND and not log.data.startswith(LIBRARY_PREFIX):
             count += not (log.extensions and opens_session(log.extensions))
     return count
 
@@ -42,27 +43,26 @@ class CommandStats:
 
     def __init__(self, fsm: FSM) -> None:
         self.application = name_application(fsm)  # `raft serve` replaces it with MODULE:NAME
-        self._counts: deque[list[int]] = deque(maxlen=_WINDOW_SECONDS + 1)  # [second, commands]
+        self._counts = deque([[0, 0]], _WINDOW_SECONDS + 1)  # [second, commands]
         self._failures: deque[tuple[int, str, str]] = deque(maxlen=_MAX_FAILURES)
 
-    def record(self, logs: Sequence[Log], results: Sequence[Any], count: int, now: float) -> None:
-        """Note a batch with `count` commands of the application, applied at the monotonic `now`."""
-        if not self.application:
-            return
-        if Raised in map(type, results):
-            for log, result in zip(logs, results, strict=True):
-                if isinstance(result, Raised) and count_application_commands([log]):
-                    named = _NAME.match(log.data[:100].decode(errors="replace"))
-                    error = type(result.error).__name__
-                    self._failures.append((log.index, error, named[1] if named else ""))
-        if self._counts and self._counts[-1][0] == int(now):
-            self._counts[-1][1] += count
-        else:
-            self._counts.append([int(now), count])
+    def record(self, count: int, now: float) -> None:
+        """Note that `count` commands of the application were applied at the monotonic `now`."""
+        if (second := int(now)) != self._counts[-1][0]:
+            self._counts.append([second, 0])
+        self._counts[-1][1] += count
+
+    def record_failures(self, logs: Sequence[Log], results: Sequence[Any]) -> None:
+        """Remember the application's commands of a batch that have raised an exception."""
+        for log, result in zip(logs, results, strict=True):
+            if self.application and isinstance(result, Raised) and is_application_command(log):
+                named = _NAME.match(log.data[:100].decode(errors="replace"))
+                error = type(result.error).__name__
+                self._failures.append((log.index, error, named[1] if named else ""))
 
     def per_second(self, now: float) -> float:
         """Return the number of commands a second, shortly before the monotonic time `now`."""
-        window = range(int(now) - _WINDOW_SECONDS, int(now))
+        window = range(int(now) - _WINDOW_SECONDS, int(now)) if self.application else ()
         return sum(n for second, n in self._counts.copy() if second in window) / _WINDOW_SECONDS
 
     def recent_failures(self) -> list[tuple[int, str, str]]:

@@ -75,36 +75,48 @@ class Window:
         now, (work, began) = self._now(), self._work
         return now - work - max(0.0, now - began - self.overhead)
 
-    def begin_batch(self, unapplied: int, commands: int) -> None:
-        """Note that a batch of so many commands begins, while the log has `unapplied` entries."""
-        self._unapplied, self._work = max(1, unapplied), (self._work[0], self._now())
+    def begin_batch(self, unapplied: int, commands: int) -> float:
+        """Note that a batch begins while the log has `unapplied` entries, and return the time."""
+        self._unapplied, now = max(1, unapplied), self._now()
+        self._work = self._work[0], now
         if commands:
             self._measured_at = math.inf
+        return now
 
-    def end_batch(self, commands: int) -> None:
-        """Note that the batch has ended, and how many of the application's commands it had."""
+    def end_batch(self, commands: int) -> float:
+        """Note that the batch has ended with so many of the application's commands.
+
+        Return its seconds.
+        """
         now, (work, began) = self._now(), self._work
-        seconds, wanted = now - began, 0.0
+        seconds, elapsed = now - began, now - self._ended_at
         self._work = work + max(0.0, seconds - self.overhead), math.inf
-        self._measured_at = min(self._measured_at, now)
+        kept = math.exp(-elapsed / _BUSY_SECONDS)
+        self._busy_share = kept * self._busy_share - math.expm1(-seconds / _BUSY_SECONDS)
+        self._ended_at, limit = now, self._limit
+        if limit > _INITIAL_SIZE:
+            limit = max(limit * 0.5 ** (elapsed / WINDOW_SECONDS), _INITIAL_SIZE)
+        if self._measured_at > now:
+            self._measured_at = now
         if commands:
             self._record_cost(commands, seconds)
-            grown = min(self._limit + (_GROWTH - 1) * commands, _GROWTH * self._unapplied)
-            wanted = min(grown, commands * self.seconds / seconds) if seconds else grown
-        kept = math.exp((self._ended_at - now) / _BUSY_SECONDS)
-        self._busy_share = kept * self._busy_share - math.expm1(-seconds / _BUSY_SECONDS)
-        unused = self._limit * 0.5 ** ((now - self._ended_at) / WINDOW_SECONDS)
-        self._limit, self._ended_at = max(wanted, unused, _INITIAL_SIZE), now
+            if _GROWTH * self._unapplied > limit:  # the window is in use
+                grown = min(self._limit + (_GROWTH - 1) * commands, _GROWTH * self._unapplied)
+                wanted = min(grown, commands * self.seconds / seconds) if seconds else grown
+                limit = max(limit, wanted)
+        self._limit = limit
+        return seconds
 
     def _record_cost(self, commands: int, seconds: float) -> None:
-        self.latest_cost = seconds / commands
+        latest = self.latest_cost = seconds / commands
         weight = min(1.0, commands / (_REMEMBERED_WINDOWS * min(self._unapplied, self._fitting)))
-        self.cost += weight * (self.latest_cost - self.cost)
+        self.cost += weight * (latest - self.cost)
+        work, net_cost = self.seconds, self.cost
         if self.has_overhead:
             self._record_overhead(commands, seconds)
-        self._net_cost += weight * ((seconds - self.overhead) / commands - self._net_cost)
-        work = self.seconds - 2 * self.overhead  # in two batches
-        self._fitting = work / self._net_cost if self._net_cost else math.inf
+            self._net_cost += weight * ((seconds - self.overhead) / commands - self._net_cost)
+            work, net_cost = self.seconds - 2 * self.overhead, self._net_cost  # in two batches
+        self._fitting = work / net_cost if net_cost else math.inf
 
     def _record_overhead(self, commands: int, seconds: float) -> None:
         """Compare the batch with the latest one that had a single command."""
