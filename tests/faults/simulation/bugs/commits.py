@@ -16,8 +16,8 @@ BUGS = (
         "commit over unsorted progress",
         "openraft #1802: the quorum is computed over an unsorted list (H30)",
         "commitment.majority_index",
-        "    ascending = sorted(match_indexes)",
-        "    ascending = list(match_indexes)",
+        "sorted(match_indexes)",
+        "list(match_indexes)",
         caught_by="tests/unit/engine/test_commitment.py::test_the_quorum_index_is_the_highest_that_a_majority_has",
     ),
     bug(
@@ -40,8 +40,8 @@ BUGS = (
         "half of an even cluster commits",
         "a quorum that is rounded the wrong way",
         "commitment.majority_index",
-        "    return ascending[(len(ascending) - 1) // 2]",
-        "    return ascending[len(ascending) // 2]",
+        "(len(match_indexes) - 1) // 2",
+        "len(match_indexes) // 2",
         caught_by="tests/unit/engine/test_commitment.py::test_the_quorum_index_is_the_highest_that_a_majority_has",
     ),
     bug(
