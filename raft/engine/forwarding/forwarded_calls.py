@@ -45,30 +45,25 @@ _SKIPPED = "a snapshot covers the command on this server, so its result is not k
 class ForwardedCall:
     """A command that is being forwarded to the leader, and the future for its result."""
 
-    __slots__ = (
-        "_free",
-        "_is_recalled",
-        "_taken",
-        "cancel_reason",
-        "command",
-        "expires_at",
-        "extensions",
-        "followers",
-        "future",
-        "id",
-        "is_at_fault",
-        "is_blocked",
-        "is_in_doubt",
-        "is_numbered",
-        "is_relayed",
-        "is_settled",
-        "leadership",
-        "notify_session_expiry",
-        "operation_id",
-        "refusal",
-        "sent_in",
-        "ticket",
-    )
+    is_numbered = False  # True once the command has a sequence number in a client session
+    expires_at = math.inf
+    ticket = 0  # set while the latest attempt waits in the leader's line (`overload/tickets.py`)
+    is_relayed = False  # if True, the result comes from the leader (`relay.py`)
+    is_in_doubt = False  # True if an earlier attempt to send the command may have taken effect
+    # Whether to tell the client that its session has expired, so that it opens a new one.
+    notify_session_expiry = False
+    # For a command that must keep its order, `Chain.after` of its chain.
+    followers: Callable[[ForwardedCall], list[ForwardedCall]] | None = None
+    is_blocked = False  # True while an earlier command of its chain has no result
+    is_at_fault = False  # True once a leader has named it as the cause of a rejection
+    is_settled = False  # True once a state machine has reached its entry
+    cancel_reason = ""
+    leadership = 0.0  # `LeaderClient.leadership` when the call began
+    refusal = NOT_TRIED  # why the command has not been sent or accepted yet
+    # The only term in which the latest attempt can be appended (0 if any), and the value of
+    # `ForwardedCalls.restores` before that attempt.
+    sent_in = NO_TERM, 0
+    _is_recalled = False
 
     def __init__(
         self,
@@ -78,39 +73,13 @@ class ForwardedCall:
         operation_id: str = "",
         extensions: bytes = b"",
     ) -> None:
-        self.id = call_id
-        self.command = command
-        self.future = future
-        self.operation_id = operation_id
-        # The caller's value for `Log.extensions`. `id` ends with these bytes.
-        self.extensions = extensions
-        # Whether the command has been given a sequence number in a client session.
-        self.is_numbered = False
-        self.expires_at = math.inf
-        self.ticket = (
-            0  # set while the latest attempt waits in the leader's line (`overload/tickets.py`)
-        )
-        self.is_relayed = False  # if True, the result comes from the leader (`relay.py`)
-        # Whether an earlier attempt to send the command may have taken effect.
-        self.is_in_doubt = False
-        # Whether to tell the client that its session has expired, so that it opens a new one.
-        self.notify_session_expiry = False
-        # For a command that must keep its order, `Chain.after` of its chain.
-        self.followers: Callable[[ForwardedCall], list[ForwardedCall]] | None = None
-        self.is_blocked = False  # True while an earlier command of its chain has no result
-        self.is_at_fault = False  # True once a leader has named it as the cause of a rejection
-        self.is_settled = False  # True once a state machine has reached its entry
-        self.cancel_reason = ""
-        self.leadership = 0.0  # `LeaderClient.leadership` when the call began
-        self.refusal = NOT_TRIED  # why the command has not been sent or accepted yet
-        # The only term in which the latest attempt can be appended (0 if any), and the value of
-        # `ForwardedCalls.restores` before that attempt.
-        self.sent_in = NO_TERM, 0
+        """`extensions` is the caller's value for `Log.extensions`, with which `call_id` ends."""
+        self.id, self.command, self.future = call_id, command, future
+        self.operation_id, self.extensions = operation_id, extensions
         # A thread must take the call's single token to send or withdraw the command. The token is
         # in `_free` while the command is queued, and in `_taken` while it is in flight.
         self._free: list[bool] = [True]
         self._taken: list[bool] = []
-        self._is_recalled = False
 
     def claim(self) -> bool:
         """Claim the command for sending. Return False if it is in flight or was withdrawn."""
@@ -266,7 +235,7 @@ class ForwardedCalls:
 
     def future_of(self, log: Log) -> ApplyFuture | None:
         """Return the future of the call that waits for an entry's result, if there is one."""
-        call = self._by_id.get(log.extensions) if log.extensions else None
+        call = self._by_id.get(log.extensions)
         return None if call is None else call.future
 
     def find(self, logs: Sequence[Log]) -> Sequence[bool]:
@@ -277,7 +246,7 @@ class ForwardedCalls:
         """Deliver the results of applied commands, and resend commands whose entries were lost."""
         if self._by_id:
             for log, result in zip(logs, results, strict=True):
-                call = self._by_id.get(log.extensions) if log.extensions else None
+                call = self._by_id.get(log.extensions)
                 # Check the id second, because the relay's answer may lead to a new one.
                 if call is not None and not call.is_relayed and call.id == log.extensions:
                     self._by_entry.pop((log.term, log.index), None)
@@ -291,9 +260,8 @@ class ForwardedCalls:
                 call = self._by_entry.pop((log.term, log.index), None)
                 if call is not None:
                     self.retry_or_fail(call)
-            if is_new_term:
-                self._resend_before_term(last.term)
         if is_new_term:
+            self._resend_before_term(last.term)
             self._on_new_term()
 
     def _resend_before_term(self, term: int) -> None:

@@ -6,10 +6,9 @@ BUGS = (
     bug(
         "command that may be on its way is forwarded again",
         "a broken connection is taken for proof that the leader has nothing",
-        "Forwarder._handle_response",
-        "                    self._mark_in_doubt(batch, refusal)\n                    return"
-        " True\n",
-        "                    pass\n",
+        "Forwarder._handle_error",
+        "self._mark_in_doubt(batch, describe_error(error))\n                return True",
+        "pass",
         caught_by="tests/unit/engine/test_forwarding.py::test_a_command_in_doubt_is_not_retried",
     ),
     bug(
