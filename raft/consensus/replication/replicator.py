@@ -118,10 +118,9 @@ class PeerReplicator:
         # Whether the replication thread must close the pipeline, and search again for the last
         # entry that matches the peer's log.
         self._pipeline_broken = False
-        self._has_new_records = False  # see `send_records`
         self._wants_snapshot = False  # see `send_snapshot`
         self._offered = NO_INDEX, -math.inf  # the latest such snapshot, and when its transfer ended
-        self._repeat_records_after = math.inf  # an index, see `_build_request_with_records`
+        self._records_due_after = math.inf  # they are sent once `next_index` has passed this
         # True if the peer is up to date, in which case the replication thread sleeps longer.
         self._is_idle = False
         self.snapshot_sender = SnapshotSender(context)  # used by the replication thread
@@ -204,7 +203,7 @@ class PeerReplicator:
         """
         with self._lock:
             self._failures = 0
-            self._has_new_records = self._send_pending = True
+            self._records_due_after, self._send_pending = NO_INDEX, True
             self._changed.notify_all()
 
     def stop(self) -> None:
@@ -289,7 +288,8 @@ class PeerReplicator:
                 remaining = window.sent_at + period - context.runtime.monotonic()
                 if remaining <= 0.0:
                     self._send_pending, remaining = True, period
-                if (self._send_pending or self._are_records_due()) and window.has_room():
+                are_records_due = self._progress.next_index > self._records_due_after
+                if (self._send_pending or are_records_due) and window.has_room():
                     return True
                 limit = self._removal[1].remaining() if self._removal else None
                 self._changed.wait(min(remaining, limit or remaining))
@@ -327,7 +327,7 @@ class PeerReplicator:
             if self._wants_snapshot and self._try_acquire_slot():
                 self._send_offered_snapshot()
             elif self._is_pipelining():
-                self._send_next()
+                self._send_next(may_block=True)
             else:
                 self._probe()
         except LogCompactedError:
@@ -387,18 +387,18 @@ class PeerReplicator:
         that they belong to, they are sent again right after that entry.
         """
         context = self._context
-        self._has_new_records = False  # first, so that a change from now on is sent again
+        with self._lock:  # first, so that a change from now on is sent again
+            self._records_due_after = math.inf
         records = context.incarnation_records(self._server.id)
         newest = max((record.since for record in records), default=NO_INDEX)
-        self._repeat_records_after = newest if newest >= next_index else math.inf
+        if newest >= next_index:
+            with self._lock:
+                self._records_due_after = min(self._records_due_after, newest)
         return replace(
             _build_request(context, next_index, is_empty=True),
             records=records,
             term_ranges=context.term_ranges(),
         )
-
-    def _are_records_due(self) -> bool:
-        return self._has_new_records or self._progress.next_index > self._repeat_records_after
 
     def _handle_rejection(self, response: AppendEntriesResponse) -> None:
         with self._lock:
@@ -450,65 +450,47 @@ class PeerReplicator:
         if window is not None:
             window.pipeline.close()
 
-    def _claim_send(self) -> InflightWindow | None:
-        """Claim the right to send the next request, and return the window to send it on.
+    def _send_inline(self) -> None:
+        """Send new entries on the calling thread, for as long as that cannot block."""
+        try:
+            while self._send_pending and self._send_next(may_block=False):
+                pass
+        except SupersededError:
+            pass  # the replication thread will get the same error and exit
+        except (RaftError, OSError) as error:
+            self._record_failure(error)
 
-        Return None if there is no usable pipeline, another thread is sending, or the window is
-        full. `_send_pending` then stays set, so another thread sends the new entries later.
+    def _send_next(self, *, may_block: bool) -> bool:
+        """Send new records, the next entries, or an empty request that carries the commit index.
+
+        Return False if that is left to another thread, in which case `_send_pending` stays set.
+        Only the replication thread may block.
         """
+        context = self._context
         with self._lock:
             window = self._window
             if window is None or self._pipeline_broken or not window.has_room():
-                return None
-            window.is_sending = True
-            window.sent_at = self._context.runtime.monotonic()
-            self._send_pending = False
-            return window
-
-    def _release_send(self, window: InflightWindow, *, is_sent: bool) -> None:
-        """Release the right to send. If nothing was sent, wake the replication thread to send."""
-        with self._lock:
-            window.is_sending = False
-            if not is_sent:
-                self._send_pending = True
-                self._changed.notify_all()
-
-    def _send_next(self) -> None:
-        """Send new records, the next entries, or an empty request that carries the commit index.
-
-        Runs on the replication thread, and may block.
-        """
-        if window := self._claim_send():
-            try:
-                next_index = self._progress.next_index
-                if self._are_records_due():
-                    self._send(window, self._build_request_with_records(next_index))
-                else:
-                    self._send(window, _build_request(self._context, next_index))
-            finally:
-                self._release_send(window, is_sent=True)
-
-    def _send_inline(self) -> None:
-        """Send new entries on the calling thread if that cannot block.
-
-        Otherwise, leave them to the replication thread.
-        """
-        while self._send_pending and (window := self._claim_send()):
-            next_index, is_sent = self._progress.next_index, False
-            try:
-                if self._context.log.cached(next_index - 1) and not self._are_records_due():
-                    request = _build_request(self._context, next_index)
-                    if window.can_send_without_blocking(request):
-                        self._send(window, request)
-                        is_sent = True
-            except SupersededError:
-                pass  # the replication thread will get the same error and exit
-            except (RaftError, OSError) as error:
-                self._record_failure(error)
-            finally:
-                self._release_send(window, is_sent=is_sent)
-            if not is_sent:
-                return
+                return False
+            window.is_sending, window.sent_at = True, context.runtime.monotonic()
+            self._send_pending, next_index = False, self._progress.next_index
+        is_sent = False
+        try:
+            if next_index > self._records_due_after:
+                request = self._build_request_with_records(next_index) if may_block else None
+            elif may_block or context.log.cached(next_index - 1):
+                request = _build_request(context, next_index)
+            else:
+                request = None
+            if request is not None and (may_block or window.can_send_without_blocking(request)):
+                self._send(window, request)
+                is_sent = True
+        finally:
+            with self._lock:
+                window.is_sending = False
+                if not (is_sent or may_block):
+                    self._send_pending = True
+                    self._changed.notify_all()
+        return is_sent
 
     def _send(self, window: InflightWindow, request: AppendEntriesRequest) -> None:
         last = request.prev_log_index + len(request.entries)
@@ -521,7 +503,7 @@ class PeerReplicator:
                 self._changed.notify_all()
             window.inflight.append(InflightRequest(last, window.sent_at, request))
             self._progress.next_index = last + 1
-            if last < self._context.log.last_index() or self._are_records_due():
+            if last < self._context.log.last_index() or last >= self._records_due_after:
                 self._send_pending = True
         try:
             window.pipeline.append_entries(request)

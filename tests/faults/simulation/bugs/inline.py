@@ -38,9 +38,9 @@ BUGS = (
     bug(
         "what cannot leave at once is forgotten",
         "a request that would have to wait is not left to the repl thread",
-        "PeerReplicator._release_send",
-        "            if not is_sent:\n",
-        "            if False:\n",
+        "PeerReplicator._send_next",
+        "if not (is_sent or may_block):",
+        "if False:",
         caught_by="tests/unit/engine/test_replication.py::test_the_appending_thread_sends_entries_if_the_pipeline_has_room",
     ),
     bug(
