@@ -247,8 +247,16 @@ class Core(NodeContext):
                 reloaded.
             StoppingError: the node is shutting down. The write may still complete.
         """
-        if self.inbox.role_lock.is_held_inline:
-            write = _write_inline(self.inbox, self.disk, name, action)
+        inbox, role_lock = self.inbox, self.inbox.role_lock
+        if role_lock.is_held_inline:
+            # The main thread may exit during this write, and the caller must then change no more
+            # state. Set the flag before checking `closed`. The main thread reads the two in the
+            # opposite order, so at least one thread sees the other's change.
+            role_lock.inline_write_in_progress = True
+            write = None if inbox.closed else self.disk.write_inline(name, action)
+            role_lock.inline_write_in_progress = False
+            if write is None or inbox.closed:
+                raise StoppingError("the node is shut down")
         else:
             write = self.wait_for_write(self.disk.submit(name, action, self.on_write_done))
         if write.error is not None:
@@ -421,20 +429,3 @@ class Core(NodeContext):
         """Fail every request that remains in the closed inbox with a shutdown error."""
         for message in self.inbox.drain():
             fail_request(message, self.inbox.closed_error())
-
-
-def _write_inline(inbox: Inbox, disk: DiskWriter, name: str, action: Callable[[], None]) -> Write:
-    """Perform a write on the calling thread, which is handling a message inline.
-
-    The main thread may exit before the write finishes. In that case, raise `StoppingError` so that
-    the caller changes no more state.
-    """
-    role_lock = inbox.role_lock
-    # Set this flag before checking `inbox.closed`. The main thread reads the two in the opposite
-    # order, so at least one thread sees the other's change.
-    role_lock.inline_write_in_progress = True
-    write = None if inbox.closed else disk.write_inline(name, action)
-    role_lock.inline_write_in_progress = False
-    if write is None or inbox.closed:
-        raise StoppingError("the node is shut down")
-    return write

@@ -1,6 +1,5 @@
 """The leader role: appends commands to the log, replicates them and commits them (§5.3, §5.4.2)."""
 
-from functools import partial
 from typing import Any
 
 from raft.consensus.batching import make_request_batcher
@@ -86,7 +85,7 @@ class Leader(Role):
             core.membership.latest,
             self.start_index,
             lambda: core.inbox.handle_or_post(CommitAdvanced(self.term)),
-            self._post_peer_reached_index,
+            self._on_peer_reached_index,
         )
         self.inflight = InFlight(core.metrics)  # client requests whose entries are uncommitted
         # The most recently submitted disk write of new log entries. Entries that are appended
@@ -335,11 +334,6 @@ class Leader(Role):
 
     # ---- committing ----
 
-    def _post_peer_reached_index(self, server_id: ServerID, index: int) -> None:
-        self.core.inbox.post(
-            LeaderCallback(self.term, partial(self._on_peer_reached_index, server_id, index))
-        )
-
     def on_commit(self, message: CommitAdvanced) -> None:
         """Advance the commit index, and pass the committed requests to the FSM thread."""
         if message.term != self.term:
@@ -412,9 +406,13 @@ class Leader(Role):
             self.changes.reject_queued(refusal)
 
     def _on_peer_reached_index(self, server_id: ServerID, index: int) -> None:
-        """Resume any transfer or promotion that was waiting for a peer to replicate `index`."""
-        self.transfers.on_peer_reached_index(server_id, index)
-        self.changes.on_peer_reached_index(server_id, index)
+        """Resume any transfer or promotion that waits for a peer to store `index`. Any thread."""
+
+        def resume() -> None:
+            self.transfers.on_peer_reached_index(server_id, index)
+            self.changes.on_peer_reached_index(server_id, index)
+
+        self.core.inbox.post(LeaderCallback(self.term, resume))
 
     def on_user_restore(self, message: UserRestore) -> None:
         """Start a user restore, which replaces the cluster's state with the caller's snapshot."""

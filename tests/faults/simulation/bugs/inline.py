@@ -6,16 +6,16 @@ BUGS = (
     bug(
         "inline handler responds before its write is durable",
         "durable before acknowledged: nobody waits for the write that is left to the disk thread",
-        "core._write_inline",
-        "    write = None if inbox.closed else disk.write_inline(name, action)\n",
-        "    write = None if inbox.closed else disk.submit(name, action)\n",
+        "Core.write",
+        "self.disk.write_inline(name, action)",
+        "self.disk.submit(name, action)",
         caught_by="tests/unit/engine/test_role_lock.py::test_an_inline_handler_responds_only_after_its_write",
     ),
     bug(
         "inline handler is mistaken for the main thread",
         "it waits for its disk where the main thread waits for news",
         "Core.write",
-        "        if self.inbox.role_lock.is_held_inline:\n",
+        "        if role_lock.is_held_inline:\n",
         "        if False:\n",
         caught_by="tests/unit/engine/test_role_lock.py::test_entries_are_stored_and_answered_by_the_thread_that_brings_them",
     ),
@@ -54,9 +54,9 @@ BUGS = (
     bug(
         "inline handler ignores a failed write",
         "the error of a write is lost on the way to the inline handler",
-        "core._write_inline",
-        "    role_lock.inline_write_in_progress = False\n",
-        "    role_lock.inline_write_in_progress = False\n    write.error = None\n",
+        "Core.write",
+        "role_lock.inline_write_in_progress = False",
+        "role_lock.inline_write_in_progress = False; write.error = None",
         caught_by="tests/unit/engine/test_role_lock.py::test_the_main_thread_probes_the_disk_soon_after_a_failed_inline_write",
     ),
 )
