@@ -56,19 +56,14 @@ class SnapshotReceiver:
             rpc.respond(None, StorageFailedError(f"{core.local_id} cannot accept a snapshot now"))
             return
         if not 0 <= request.snapshot_version <= SNAPSHOT_VERSION:
-            rpc.respond(
-                None, SnapshotError(f"unsupported snapshot version {request.snapshot_version}")
-            )
-            return
+            raise SnapshotError(f"unsupported snapshot version {request.snapshot_version}")
         try:
             check_configuration(request.configuration)
         except ValueError as exc:
             # For example, a version 0 snapshot lists its peers in a field that this protocol does
             # not carry.
-            rpc.respond(
-                None, SnapshotError(f"the snapshot's configuration contains no usable peers: {exc}")
-            )
-            return
+            text = f"the snapshot's configuration contains no usable peers: {exc}"
+            raise SnapshotError(text) from exc
         if request.term > core.state.term or core.state.role is not RaftState.FOLLOWER:
             core.become_follower(request.term)
         core.replication_lag.observe_snapshot(request.last_log_index)
