@@ -43,10 +43,8 @@ class Follower(Role):
         self.handlers[LeaderExited] = self.on_leader_exited
         self.handlers[VoteReceived] = core.first_election.record
         # If this process was paused, the follower postpones its election, but only once until it
-        # hears from the leader again. The first field records that it has done so. The second holds
-        # the time of the last leader contact before the pause, or None if there was none.
-        self._postponed_for_pause = False
-        self._contact_before_pause: float | None = None
+        # hears from the leader again. This is `NodeState.last_contact` as of that pause.
+        self._contact_before_pause: float | None = -math.inf
         self._restoring_leader = RestoringLeader(core)
         self._campaign_at = 0.0
         # When to test the failed disk next, or infinity while the disk is healthy.
@@ -168,10 +166,10 @@ class Follower(Role):
         If this process was paused, by a held GIL or a suspended machine, messages from the leader
         may still be unread. The election is postponed only once per leader contact.
         """
-        already_postponed = self._postponed_for_pause and self._contact_before_pause == contact
+        already_postponed = self._contact_before_pause == contact
         if already_postponed or not was_stalled(late, self.core.config.leader_lease_timeout):
             return False
-        self._postponed_for_pause, self._contact_before_pause = True, contact
+        self._contact_before_pause = contact
         self.report_process_pause(late)
         return True
 
@@ -201,39 +199,28 @@ class Follower(Role):
 
     def _may_campaign(self, *, is_timeout: bool = True) -> bool:
         core, members = self.core, self.core.membership
-        if members.latest_index == NO_INDEX:
-            return self._decline_election(
-                "no cluster yet: waiting to be bootstrapped, or to be added by a leader"
-            )
-        may_lead = members.may_lead(core.local_id)
-        if not may_lead and members.is_stable():
-            return self._decline_election(
-                "not a voter in the committed configuration, aborting election"
-            )
-        if is_timeout:
+        has_cluster, may_lead = members.latest_index != NO_INDEX, members.may_lead(core.local_id)
+        if is_timeout and has_cluster and (may_lead or not members.is_stable()):
             count(core.metrics, "raft.transition.heartbeat_timeout")
-        if not may_lead:
-            return self._decline_election(
-                "heartbeat timeout reached, not a voter in the latest configuration"
-            )
-        if reason := reason_not_to_campaign(core):
-            return self._decline_election(f"{reason}, aborting election")
-        if core.lease_promise.forbids_vote_for(core.local_id):
-            return self._decline_election(
-                "lease promise to the leader has not expired, aborting election"
-            )
-        if core.elections.is_slow_election_running():
+        if not has_cluster:
+            warning = "no cluster yet: waiting to be bootstrapped, or to be added by a leader"
+        elif not may_lead and members.is_stable():
+            warning = "not a voter in the committed configuration, aborting election"
+        elif not may_lead:
+            warning = "heartbeat timeout reached, not a voter in the latest configuration"
+        elif reason := reason_not_to_campaign(core):
+            warning = f"{reason}, aborting election"
+        elif core.lease_promise.forbids_vote_for(core.local_id):
+            warning = "lease promise to the leader has not expired, aborting election"
+        elif core.elections.is_slow_election_running():
             return False
-        if core.runtime.monotonic() < core.elections.no_campaign_until:
-            return self._decline_election(
-                "backing off after a commit stall as leader, aborting election"
-            )
-        return True
-
-    def _decline_election(self, reason: str) -> bool:
+        elif core.runtime.monotonic() < core.elections.no_campaign_until:
+            warning = "backing off after a commit stall as leader, aborting election"
+        else:
+            return True
         if not self._warned:
             self._warned = True
-            self.core.logger.warning(reason)
+            core.logger.warning(warning)
         return False
 
     def on_reload(self, message: ConfigReloaded) -> None:
