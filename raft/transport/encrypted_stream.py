@@ -168,7 +168,7 @@ class EncryptedStream(SocketStream):
         if self._peeked_byte:
             buffer[:1], self._peeked_byte = self._peeked_byte, b""
             return 1
-        raw = b""
+        raw, size = b"", len(buffer)
         if not self._may_have_buffered:
             try:
                 raw = self.sock.recv(_READ_SIZE)
@@ -179,7 +179,7 @@ class EncryptedStream(SocketStream):
         with self._tls_lock:
             self._incoming.write(raw)
             try:
-                count: int = self._tls.read(len(buffer), buffer)  # type: ignore[assignment]
+                count: int = self._tls.read(size, buffer)  # type: ignore[assignment]
             except ssl.SSLWantReadError:
                 self._may_have_buffered = False
                 if self._outgoing.pending > _MAX_PENDING_TLS_BYTES:
@@ -189,7 +189,10 @@ class EncryptedStream(SocketStream):
                 return None  # the record is incomplete or has no application data
             except ssl.SSLZeroReturnError:
                 return 0
-            self._may_have_buffered = self._incoming.pending > 0 or self._tls.pending() > 0
+            # Part of a record is left only if the buffer is full. Asking OpenSSL releases the GIL.
+            self._may_have_buffered = self._incoming.pending > 0 or (
+                count == size and self._tls.pending() > 0
+            )
         return count
 
     def _connection_lost_error(self, cause: object = None) -> ConnectionLostError:
