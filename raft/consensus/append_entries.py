@@ -15,7 +15,7 @@ from raft.consensus.disk_loss.lost_writes import is_in_effect, reject_leader
 from raft.consensus.disk_loss.own_vote import wants_vote
 from raft.consensus.restore.restoring_leader import record_announcement
 from raft.errors import LogNotFoundError, RemoteError, StorageFailedError
-from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Request
+from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Request, ServerReport
 from raft.metrics import timed
 from raft.types import PROTOCOL_VERSION, Log, LogType, RaftState
 
@@ -42,8 +42,8 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
     ):
         last = core.raft_log.last_index()
         epoch = core.epochs.latest() if core.epochs.compared_term == request.term else 0
-        _record_heartbeat(core, request)
-        report = core.hooks.answer_heartbeat(request)
+        record_announcement(core, request)
+        core.state.leader_report = request.report or core.state.leader_report
         rpc.respond(
             AppendEntriesResponse(
                 core.header,
@@ -53,19 +53,13 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
                 promise=promise,
                 epoch=epoch,
                 wants_vote=wants_vote(core),
-                **report,
+                report=core.hooks.exchange_reports(request.report),
             )
         )
     elif _is_stalled_before_term(core, request):
         rpc.respond(None, StorageFailedError(f"a write to the disk of {core.local_id} has stalled"))
     else:
         core.inbox.deliver(rpc)
-
-
-def _record_heartbeat(core: Core, heartbeat: AppendEntriesRequest) -> None:
-    core.hooks.on_heartbeat(heartbeat)
-    core.silences.learn(heartbeat.silences)
-    record_announcement(core, heartbeat)
 
 
 def _is_stalled_before_term(core: Core, request: Request) -> bool:
@@ -86,7 +80,7 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
         rpc.respond(None, StorageFailedError(f"the disk of {core.local_id} failed: {error}"))
         return
     is_heartbeat = request.is_heartbeat()
-    _follow(core, rpc, request, is_heartbeat)
+    report = _follow(core, rpc, request, is_heartbeat)
     leader_records.take_records(core, request)
 
     # 2. Reject the entries unless the log has the one before them (§5.3).
@@ -95,7 +89,11 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
     if not has_previous:
         core.logger.debug("refusing entries prev_index=%d", request.prev_log_index)
         last = core.raft_log.last_index()
-        rpc.respond(AppendEntriesResponse(core.header, request.term, last, no_retry_backoff=True))
+        rpc.respond(
+            AppendEntriesResponse(
+                core.header, request.term, last, no_retry_backoff=True, report=report
+            )
+        )
         return
 
     # 3 and 4. Replace conflicting entries, and store the new ones durably.
@@ -115,23 +113,30 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
     leader_records.clear_commit_floor(core, request, commit)
 
     core.state.set_last_contact(core.runtime.monotonic())
-    last, report = core.raft_log.last_index(), core.hooks.answer_entries(request)
-    rpc.respond(AppendEntriesResponse(core.header, request.term, last, success=True, **report))
+    last = core.raft_log.last_index()
+    rpc.respond(
+        AppendEntriesResponse(
+            core.header, request.term, last, True, has_news=core.has_news, report=report
+        )
+    )
 
 
-def _follow(core: Core, rpc: RPC, request: AppendEntriesRequest, is_heartbeat: bool) -> None:
-    """Accept the sender as the leader of its term (§5.2)."""
+def _follow(
+    core: Core, rpc: RPC, request: AppendEntriesRequest, is_heartbeat: bool
+) -> ServerReport | None:
+    """Accept the sender as the leader of its term (§5.2). Return the report, if it asks for one."""
     if request.term > core.state.term or core.state.role is not RaftState.FOLLOWER:
         core.become_follower(request.term)
     if is_heartbeat:
-        _record_heartbeat(core, request)
+        record_announcement(core, request)
     else:
         _learn_from_leader(core, request)
-    core.follow_leader(request.header)
+    core.follow_leader(request.header, request.report)
     if write := core.lease_promise.update_duration():
         core.write("promise", write)
     if not is_heartbeat:
         core.adopt_cluster_id(rpc)
+    return core.hooks.exchange_reports(request.report) if is_heartbeat or request.report else None
 
 
 def _apply_committed(core: Core, rpc: RPC, commit: int) -> None:

@@ -38,7 +38,7 @@ from raft.errors import (
 )
 from raft.interfaces import LogStore, SnapshotStore, StableStore, Transport
 from raft.logs import Logger
-from raft.messages import RPC, RequestVoteRequest, RPCHeader
+from raft.messages import RPC, RequestVoteRequest, RPCHeader, ServerReport
 from raft.metrics import Saturation, timed
 from raft.observer import LatestValue, LeaderObservation
 from raft.runtime import Event, ThreadGroup, Throttle
@@ -83,8 +83,8 @@ class Core(NodeContext):
     Main thread only, unless noted otherwise. Throughout the engine, "main thread" means the thread
     that holds the role lock (see `role_lock.py`).
 
-    Fields without a default are set once, when the node is assembled; only `header` is replaced
-    later. Each remaining field is assigned by a single module.
+    Fields without a default are set once, when the node is assembled; only `header` and `report`
+    are replaced later. Each remaining field is assigned by a single module.
     """
 
     logger: NodeLogger
@@ -106,6 +106,7 @@ class Core(NodeContext):
     leader_ch: LatestValue
     local_id: ServerID
     header: RPCHeader  # identifies this server in every message that it sends
+    report: ServerReport  # what the additions tell the peers
     membership: Membership
     main_exited: Event  # set once the main thread has left its role loop
     pending_restore: PendingRestore  # a snapshot from `Raft.restore` that is not committed yet
@@ -134,6 +135,7 @@ class Core(NodeContext):
     # entries.
     storage_error: BaseException | None = None
     last_pause: ProcessPause | None = None
+    has_news: bool = True  # True if no leader has fetched the present `report`
     # The terms of the last two heartbeats, or None for one that announced no user restore.
     # The last one alone would not do, because it may be an older one that has arrived late.
     restoring_terms: tuple[int | None, int | None] = None, None
@@ -216,7 +218,7 @@ class Core(NodeContext):
                 self.state.record_event(f"{server_id} leads, at {address}")
                 self.hooks.on_leader_known()
 
-    def follow_leader(self, leader: RPCHeader) -> None:
+    def follow_leader(self, leader: RPCHeader, report: ServerReport | None = None) -> None:
         """Record the sender of a request in the current term as the leader.
 
         Any such request counts as contact, even a rejected one. Otherwise a follower whose log does
@@ -224,6 +226,8 @@ class Core(NodeContext):
         """
         if write := self.commit_floor.observe_leader(self.state.term):
             self.write("first leader", write)
+        if report is not None or leader.id != self.state.leader_header.id:
+            self.state.leader_report = report or ServerReport()
         self.state.leader_header = leader
         self.set_leader(leader.id, leader.address)
         self.state.set_last_contact(self.runtime.monotonic())

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raft.consensus.context import NodeContext
+from raft.consensus.inbox_messages import VoteReceived
 from raft.encoding.refusals import Refusal
 from raft.messages import RPCHeader
 from raft.runtime import Runtime, Throttle, backoff, random_timeout
@@ -69,7 +70,7 @@ class ElectionHistory:
         # The latest candidate that was not a member or used the wrong address, and the time of its
         # vote request.
         self.non_member_candidate: tuple[RPCHeader, float] = RPCHeader(), 0.0
-        self.votes: dict[ServerID, tuple[int, RPCHeader]] = member_table()  # with their terms
+        self.votes: dict[ServerID, tuple[int, VoteReceived]] = member_table()  # with their terms
         self.vote_stored_at = -math.inf  # when this node last stored its term and vote
         self._slow_election_until = -math.inf
         # True if the next election round is part of a leadership transfer (thesis 3.10). That
@@ -86,9 +87,9 @@ class ElectionHistory:
         # this node refused for their shorter logs.
         self._first_refusal_at = self._latest_refusal_at = -math.inf
 
-    def vote_headers(self, term: int) -> dict[ServerID, RPCHeader]:
-        """Return the headers of the voters that responded to this server's campaign in `term`."""
-        return {i: header for i, (at, header) in self.votes.items() if at == term}
+    def votes_in(self, term: int) -> dict[ServerID, VoteReceived]:
+        """Return the voters' responses to this server's campaign in `term`."""
+        return {i: vote for i, (at, vote) in self.votes.items() if at == term}
 
     def record_vote_write(self, seconds: float) -> None:
         """Record that storing the term and vote has just taken `seconds`."""

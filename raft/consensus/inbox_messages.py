@@ -11,7 +11,7 @@ from raft.consensus.backpressure import ApplyWindow, ByteBudget
 from raft.encoding.refusals import Cause
 from raft.errors import LogCorruptError
 from raft.futures import Future, IndexFuture
-from raft.messages import RPC, IncarnationRecord, RPCHeader, SnapshotReader
+from raft.messages import RPC, IncarnationRecord, ProgramInfo, RPCHeader, SnapshotReader
 from raft.runtime import Deadline
 from raft.types import (
     ChangeKind,
@@ -275,6 +275,7 @@ class VoteReceived:
     is_unreachable: bool = False  # True if the voter gave no sign of life
     cause: Cause = Cause.OTHER
     leader: ServerID = ""  # the leader because of which the voter refused
+    program: ProgramInfo | None = None
 
 
 @dataclass(frozen=True, slots=True)

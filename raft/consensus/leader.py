@@ -97,19 +97,19 @@ class Leader(Role):
         # Each new read increments a sequence number. Heartbeats carry that number, so a response
         # shows which reads it confirms.
         verifications = Verifications(core.membership.member_table())
+
+        def hooks() -> LeaderHooks:  # they need the following components, and so are built later
+            return self.hooks
+
         links = make_replication_context(
             core,
             self.commitment,
             verify_sequence=lambda: verifications.sequence,
             overdue=lambda: core.runtime.monotonic() - self.deadline,
             is_restoring=lambda: self.restores.is_loading(),
-            on_snapshot_wanted=lambda: self.hooks.on_snapshot_wanted(),
+            hooks=hooks,
         )
         self.peers = Peers(core, links, self.commitment)
-
-        def hooks() -> LeaderHooks:  # they need the next three components, and so are built later
-            return self.hooks
-
         self.reads = ReadQueue(
             core, self.start_index, self.peers, self.commitment, verifications, hooks
         )

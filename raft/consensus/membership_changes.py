@@ -48,7 +48,6 @@ lazy from raft.engine.leader_hooks import LeaderHooks
 # election timeout.
 _MAX_CATCH_UP_ROUNDS = 10
 _MIN_POLL_INTERVAL = 0.002  # seconds before the leader looks for the response to a heartbeat
-_RESTORE_ADVICE = "see its log. It tries again within 30 s, or when you restart it"
 _VOTE_REMOVING_KINDS = (ChangeKind.REMOVE_SERVER, ChangeKind.DEMOTE_VOTER)
 
 
@@ -393,10 +392,7 @@ class MembershipChanges:
         if entry is None or index < entry.target_index:
             return
         now = self._core.runtime.monotonic()
-        header = self._peers.reachable_headers().get(server_id)
-        if header and (reason := self._hooks.reason_not_to_promote(header)):
-            self._fail_catch_up(server_id, reason)
-        elif now - entry.round_started_at <= self._core.config.election_timeout:
+        if now - entry.round_started_at <= self._core.config.election_timeout:
             entry.round_ended_at = now
             self._promote_if_restored(server_id, entry, now)
         else:
@@ -412,13 +408,11 @@ class MembershipChanges:
         # Responses to heartbeats wake nobody, so poll for them at growing intervals.
         interval = min(max(_MIN_POLL_INTERVAL, now - since), self._core.config.commit_timeout)
         entry.check_at = now + interval
-        header = self._peers.header_since(server_id, since)
-        if header is None:
+        if (report := self._peers.reachable_reports(since=since).get(server_id)) is None:
             self._peers.heartbeat_peer(server_id)
-            return
-        if self._hooks.has_failed_restore(header):
-            self._fail_catch_up(server_id, "cannot restore the state", _RESTORE_ADVICE)
-        elif self._hooks.is_restoring(header):
+        elif objection := self._hooks.reason_not_to_promote(report):
+            self._fail_catch_up(server_id, *objection)
+        elif self._hooks.is_restoring(report):
             entry.is_restoring = True
         elif entry.is_restoring:  # the restore may have left its log behind
             self._begin_round(entry.message, entry.rounds + 1)

@@ -15,6 +15,7 @@ from raft.messages import (
     RequestPreVoteResponse,
     RequestVoteRequest,
     RequestVoteResponse,
+    ServerReport,
     TimeoutNowRequest,
     TimeoutNowResponse,
 )
@@ -78,6 +79,7 @@ def receive_request_vote(core: Core, rpc: RPC, request: RequestVoteRequest) -> N
             core.epochs.is_rolled_back,
             cause,
             leader,
+            core.report.program,
         )
     )
 
@@ -131,7 +133,8 @@ def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> Non
             f" but {core.local_id} is in term {core.state.term}"
         )
     has_vote = core.membership.latest.has_vote(core.local_id)
-    needs_fsm = not core.hooks.may_succeed_without_fsm(request.header)
+    report = request.report or ServerReport()
+    needs_fsm = not core.hooks.may_succeed_without_fsm(report)
     reason = reason_not_to_lead(core, needs_fsm=needs_fsm) if has_vote else "it has no vote"
     if reason:
         rpc.respond(None, NotLeaderError(f"{core.local_id} cannot campaign: {reason}"))
@@ -140,7 +143,7 @@ def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> Non
         "received leadership transfer request, starting election by=%s", request.header.id
     )
     core.state.record_event(f"{leader_id} hands leadership to {core.local_id}")
-    core.state.leader_header = request.header  # the next leader needs its last report
+    core.state.leader_report = report  # the former leader may stop before it answers the next
     core.elections.transfer_candidacy = True
     core.set_leader("", "")
     core.become(RaftState.CANDIDATE)

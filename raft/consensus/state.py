@@ -8,7 +8,7 @@ from typing import NamedTuple
 from raft.codec import decode_hard_state, encode_hard_state, loads
 from raft.errors import ProtocolError, RaftInternalError, StoreError
 from raft.interfaces import StableStore
-from raft.messages import RequestVoteRequest, RPCHeader
+from raft.messages import RequestVoteRequest, RPCHeader, ServerReport
 from raft.runtime import Deadline, Runtime
 from raft.types import (
     EMPTY_CONFIGURATION,
@@ -212,6 +212,7 @@ class NodeState:
         self.last_contact: float | None = None  # time of the last leader contact; None if never
         self._leader: tuple[ServerAddress, ServerID] = ("", "")
         self.leader_header = RPCHeader()  # of the leader that this server most recently followed
+        self.leader_report = ServerReport()  # of that leader; transport threads also set it
         self.leader_since = runtime.monotonic()  # when the known leader last changed
         # For lease reads, this server promises to vote only for its leader for a while. This holds
         # that leader's id and the time at which the promise expires (see `LeasePromise`).

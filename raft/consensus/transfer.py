@@ -203,7 +203,7 @@ class LeadershipTransfers:
 
     def _call_timeout_now(self, target: Server) -> Exception | None:
         core = self._core
-        request = TimeoutNowRequest(core.header, self._term)
+        request = TimeoutNowRequest(core.header, self._term, core.report)
         try:
             core.transport.timeout_now(
                 target.id, target.address, request, core.config.election_timeout

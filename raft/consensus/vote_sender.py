@@ -98,4 +98,5 @@ class VoteSender:
             response.header,
             cause=response.cause,
             leader=response.leader,
+            program=response.program if isinstance(response, RequestVoteResponse) else None,
         )

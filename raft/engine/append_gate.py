@@ -95,7 +95,7 @@ class AppendGate:
             return str(error)
         if request.seen_term not in (NO_TERM, term):
             return "the term has changed"
-        if reason := self.deployments.rejection(request.header):
+        if reason := self.deployments.rejection(request):
             return reason
         return _MIGRATING if self.upgrades.is_holding() else ""
 

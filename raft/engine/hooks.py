@@ -6,7 +6,7 @@ commit index. It runs on the main thread, unless its section says otherwise.
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, TypedDict
+from typing import Any
 
 from raft.consensus.inbox_messages import Apply, ReportChanged
 from raft.consensus.leader import Leader
@@ -18,7 +18,7 @@ from raft.engine.releases import elections
 from raft.engine.releases.labels import OtherReleaseError, OutvotedError
 from raft.engine.requests import receive_request
 from raft.engine.services import Services
-from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Request, RPCHeader
+from raft.messages import RPC, Request, ServerReport
 from raft.status.machine_status import explain_stall
 from raft.types import NO_INDEX, Log, LogType, Server, ServerAddress, ServerID, SnapshotMeta
 
@@ -28,15 +28,6 @@ _FOLLOWER_ADVICE = {
     LogType.COMMAND: "`apply` works only on the leader: use `call`, which forwards the command",
     LogType.BARRIER: "`barrier` works only on the leader: use `read_barrier` before a read",
 }
-
-
-class FollowerReport(TypedDict, total=False):
-    """The fields of an `AppendEntriesResponse` that the additions fill."""
-
-    backed_up_at: int
-    status: bytes
-    replay: int
-    wants_snapshot: int
 
 
 class NodeHooks:
@@ -114,7 +105,7 @@ class NodeHooks:
     def may_campaign_without_fsm(self, leaderless_seconds: float) -> bool:
         return elections.may_campaign(self._core, leaderless_seconds)
 
-    def may_succeed_without_fsm(self, leader: RPCHeader) -> bool:
+    def may_succeed_without_fsm(self, leader: ServerReport) -> bool:
         """Return True if both this server and `leader` stand by, and this one has come further."""
         return self._core.release_report().is_further_than(leader.release)
 
@@ -140,36 +131,21 @@ class NodeHooks:
         """Note that an offered snapshot is no longer on its way, whatever the outcome."""
         self._core.startup_replay.end_transfer()
 
-    # ---- heartbeats (any thread) ----
-
-    def add_report(self, heartbeat: AppendEntriesRequest) -> AppendEntriesRequest:
-        """Return the leader's previous heartbeat, with the additions' fields up to date."""
-        if (backed_up_at := self._core.last_backup.time()) != heartbeat.backed_up_at:
-            heartbeat = replace(heartbeat, backed_up_at=backed_up_at)
-        if (status := self._core.status.for_followers()) != heartbeat.status:
-            heartbeat = replace(heartbeat, status=status)
-        return heartbeat
-
-    def on_heartbeat(self, heartbeat: AppendEntriesRequest) -> None:
-        self._core.status.of_leader = heartbeat.status
-
-    def answer_heartbeat(self, heartbeat: AppendEntriesRequest) -> FollowerReport:
-        """Return the report for a response that the transport's thread sends."""
-        core, report = self._core, self.answer_entries(heartbeat)
-        report["replay"], report["wants_snapshot"] = core.startup_replay.report()
-        report["status"] = core.status.for_leader(core.fsm.pending())
-        return report
-
-    def answer_entries(self, request: AppendEntriesRequest) -> FollowerReport:
-        """Take over a heartbeat's time of the last backup, and report a later one."""
-        self._core.last_backup.merge(request.backed_up_at)
-        own = self._core.last_backup.time()
-        return {"backed_up_at": own if own > request.backed_up_at and request.is_heartbeat() else 0}
-
-    def read_report(self, response: AppendEntriesResponse) -> None:
-        self._core.last_backup.merge(response.backed_up_at)
-
     # ---- questions and notices from any thread ----
+
+    def exchange_reports(self, of_leader: ServerReport | None) -> ServerReport:
+        """Read the leader's report, and return this follower's."""
+        core, of_leader = self._core, of_leader or ServerReport()
+        core.last_backup.merge(of_leader.backed_up_at)
+        core.silences.learn(of_leader.silences)
+        core.has_news = False  # before the report is read, so that no change goes unannounced
+        replay_seconds, wants_snapshot = core.startup_replay.report()
+        return core.report._replace(
+            status=core.status.for_leader(core.fsm.pending()),
+            backed_up_at=core.last_backup.time(),
+            replay_seconds=replay_seconds,
+            wants_snapshot=wants_snapshot,
+        )
 
     def is_standby(self) -> bool:
         """Return True if the state machine applies nothing for now, although it has not failed."""

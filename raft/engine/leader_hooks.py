@@ -36,8 +36,10 @@ from raft.engine.releases.labels import RESTORE_FAILED, ReleaseReport, relabel
 from raft.engine.services import Services
 from raft.engine.versions.upgrades import Upgrades
 from raft.errors import NotAppliedError, RaftError, RestoreInProgressError
-from raft.messages import ReadIndexRequest, RPCHeader, SnapshotReader
+from raft.messages import ReadIndexRequest, ServerReport, SnapshotReader
 from raft.types import NO_INDEX, ServerID, SnapshotMeta
+
+_RESTORE_ADVICE = "see its log. It tries again within 30 s, or when you restart it"
 
 type Entries = Sequence[tuple[int, Apply]]  # requests with their indexes
 
@@ -89,6 +91,10 @@ class LeaderHooks:
         self.commands = CommandPath(core, leader, self.gate, self.frozen_clock)
         self.announcer = CommitAnnouncer(core, leader)
         self.write_obstacle = NOTHING_COMMITTED  # why commands cannot commit, or ""; any thread
+        # A leader stands by for a moment when it hands over, which its followers must not take for
+        # an outage. So they get its report as of its election.
+        own = core.report
+        self._report = ServerReport(own.program, release=own.release, sql=own.sql)
         self._was_busy = False  # whether the gate rejected every entry during this tick
 
     # ---- entering and leaving ----
@@ -193,7 +199,7 @@ class LeaderHooks:
     def on_read(self, request: ReadIndexRequest) -> None:
         self.announcer.on_read(request)
         if self.effect_log is not None:
-            self.effect_log.on_read(request.header)
+            self.effect_log.on_read(request.header.id, request.program)
 
     # ---- the steps of a tick, in the order of `Leader.on_deadline` ----
 
@@ -217,7 +223,7 @@ class LeaderHooks:
         # This server may have joined after the cluster left releases. A peer that has stopped at
         # one of their entries still needs a snapshot from `Deployments`.
         if not (release := self._core.features.release).is_used:
-            reports = (header.release for header in self._leader.peers.headers())
+            reports = (each.release for each in self._leader.peers.reports().values())
             if any(each and ReleaseReport.decode(each).needs for each in reports):
                 release.is_used = True
         self.deployments.on_tick()
@@ -254,9 +260,16 @@ class LeaderHooks:
 
     # ---- peers, transfers and membership changes ----
 
-    def on_snapshot_wanted(self) -> None:
-        """Note that a peer has begun to ask for a snapshot. Runs on its heartbeat thread."""
-        self.catch_up.wake()
+    def make_report(self, silences: bytes) -> ServerReport:
+        """Return the report for a follower. Runs on one of that peer's threads."""
+        status, backed_up_at = self._core.status.for_followers(), self._core.last_backup.time()
+        return self._report._replace(status=status, backed_up_at=backed_up_at, silences=silences)
+
+    def on_report(self, before: ServerReport, report: ServerReport) -> None:
+        """Read a follower's report, which has replaced `before`. Runs on one of its threads."""
+        self._core.last_backup.merge(report.backed_up_at)
+        if report.wants_snapshot and not before.wants_snapshot:
+            self.catch_up.wake()
 
     def check_successor(self, server_id: ServerID) -> None:
         """Raise `LeadershipTransferError` if a user has named a target that could not serve."""
@@ -275,16 +288,16 @@ class LeaderHooks:
     def reason_to_keep_vote(self) -> str:
         return self.deployments.reason_to_keep_vote()
 
-    def reason_not_to_promote(self, peer: RPCHeader) -> str:
-        lacking = self.upgrades.missing_on_peer(peer)
-        return f"applies nothing, because its program lacks {lacking}" if lacking else ""
+    def reason_not_to_promote(self, peer: ServerReport) -> tuple[str, str] | None:
+        """Return why a server that has the log cannot serve, and its error if that is known."""
+        if lacking := self.upgrades.missing_on_peer(peer.program):
+            return f"applies nothing, because its program lacks {lacking}", ""
+        has_failed = ReleaseReport.decode(peer.release).restore == RESTORE_FAILED
+        return ("cannot restore the state", _RESTORE_ADVICE) if has_failed else None
 
-    def is_restoring(self, peer: RPCHeader) -> bool:
+    def is_restoring(self, peer: ServerReport) -> bool:
         """Return True if a peer has yet to restore a snapshot that it has acknowledged."""
         return bool(ReleaseReport.decode(peer.release).restore)
-
-    def has_failed_restore(self, peer: RPCHeader) -> bool:
-        return ReleaseReport.decode(peer.release).restore == RESTORE_FAILED
 
     # ---- user restores ----
 

@@ -100,7 +100,7 @@ def _answer_readiness(core: Services, role: Role, request: ReadinessRequest) -> 
     if core.membership.latest.server(sender) is None:
         return respond(reason=f"{sender} is not a member")
     if report.state == ReleaseState.GUEST and role.hooks.effect_log is not None:
-        role.hooks.effect_log.welcomes(request.header)
+        role.hooks.effect_log.welcomes(sender, request.program)
     objection = role.hooks.deployments.reason_not_ready(sender, report)
     if objection is None:
         return respond(is_undecided=True)

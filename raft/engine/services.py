@@ -23,12 +23,12 @@ from raft.engine.releases.standby_check import StandbyCheck
 from raft.engine.versions.sql_entries import MissedAbortError
 from raft.engine.versions.tracker import VersionTracker
 from raft.interfaces import FSM
-from raft.messages import RPC, RPCHeader
+from raft.messages import RPC, RPCHeader, ServerReport
 from raft.status.apply_marker import ApplyMarker
 from raft.status.expiry import Expiry
 from raft.status.findings import Finding
 from raft.status.release_state import ReleaseState
-from raft.types import Peer
+from raft.types import Peer, ServerID
 
 
 @dataclass(slots=True, kw_only=True)
@@ -86,35 +86,53 @@ class Services(Core):
     def peers(self) -> tuple[Peer, ...]:
         """Return the replication state of each peer; empty unless this server leads."""
         leadership = self.leadership
-        return () if leadership is None else leadership.peers.states()
+        if leadership is None:
+            return ()
+        peers, reports = leadership.peers.states(), leadership.peers.reports()
+        return tuple(replace(i, priority=reports.get(i.id, ServerReport()).priority) for i in peers)
 
     def peer_headers(self) -> list[RPCHeader]:
         """Return the header of each peer's latest response; empty unless this server leads."""
         leadership = self.leadership
         return [] if leadership is None else leadership.peers.headers()
 
-    # ---- the header of outgoing messages ----
+    def peer_reports(self) -> dict[ServerID, ServerReport]:
+        """Return the latest report of each peer that has responded to this leader."""
+        leadership = self.leadership
+        return {} if leadership is None else leadership.peers.reports()
+
+    def peer_releases(self) -> dict[ServerID, labels.ReleaseReport]:
+        """Return the state of the release in each of the `peer_reports`."""
+        return {i: labels.ReleaseReport.decode(r.release) for i, r in self.peer_reports().items()}
+
+    # ---- this server's report ----
 
     def advertise_health(self, *, is_unhealthy: bool) -> None:
-        """Report this server's health in future messages. An unhealthy server has priority 0."""
+        """Bring this server's report up to date. An unhealthy server has priority 0."""
         # The last results of an outvoted server show the operator which server has differed.
         has_results = self.features.release.is_outvoted or not self.fsm.standby()
-        self.header = replace(
-            self.header,
+        report = ServerReport(
+            self.report.program,
             priority=0 if is_unhealthy else self.config.priority,
             is_unhealthy=is_unhealthy,
             results=self.fsm.checks.encoded_report() if has_results else b"",
             release=self.release_report().encode(),
             sql=b"" if self.features.sql is None else self.sql_report().encode(),
         )
+        self._advertise(report)
         if self.features.release.is_neutral and self.features.release.is_used:
             # The leader checks the name in forwarded commands, and this one follows the label.
-            name = labels.ReleaseReport(self.features.release.own, ReleaseState.PENDING).encode()
-            self.leader_client.header = replace(self.leader_client.header, release=name)
+            client = self.leader_client
+            client.program = client.program._replace(release=self.features.release.own)
 
     def advertise_release(self) -> None:
-        """Put the current report of the release in the header of future messages."""
-        self.header = replace(self.header, release=self.release_report().encode())
+        """Bring the release in this server's report up to date."""
+        self._advertise(self.report._replace(release=self.release_report().encode()))
+
+    def _advertise(self, report: ServerReport) -> None:
+        if report != self.report:
+            self.report = report
+            self.has_news = True
 
     def release_report(self) -> labels.ReleaseReport:
         """Return the state of this server's release. Thread-safe."""
@@ -187,7 +205,7 @@ class Services(Core):
         if standby is None or not standby.label:
             return ""
         if leader_id:
-            leader = labels.ReleaseReport.decode(self.state.leader_header.release)
+            leader = labels.ReleaseReport.decode(self.state.leader_report.release)
             is_missing = leader_id == self.local_id or not leader.can_apply()
         else:
             is_missing = self.state.leaderless_seconds() > 2 * self.config.election_timeout

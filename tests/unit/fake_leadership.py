@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace as Fake
 
-from raft.consensus.replication.heartbeat import HeartbeatReport
-from raft.messages import RPCHeader
+from raft.consensus.replication.heartbeat import HeartbeatStats
+from raft.messages import RPCHeader, ServerReport
 from raft.types import Peer
 
 
@@ -17,15 +17,24 @@ class FakeLeadership:
     headers: Sequence[RPCHeader] = ()
     target: str = ""
     write_obstacle: str = ""
-    reports: dict[str, HeartbeatReport] = field(default_factory=dict)
+    stats: dict[str, HeartbeatStats] = field(default_factory=dict)
     waiting: int = 0
+
+    def __post_init__(self):
+        for peer in self.states:
+            if peer.priority:
+                self.hear(peer.id, priority=peer.priority)
+
+    def hear(self, peer, **fields):
+        self.stats[peer] = HeartbeatStats(ServerReport(**fields))
 
     @property
     def peers(self):
         return Fake(
             states=lambda: tuple(self.states),
             headers=lambda: list(self.headers),
-            heartbeat_reports=lambda: self.reports,
+            heartbeat_stats=lambda: self.stats,
+            reports=lambda: {i: each.report for i, each in self.stats.items()},
             indexes=lambda: [peer.match_index for peer in self.states if peer.match_index],
             wait_for_nonvoters=lambda: None,
         )

@@ -10,11 +10,12 @@ from types import SimpleNamespace as Fake
 
 from raft.config import Config
 from raft.consensus.disk_loss.own_vote import intended_voters
-from raft.consensus.replication.heartbeat import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.encoding import sql_control
 from raft.engine.releases.labels import ReleaseReport, ReleaseTracker
+from raft.engine.services import Services
 from raft.engine.versions.tracker import Versions
-from raft.messages import RPCHeader
+from raft.messages import RPCHeader, ServerReport
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import entries, header, servers
 from raft.types import NO_ENTRY, EntryID, Log, Peer
@@ -51,47 +52,53 @@ class FakeSnapshotter:
 
 
 class FakePeers:
-    """All peers respond, except those in `silent`. Those in `down` also refuse connections."""
+    """All peers respond, except those in `silent`. Those in `down` also refuse connections.
+
+    `said` has the report of each peer, or None for one that has not responded yet.
+    """
 
     def __init__(self, core):
         self._core = core
-        self.said = {i.id: header(i.id) for i in core.membership.latest.servers if i.id != "n1"}
+        self.said = {i.id: ServerReport() for i in core.membership.latest.servers if i.id != "n1"}
         self.fields = {i: {"match_index": core.raft_log.last_index(), "lag": 0} for i in self.said}
-        self.silent, self.down, self.unhealthy = set(), set(), set()
+        self.silent, self.down = set(), set()
         self.voters = Fake(excluded=set())
         self.answered_at = float("inf")
         self.kicks = self.heartbeats = 0
         self.got_snapshot = set()
-        self.reports = {}
+        self.stats, self.disks = {}, {}
 
     def say(self, peer, **fields):
-        self.said[peer] = replace(header(peer), incarnation=f"disk-{peer}", **fields)
+        self.said[peer], self.disks[peer] = ServerReport(**fields), f"disk-{peer}"
 
-    def reachable_headers(self, only_voters=False):
+    def reports(self):
+        return {i: each for i, each in self.said.items() if each}
+
+    def _reachable(self, only_voters=False):
         voters = intended_voters(self._core.membership.latest)
-        said = {i: each for i, each in self.said.items() if i in voters or not only_voters}
-        return {i: each for i, each in said.items() if i not in self.silent | self.down}
+        return {i for i in self.said if i in voters or not only_voters} - self.silent - self.down
+
+    def reachable_reports(self, only_voters=False):
+        return {i: each for i, each in self.reports().items() if i in self._reachable(only_voters)}
+
+    def have_voters_reported(self, since=float("-inf")):
+        return self.answered_at > since and self._reachable(True) <= self.reports().keys()
 
     def counting_servers(self):
-        return {"n1", *self.reachable_headers()} - self.voters.excluded
+        return {"n1", *self._reachable()} - self.voters.excluded
 
     def responsive_voters(self):
         return self.counting_servers() - {"n1"}
 
-    def healthy_voters(self):
-        return self.responsive_voters() - self.unhealthy
-
-    def heartbeat_reports(self):
-        return {i: self.reports.get(i, HeartbeatReport(answered_for=1.0)) for i in self.said}
+    def heartbeat_stats(self):
+        stats = {i: self.stats.get(i, HeartbeatStats(answered_for=1.0)) for i in self.said}
+        return {i: stats[i]._replace(report=self.said[i] or ServerReport()) for i in stats}
 
     def alive(self):
         return sorted({*self.said, *self.silent} - self.down)
 
     def is_down(self, peer):
         return peer in self.down
-
-    def have_answered_since(self, moment, only_voters=False):
-        return self.answered_at > moment
 
     def kick(self):
         self.kicks += 1
@@ -137,7 +144,7 @@ class FakeCore:
     def __init__(self, configuration=THREE, length=9, release=""):
         self.runtime = ManualRuntime()
         self.config = Config(local_id="n1", election_timeout=1.0, shutdown_timeout=1.0)
-        self.header = header("n1")
+        self.header, self.report = header("n1"), ServerReport()
         self.membership = Fake(latest=configuration, latest_index=1, member_table=dict)
         self.raft_log, self.snapshot = FakeLog(length), NO_ENTRY
         self.raft_log.snapshot_boundary = lambda: self.snapshot
@@ -150,9 +157,10 @@ class FakeCore:
         self.fsm.timings = Fake(seconds={"snapshot": 0.0, "persist": 0.0, "restore": 0.0})
         self.startup_replay = Fake(is_replaying=lambda: False)
         self.leader_client, self.state.leader_header = Fake(), RPCHeader()
+        self.state.leader_report = ServerReport()
         self.snapshotter, self.others = FakeSnapshotter(), FakePeers(self)
         self.peers = self.others.states
-        self.report, self.sql = ReleaseReport(), sql_control.SQLReport()
+        self.own_release, self.sql = ReleaseReport(), sql_control.SQLReport()
         self.appended, self.events = [], []
         self.emit = self.events.append
 
@@ -166,10 +174,16 @@ class FakeCore:
         return not self.membership.latest.has_other_voter("n1")
 
     def peer_headers(self):
-        return list(self.others.said.values())
+        disks = self.others.disks
+        return [replace(header(i), incarnation=disks.get(i, "")) for i in self.peer_reports()]
+
+    def peer_reports(self):
+        return self.others.reports()
+
+    peer_releases = Services.peer_releases
 
     def release_report(self):
-        return self.report
+        return self.own_release
 
     def sql_report(self):
         return self.sql

@@ -66,8 +66,8 @@ def identify_voter(
     That is the case if the voter has lost its data. The round's `refusals` then record that.
     """
     incarnations = core.incarnations
-    if vote.header is not None and core.membership.latest.has_vote(vote.header.id):
-        core.elections.votes[vote.header.id] = core.state.term, vote.header
+    if vote.header and not vote.pre_vote and core.membership.latest.has_vote(vote.server_id):
+        core.elections.votes[vote.server_id] = core.state.term, vote
     check_for_rollback(core, vote.incarnation_records)
     verdict = incarnations.verdict(vote.server_id, vote.incarnation)
     # A voter that was rebuilt without this server's knowledge refuses it like any other voter.

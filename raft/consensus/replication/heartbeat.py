@@ -3,6 +3,9 @@
 Heartbeats have their own thread and their own transport connection, so a slow disk, a slow FSM or a
 large message cannot delay them. Their responses also confirm that this node is still the leader
 (thesis 6.4).
+
+A heartbeat and its response each carry a `ServerReport` for the hooks. So does the request with
+which a replicator begins, so a peer's report is known before any of its acknowledgements counts.
 """
 
 import math
@@ -20,7 +23,6 @@ from raft.consensus.inbox_messages import (
 from raft.consensus.replication.commitment import Commitment
 from raft.consensus.replication.silences import Silences
 from raft.consensus.replication.snapshot_slots import SnapshotSlots
-from raft.consensus.restore.restoring_leader import announce_restore
 from raft.consensus.storage.raft_log import RaftLog
 from raft.consensus.validation import check_term
 from raft.errors import PeerUnreachableError, RaftError, describe_error
@@ -31,6 +33,7 @@ from raft.messages import (
     AppendEntriesResponse,
     IncarnationRecord,
     RPCHeader,
+    ServerReport,
     TermRange,
 )
 from raft.metrics import Metrics, count
@@ -95,22 +98,19 @@ class ReplicationContext:
     silences: Silences
     is_restoring: Callable[[], bool] = bool  # True if a user restore may stall this process
     # These fields are the hooks of the same names.
-    add_report: Callable[[AppendEntriesRequest], AppendEntriesRequest] = lambda request: request
-    read_report: Callable[[AppendEntriesResponse], None] = lambda _: None
-    on_snapshot_wanted: Callable[[], None] = lambda: None
+    make_report: Callable[[bytes], ServerReport] = lambda _: ServerReport()
+    on_report: Callable[[ServerReport, ServerReport], None] = lambda _before, _report: None
     last_invalid_snapshot: Callable[[], int] = int
 
 
-class HeartbeatReport(NamedTuple):
+class HeartbeatStats(NamedTuple):
     """The outcome of the latest heartbeats to one peer."""
 
-    status: bytes = b""  # the `ServerStatus` of the latest response
-    received_at: float = 0.0  # the leader's time of day at that response
-    round_trip: float = 0.0  # of that heartbeat
+    report: ServerReport = ServerReport()  # the peer's latest
+    received_at: float = 0.0  # the leader's time of day at that report
+    round_trip: float = 0.0  # of the request that fetched it
     answered_for: float = 0.0  # the seconds since heartbeats have begun to succeed
     error: type[BaseException] | None = None  # of the latest heartbeat
-    replay_seconds: float = 0.0  # of the peer's replay since its start, or of a long backlog
-    wants_snapshot: int = 0  # see `AppendEntriesResponse`
     delay: float = 0.0  # the mean seconds by which recent heartbeats were later than the fastest
 
 
@@ -143,7 +143,7 @@ class HeartbeatSender:
         self._on_news = on_news  # called if the peer needs records, or has some to report
         self._lock = context.runtime.lock()  # guards the attributes below
         self._changed = context.runtime.condition(self._lock)
-        self._server = server
+        self.id, self._server = server.id, server
         self._heartbeat_requested = False
         self._skip_backoff = False
         self._counts_for_quorum = True
@@ -156,6 +156,8 @@ class HeartbeatSender:
         # Responses to requests that were sent before this time do not update `peer_header`. They
         # may come from a data directory that has since been wiped.
         self._identify_after = -math.inf
+        self._reported = ServerReport(), 0.0, 0.0  # the first fields of `HeartbeatStats`
+        self.reported_at = -math.inf  # when the request for that report was sent
         self.last_contact = context.runtime.monotonic()
         self.last_error = ""  # latest error from either replication or heartbeats
         # Only the heartbeat thread writes the following attributes, without the lock. Any thread
@@ -172,18 +174,18 @@ class HeartbeatSender:
         self.asking_incarnation: str | None = None  # set while the peer says `wants_vote`
         self._failed_at = 0.0
         self._confirmed_sequence = 0
-        self._status = b"", 0.0, 0.0  # the first fields of `HeartbeatReport`
-        self.replay = 0.0, 0  # `replay_seconds` and `wants_snapshot` of `HeartbeatReport`
         self._delay_average, self._sampled_at = 0.0, self.last_contact
         self._answering_since = math.inf
         self._error: type[BaseException] | None = None
 
-    def report(self) -> HeartbeatReport:
+    def report(self) -> ServerReport:
+        """Return the peer's latest report, which is blank for a Go server. Thread-safe."""
+        return self._reported[0]
+
+    def stats(self) -> HeartbeatStats:
         """Return what the heartbeats have shown. Thread-safe."""
         answered_for = max(0.0, self._context.runtime.monotonic() - self._answering_since)
-        return HeartbeatReport(
-            *self._status, answered_for, self._error, *self.replay, self._delay_average
-        )
+        return HeartbeatStats(*self._reported, answered_for, self._error, self._delay_average)
 
     def is_silent(self) -> bool:
         """Return True if the peer has not answered since its last failure, or in this term."""
@@ -241,8 +243,7 @@ class HeartbeatSender:
     def record_contact(self, peer: RPCHeader, sent_at: float) -> None:
         """Record that a response from the peer has arrived. Thread-safe.
 
-        Notify the main thread if the peer reports a new incarnation (the id of its data directory)
-        or other versions.
+        Notify the main thread if the peer reports a new incarnation (the id of its data directory).
 
         The response may have been delayed for any length of time. So only the leader lease may rely
         on the recorded contact time (`consensus/reads.py`).
@@ -251,14 +252,7 @@ class HeartbeatSender:
             self.last_contact = self._context.runtime.monotonic()
             if sent_at < self._identify_after:
                 return
-            is_new, before = (
-                peer.incarnation != self.peer_header.incarnation,
-                self.peer_header.digest,
-            )
-            if before[0] and not peer.digest[0] and not is_new:
-                # The peer has restarted and reports no state digest yet. Keep its previous digest,
-                # because a restart does not repair a diverged state.
-                peer = replace(peer, digest=before)
+            is_new = peer.incarnation != self.peer_header.incarnation
             self.peer_header = peer
             self.answered_request_at = max(self.answered_request_at, sent_at)
         # Ignore a peer that was removed, because another machine may now use its address.
@@ -267,11 +261,27 @@ class HeartbeatSender:
                 PeerIncarnationSeen(self._context.term, self._server.id, peer.incarnation)
             )
 
+    def exchange(self, server: Server, request: AppendEntriesRequest) -> AppendEntriesResponse:
+        """Send a request that has a report, and keep that of the response. Blocks. Thread-safe."""
+        context, runtime = self._context, self._context.runtime
+        began, sent_at = runtime.monotonic(), runtime.elapsed()
+        response = context.transport.append_entries(
+            server.id, server.address, request, context.config.heartbeat_timeout
+        )
+        report = response.report or ServerReport()
+        timing = runtime.wall_time_ns() / 1e9, runtime.elapsed() - sent_at
+        with self._lock:
+            # A response that was overtaken may come from the peer's previous process.
+            if response.term > context.term or began < self.reported_at:
+                return response
+            before, self._reported = self.report(), (report, *timing)
+            self.reported_at = began
+        context.on_report(before, report)
+        return response
+
     def run(self) -> None:
         """Run the heartbeat thread's main loop until it is stopped or sees a newer term."""
         context = self._context
-        request = AppendEntriesRequest(context.header, context.term)
-        announcement = announce_restore(context.header)
         while self._wait():
             if (
                 context.lease_check_overdue()
@@ -284,16 +294,14 @@ class HeartbeatSender:
             sequence = context.verify_sequence()
             began, sent_at = context.runtime.monotonic(), context.runtime.elapsed()
             server = self._server
-            request = context.add_report(request)
-            header = announcement if context.is_restoring() else context.header
-            if header is not request.header:
-                request = replace(request, header=header)
-            if (silences := self._due_silences(began)) != request.silences:
-                request = replace(request, silences=silences)
+            request = AppendEntriesRequest(
+                context.header,
+                context.term,
+                report=context.make_report(self._due_silences(began)),
+                is_restoring=context.is_restoring(),
+            )
             try:
-                response = context.transport.append_entries(
-                    server.id, server.address, request, context.config.heartbeat_timeout
-                )
+                response = self.exchange(server, request)
                 check_term(context.term, response.term)
             except (RaftError, OSError) as error:
                 self._record_failure(error, began)
@@ -383,7 +391,7 @@ class HeartbeatSender:
     def _record_success(
         self, response: AppendEntriesResponse, began: float, sent_at: float
     ) -> None:
-        """Record the contact, and what the response reports beyond hashicorp/raft's fields.
+        """Record the contact, and the response's fields for lost disks and lease reads.
 
         The request left at `began` by the monotonic clock, and at `sent_at` by `Runtime.elapsed`.
         """
@@ -391,12 +399,6 @@ class HeartbeatSender:
         # peer has answered another request since the last failure.
         was_heard = self.last_contact > self._failed_at
         self.record_contact(response.header, began)
-        runtime = self._context.runtime
-        self._status = response.status, runtime.wall_time_ns() / 1e9, runtime.elapsed() - sent_at
-        has_begun_to_ask = response.wants_snapshot and not self.replay[1]
-        self.replay = response.replay / 1000, response.wants_snapshot
-        if has_begun_to_ask:
-            self._context.on_snapshot_wanted()
         self._answering_since = min(self._answering_since, self.last_contact)
         self.asking_incarnation = response.header.incarnation if response.wants_vote else None
         has_restarted = self.incarnation_and_epoch[1] and not response.epoch
@@ -407,7 +409,6 @@ class HeartbeatSender:
             if not was_heard:
                 self._on_resumed()
             self._context.emit(ResumedHeartbeatObservation(self._server.id))
-        self._context.read_report(response)
         self.incarnation_and_epoch = response.header.incarnation, response.epoch
         if response.success and response.promise:
             seconds = response.promise / 1000

@@ -8,13 +8,14 @@ from raft.consensus.core import Core
 from raft.consensus.disk_loss.incarnations import IncarnationVerdict
 from raft.consensus.disk_loss.voters import VoterTracker
 from raft.consensus.replication.commitment import Commitment
-from raft.consensus.replication.heartbeat import HeartbeatReport, PeerPromise, ReplicationContext
+from raft.consensus.replication.heartbeat import HeartbeatStats, PeerPromise, ReplicationContext
 from raft.consensus.replication.replicator import PeerReplicator, PeerStatus, TransferProgress
 from raft.consensus.replication.snapshot_slots import SnapshotSlots
 from raft.errors import NoThreadError
-from raft.messages import IncarnationRecord, RPCHeader
+from raft.messages import IncarnationRecord, RPCHeader, ServerReport
 from raft.observer import PeerObservation
 from raft.types import NO_INDEX, Configuration, Peer, Server, ServerID, ServerSuffrage
+lazy from raft.engine.leader_hooks import LeaderHooks
 
 # After a non-voter has deposed this node twice, the leader ignores its newer terms for this many
 # heartbeat timeouts.
@@ -35,7 +36,7 @@ def make_replication_context(
     verify_sequence: Callable[[], int],
     overdue: Callable[[], float],
     is_restoring: Callable[[], bool],
-    on_snapshot_wanted: Callable[[], None],
+    hooks: Callable[[], LeaderHooks],
 ) -> ReplicationContext:
     """Build the context that all replicators of a new leader share."""
     initial_commit = core.state.commit_index
@@ -72,9 +73,8 @@ def make_replication_context(
         snapshot_slots=SnapshotSlots(core.runtime),
         silences=core.silences,
         is_restoring=is_restoring,
-        add_report=core.hooks.add_report,
-        read_report=core.hooks.read_report,
-        on_snapshot_wanted=on_snapshot_wanted,
+        make_report=lambda silences: hooks().make_report(silences),
+        on_report=lambda before, report: hooks().on_report(before, report),
         last_invalid_snapshot=core.hooks.last_invalid_snapshot,
     )
 
@@ -353,14 +353,6 @@ class Peers:
         recent = [i for i, heard in self.last_contacts().items() if now - heard < timeout]
         return {i for i in recent if self._core.membership.latest.has_vote(i)}
 
-    def healthy_voters(self) -> set[ServerID]:
-        """Return the responsive voters that report neither a full disk nor a lagging FSM."""
-        return {
-            i
-            for i in self.responsive_voters()
-            if not self._replicators[i].heartbeats.peer_header.is_unhealthy
-        }
-
     def reachable_headers(self, *, only_voters: bool = False) -> dict[ServerID, RPCHeader]:
         """Return the header of each reachable peer's latest response.
 
@@ -373,6 +365,19 @@ class Peers:
             i: h.peer_header for i, h in hearts.items() if h.last_contact > since and not h.failures
         }
 
+    def reachable_reports(
+        self, *, only_voters: bool = False, since: float = -math.inf
+    ) -> dict[ServerID, ServerReport]:
+        """Return the reports that the reachable peers have given to requests sent after `since`."""
+        reachable = self.reachable_headers(only_voters=only_voters)
+        hearts = (self._replicators[i].heartbeats for i in reachable)
+        return {each.id: each.report() for each in hearts if each.reported_at > since}
+
+    def have_voters_reported(self, since: float = -math.inf) -> bool:
+        """Return True if `reachable_reports` lacks no reachable voter."""
+        reachable = self.reachable_headers(only_voters=True)
+        return all(self._replicators[i].heartbeats.reported_at > since for i in reachable)
+
     def is_down(self, server_id: ServerID, since: float = -math.inf) -> bool:
         """Return True if a peer has accepted no connection after `since` and its latest response.
 
@@ -384,13 +389,12 @@ class Peers:
 
     def alive(self) -> list[ServerID]:
         """Return the peers that are at worst busy: their last heartbeat succeeded or timed out."""
-        errors = {i: each.error for i, each in self.heartbeat_reports().items()}
+        errors = {i: each.error for i, each in self.heartbeat_stats().items()}
         return [i for i, error in errors.items() if not error or issubclass(error, TimeoutError)]
 
-    def have_answered_since(self, moment: float, *, only_voters: bool = False) -> bool:
+    def have_answered_since(self, moment: float) -> bool:
         """Return True if each reachable peer has answered a request sent after `moment`."""
-        reachable = self.reachable_headers(only_voters=only_voters)
-        hearts = (self._replicators[i].heartbeats for i in reachable)
+        hearts = (self._replicators[i].heartbeats for i in self.reachable_headers())
         return all(each.answered_request_at > moment for each in hearts)
 
     def header_since(self, server_id: ServerID, moment: float) -> RPCHeader | None:
@@ -423,13 +427,6 @@ class Peers:
             for i, header in self.reachable_headers().items()
             if self._replicators[i].heartbeats.asking_incarnation == header.incarnation
         ]
-
-    def asking_for_snapshot(self) -> dict[ServerID, HeartbeatReport]:
-        """Return the reachable peers that ask for a snapshot in place of their replay."""
-        hearts = {i: peer.heartbeats for i, peer in self._replicators.items()}
-        return {
-            i: each.report() for i, each in hearts.items() if each.replay[1] and not each.failures
-        }
 
     def lease_promise(self, server_id: ServerID) -> PeerPromise:
         """Return a peer's latest promise not to elect another leader, which lease reads rely on.
@@ -465,9 +462,14 @@ class Peers:
         """Return the header of each peer's latest response. Thread-safe."""
         return [peer.heartbeats.peer_header for peer in self._published]
 
-    def heartbeat_reports(self) -> dict[ServerID, HeartbeatReport]:
+    def reports(self) -> dict[ServerID, ServerReport]:
+        """Return the latest report of each peer that has responded. Thread-safe."""
+        hearts = (peer.heartbeats for peer in self._published)
+        return {each.id: each.report() for each in hearts if each.reported_at > -math.inf}
+
+    def heartbeat_stats(self) -> dict[ServerID, HeartbeatStats]:
         """Return what the heartbeats to each peer have shown. Thread-safe."""
-        return {peer.status().server.id: peer.heartbeats.report() for peer in self._published}
+        return {peer.heartbeats.id: peer.heartbeats.stats() for peer in self._published}
 
     def indexes(self) -> list[int]:
         """Return the last log index of each reachable peer. Thread-safe.
@@ -497,7 +499,6 @@ class Peers:
             failures=status.failures,
             last_error=status.last_error,
             activity=status.activity,
-            priority=status.header.priority,
             round_trip=status.round_trip,
         )
 

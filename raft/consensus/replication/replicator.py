@@ -360,8 +360,8 @@ class PeerReplicator:
             server, next_index = self._server, self._progress.next_index
         request = self._build_request_with_records(next_index)
         began = context.runtime.monotonic()
-        response = context.transport.append_entries(
-            server.id, server.address, request, context.config.heartbeat_timeout
+        response = self.heartbeats.exchange(
+            server, replace(request, report=context.make_report(b""))
         )
         if context.metrics is not None:
             context.metrics.record_append_entries(server.id, began, 0)
@@ -551,6 +551,8 @@ class PeerReplicator:
                 self._changed.notify_all()
         if context.metrics is not None:
             context.metrics.record_append_entries(self._server.id, sent_at, len(request.entries))
+        if response.has_news:
+            self.heartbeats.request_heartbeat()
         if response.success:
             context.commitment.match(self._server.id, last_index, self, peer.incarnation)
         return response.success

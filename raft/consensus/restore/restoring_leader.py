@@ -4,7 +4,6 @@
 every attempt. So the leader announces it beforehand (`user_restore.py`).
 """
 
-from dataclasses import replace
 from functools import partial
 
 from raft.consensus.core import Core
@@ -12,21 +11,14 @@ from raft.consensus.probe import probe
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.errors import NoThreadError, RaftError
 from raft.interfaces import WithHangups, WithPreVote
-from raft.messages import AppendEntriesRequest, RPCHeader
+from raft.messages import AppendEntriesRequest
 from raft.types import Server
-
-RESTORING = b" restoring"  # ends `RPCHeader.release` in heartbeats during a user restore
-
-
-def announce_restore(header: RPCHeader) -> RPCHeader:
-    """Return the header for the heartbeats of a leader that loads a user's snapshot."""
-    return replace(header, release=header.release + RESTORING)
 
 
 def record_announcement(core: Core, heartbeat: AppendEntriesRequest) -> None:
     """Note whether a heartbeat announces a user restore."""
-    is_restoring = heartbeat.header.release.endswith(RESTORING)
-    core.restoring_terms = core.restoring_terms[-1], heartbeat.term if is_restoring else None
+    term = heartbeat.term if heartbeat.is_restoring else None
+    core.restoring_terms = core.restoring_terms[-1], term
 
 
 class RestoringLeader:

@@ -27,9 +27,9 @@ class CatchUpSnapshots:
     def on_tick(self) -> None:
         """Send the newest snapshot to each follower that asks, or take one if it is too old."""
         core = self._core
-        for server_id, report in self._peers.asking_for_snapshot().items():
+        for server_id, report in self._peers.reachable_reports().items():
             wanted = report.wants_snapshot
-            if not self._is_cheap(server_id, report.replay_seconds):
+            if not (wanted and self._is_cheap(server_id, report.replay_seconds)):
                 continue
             is_sent = self._peers.send_snapshot(server_id, wanted)
             if not is_sent and self._taken_for < wanted <= core.state.applied_index:

@@ -18,7 +18,12 @@ from raft.consensus.inbox_messages import LeaderCallback, SnapshotNeeded
 from raft.consensus.replication.peers import Peers
 from raft.consensus.restore.user_restore import UserRestores
 from raft.consensus.transfer import LeadershipTransfers
-from raft.engine.autopilot.successors import MIN_BACKLOG_SECONDS, is_ready_to_lead, slowness_rank
+from raft.engine.autopilot.successors import (
+    MIN_BACKLOG_SECONDS,
+    healthy_voters,
+    is_ready_to_lead,
+    slowness_rank,
+)
 from raft.engine.fsm.timers import LeaderTimers
 from raft.engine.releases.labels import ReleaseReport
 from raft.engine.releases.takeover import take_over_as_leader
@@ -60,7 +65,7 @@ class CaretakerHandover:
     other running voters lack, so none of them could be elected. It replicates its log, appends
     only its no-op and readmissions, and transfers leadership as soon as a voter has caught up.
 
-    A header does not tell a failed state machine from a slow one. So the caretaker asks the voters
+    A report does not tell a failed state machine from a slow one. So the caretaker asks the voters
     in turn, by health and then by priority. Those that cannot lead refuse TimeoutNow.
     """
 
@@ -90,9 +95,9 @@ class CaretakerHandover:
             return ""
         if core.fsm.restores.failure is None:
             return "its state machine has recovered, so it can stand in an ordinary election"
-        responsive, healthy = self._peers.responsive_voters(), self._peers.healthy_voters()
-        reports = {each.id: ReleaseReport.decode(each.release) for each in core.peer_headers()}
-        reports = {i: reports.get(i, ReleaseReport()) for i in responsive}
+        responsive, healthy = self._peers.responsive_voters(), healthy_voters(self._peers)
+        releases = core.peer_releases()
+        reports = {i: releases.get(i, ReleaseReport()) for i in responsive}
         heirs = [i for i, each in reports.items() if each.can_apply()]
         if not heirs and (own := core.release_report().needs):
             # All stand by. The one that has come furthest has the snapshot that the others need.
@@ -107,13 +112,13 @@ class CaretakerHandover:
             and now - self._asked_at.get(peer.id, -math.inf) >= core.config.election_timeout
         ]
         if ready:
-            heartbeats = self._peers.heartbeat_reports()
+            heartbeats = self._peers.heartbeat_stats()
             target = min(
                 ready,
                 key=lambda peer: (
                     self._asked_at.get(peer.id, -math.inf),
                     peer.id not in healthy,
-                    heartbeats[peer.id].replay_seconds > 0,
+                    heartbeats[peer.id].report.replay_seconds > 0,
                     -peer.priority,
                     slowness_rank(peer, heartbeats[peer.id]),
                 ),
@@ -229,7 +234,7 @@ class HealthHandover:
         is_due = now >= self._may_hand_over_at or (is_replaying and not self._has_tried)
         if is_busy or not is_due:
             return
-        if core.disk.is_full and self._peers.healthy_voters():
+        if core.disk.is_full and healthy_voters(self._peers):
             self._hand_over("own disk is full")
         elif (is_replaying or is_late) and self._has_current_voter():
             self._hand_over("own state machine lags")
@@ -248,9 +253,9 @@ class HealthHandover:
 
     def _has_current_voter(self) -> bool:
         """Return True if a healthy voter has told this leader that it has no replay ahead."""
-        reports = self._peers.heartbeat_reports()
-        healthy = (reports[i] for i in self._peers.healthy_voters())
-        return any(each.answered_for and not each.replay_seconds for each in healthy)
+        heartbeats = self._peers.heartbeat_stats()
+        healthy = (heartbeats[i] for i in healthy_voters(self._peers))
+        return any(each.answered_for and not each.report.replay_seconds for each in healthy)
 
     def _hand_over(self, reason: str) -> None:
         self._may_hand_over_at, self._has_tried = self._next_attempt_time(), True
@@ -333,8 +338,7 @@ class PriorityHandover:
             backoff = shortest
         if now - self._preferred_since < backoff:
             return None
-        reports = {} if core.leadership is None else core.leadership.peers.heartbeat_reports()
-        if best.id in reports and reports[best.id].replay_seconds:
+        if core.peer_reports()[best.id].replay_seconds:
             return None
         self._preferred_since = now
         core.elections.priority_transfers[best.id] = (

@@ -70,19 +70,19 @@ class StartupReplay:
         committed = max(self._leader_commit, self._state.commit_index)
         return max(0, committed - self._state.applied_index) * self._fsm.seconds_per_entry
 
-    def report(self) -> tuple[int, int]:
-        """Return the fields `replay` and `wants_snapshot` of a response to a heartbeat."""
+    def report(self) -> tuple[float, int]:
+        """Return the fields `replay_seconds` and `wants_snapshot` of a `ServerReport`."""
         blocked = self._blocked_seconds()
         if not self.is_replaying():
             backlog = self.remaining_seconds() if self._fsm.restores.is_ready() else 0.0
             backlog = max(backlog, blocked)
-            return int(1000 * backlog) if backlog >= _MIN_REPLAY_SECONDS else 0, NO_INDEX
+            return backlog if backlog >= _MIN_REPLAY_SECONDS else 0.0, NO_INDEX
         seconds = self.remaining_seconds()
         if seconds and self._fsm.restores.is_ready():
             is_measured = self._now() >= self._replaying_since + _MEASURING_SECONDS
             self._has_asked |= is_measured and seconds >= _MIN_REPLAY_SECONDS
         is_asking = self._has_asked and self._can_skip() and self._goal < math.inf
-        return max(1, int(1000 * max(seconds, blocked))), int(self._goal) if is_asking else NO_INDEX
+        return max(0.001, seconds, blocked), int(self._goal) if is_asking else NO_INDEX
 
     def _blocked_seconds(self) -> float:
         """Return for how long a restore or a query has held up this server's entries so far."""

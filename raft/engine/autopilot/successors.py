@@ -3,7 +3,7 @@
 import math
 
 from raft.config import Config
-from raft.consensus.replication.heartbeat import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.consensus.replication.peers import Peers
 from raft.encoding.health import ServerStatus
 from raft.engine.services import Services
@@ -25,11 +25,18 @@ def is_ready_to_lead(peer: Peer, config: Config) -> bool:
     return is_reachable and is_close and counts
 
 
-def slowness_rank(peer: Peer, report: HeartbeatReport) -> int:
+def healthy_voters(peers: Peers) -> set[ServerID]:
+    """Return the responsive voters that report neither a full disk nor a lagging FSM."""
+    return peers.responsive_voters() - {
+        i for i, each in peers.reports().items() if each.is_unhealthy
+    }
+
+
+def slowness_rank(peer: Peer, stats: HeartbeatStats) -> int:
     """Rank a voter by how long it has lately needed to answer and to write. The fastest has 0."""
-    status = ServerStatus.decode(report.status)
+    status = ServerStatus.decode(stats.report.status)
     write = status.delays.disk if status and status.delays else 0.0
-    return int(((peer.round_trip or 0.0) + report.delay + write) / _SPEED_STEP)
+    return int(((peer.round_trip or 0.0) + stats.delay + write) / _SPEED_STEP)
 
 
 def check_backlog(core: Services, peers: Peers, server_id: ServerID) -> None:
@@ -41,10 +48,10 @@ def check_backlog(core: Services, peers: Peers, server_id: ServerID) -> None:
 
     A lagging log is no reason, because a number of entries does not tell how long they take.
     """
-    report = peers.heartbeat_reports().get(server_id)
-    if report is None or report.error or not core.membership.latest.has_vote(server_id):
+    stats = peers.heartbeat_stats().get(server_id)
+    if stats is None or stats.error or not core.membership.latest.has_vote(server_id):
         return
-    lag = report.replay_seconds - core.startup_replay.remaining_seconds()
+    lag = stats.report.replay_seconds - core.startup_replay.remaining_seconds()
     if lag > max(MIN_BACKLOG_SECONDS, core.config.election_timeout):
         raise LeadershipTransferError(
             f"the state machine of {server_id} is about {lag:.1f} s behind the leader's. Wait"
@@ -58,15 +65,15 @@ def best_successors(core: Services, peers: Peers) -> set[ServerID]:
     Voters with a full disk or a lagging FSM take part only if no voter is healthy. The priority
     and the speed of a voter whose log lags do not count, because the transfer would time out.
     """
-    candidates = peers.healthy_voters() or peers.responsive_voters()
-    reports = peers.heartbeat_reports()
+    candidates = healthy_voters(peers) or peers.responsive_voters()
+    heartbeats = peers.heartbeat_stats()
 
     def rank(peer: Peer) -> tuple[float, int, float]:
-        report = reports[peer.id]
-        replay = math.ceil(report.replay_seconds)
+        stats = heartbeats[peer.id]
+        replay = math.ceil(stats.report.replay_seconds)
         if not is_ready_to_lead(peer, core.config):
             return replay, 0, math.inf
-        return replay, -peer.priority, slowness_rank(peer, report)
+        return replay, -stats.report.priority, slowness_rank(peer, stats)
 
     ranks = {peer.id: rank(peer) for peer in peers.states() if peer.id in candidates}
     best = min(ranks.values(), default=None)

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from raft.codec import dumps
 from raft.engine.determinism.result_checks import CHECK, COMPARISON, Answer, ResultReport
 from raft.engine.determinism.state_hash import PENDING, UNAVAILABLE, is_of_digest
-from raft.engine.releases.labels import ReleaseReport
 from raft.engine.services import Services
 from raft.engine.versions.tracker import advertised_versions
 from raft.errors import FSMError
@@ -37,14 +36,14 @@ Reports = dict[ServerID, ResultReport]
 
 def read_reports(core: Services) -> Reports:
     """Return the latest report of each server that has one. Only a leader has those of peers."""
-    reports = {each.id: ResultReport.decode(each.results) for each in core.peer_headers()}
+    reports = {i: ResultReport.decode(each.results) for i, each in core.peer_reports().items()}
     reports[core.local_id] = core.fsm.checks.report()
     return {i: each for i, each in reports.items() if each is not None}
 
 
 def find_idle(core: Services) -> set[ServerID]:
     """Return the peers that apply no entries, and so answer no check."""
-    return {h.id for h in core.peer_headers() if not ReleaseReport.decode(h.release).can_apply()}
+    return {i for i, each in core.peer_releases().items() if not each.can_apply()}
 
 
 def find_incomparable(core: Services) -> set[ServerID]:
@@ -54,8 +53,10 @@ def find_incomparable(core: Services) -> set[ServerID]:
     """
     if not isinstance(core.fsm_layers[-1], WithStatus):
         return set()
-    own = advertised_versions(core.header).own
-    return {each.id for each in core.peer_headers() if advertised_versions(each).own != own}
+    own = advertised_versions(core.report.program).own
+    return {
+        i for i, each in core.peer_reports().items() if advertised_versions(each.program).own != own
+    }
 
 
 def compare_digests(core: Services, answer: Answer | None) -> ReplicaComparison:
@@ -66,8 +67,10 @@ def compare_digests(core: Services, answer: Answer | None) -> ReplicaComparison:
     members = [each.id for each in core.state.published().configuration.servers]
     if answer is None:
         return ReplicaComparison(NO_INDEX, (), tuple(members))
+    # Read the headers first, so that the report of an old disk is not attributed to a new one.
+    headers = core.header, *core.peer_headers()
     reports, incomparable = read_reports(core), find_incomparable(core)
-    for header in (core.header, *core.peer_headers()):
+    for header in headers:
         server_id, report = header.id, reports.get(header.id)
         if report and report.answered == answer.check and report.state != PENDING:
             answer.states[server_id] = UNAVAILABLE if server_id in incomparable else report.state

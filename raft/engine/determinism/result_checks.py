@@ -3,7 +3,7 @@
 Results may differ in a correct program, and so may the snapshots of equal states. So results select
 the entry, and the state confirms it:
 
-1. Each header has a `ResultReport`, with checksums of the server's recent marks.
+1. Each follower sends a `ResultReport`, with checksums of the server's recent marks.
 2. If one differs from its own, the leader appends a `CHECK` with its marks. Each server reports the
    first entry at which it differs, and a hash of its state.
 3. The leader appends a `VERDICT`. If the states differ too, each server stores its mark of that
@@ -52,7 +52,7 @@ _RESTORE_GAP = 1 << 23  # half of the indexes that a user's restore skips
 
 
 class ResultReport(NamedTuple):
-    """The content of `RPCHeader.results`. Ranges of entries exclude their start."""
+    """The content of `ServerReport.results`. Ranges of entries exclude their start."""
 
     start: int  # the server has the marks after this entry
     applied: int
@@ -145,7 +145,7 @@ class ResultChecks:
         return ResultReport(start, applied, *findings, *answered)
 
     def encoded_report(self) -> bytes:
-        """Return the value for `RPCHeader.results`."""
+        """Return the value for `ServerReport.results`."""
         if (report := self.report()) is None or not report.applied:
             return b""
         return _REPORT.pack(*report[:9], *(self.checksum(*each) or 0 for each in report.ranges()))

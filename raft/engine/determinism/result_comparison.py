@@ -101,7 +101,7 @@ class ResultComparison:
     def _has_witnesses(self, stopping: ServerID) -> bool:
         """Return True if a majority could contradict a server, or a deployment has left no such."""
         core, alike = self._core, self._servers_with_own_code()
-        states = {ReleaseReport.decode(each.release).state for each in core.peer_headers()}
+        states = {each.state for each in core.peer_releases().values()}
         needed = 2 if ReleaseState.STANDBY in states else core.membership.latest.quorum() + 1
         return stopping in alike and len(alike) >= needed
 
@@ -138,13 +138,17 @@ class ResultComparison:
     def _servers_with_own_code(self, *, only_voters: bool = True) -> set[ServerID]:
         """Return the servers that respond, and that apply commands with the leader's code."""
         core, down = self._core, {peer.id for peer in self._core.peers() if peer.failures}
-        own = core.release_report().name, ReleaseState.ACTIVE, advertised_versions(core.header).own
+        own = (
+            core.release_report().name,
+            ReleaseState.ACTIVE,
+            advertised_versions(core.report.program).own,
+        )
         found = set()
-        for header in (core.header, *core.peer_headers()):
-            report = ReleaseReport.decode(header.release)
-            is_alike = (report.name, report.state, advertised_versions(header).own) == own
-            if is_alike and (not only_voters or core.membership.latest.has_vote(header.id)):
-                found.add(header.id)
+        for server_id, said in ({core.local_id: core.report} | core.peer_reports()).items():
+            report = ReleaseReport.decode(said.release)
+            is_alike = (report.name, report.state, advertised_versions(said.program).own) == own
+            if is_alike and (not only_voters or core.membership.latest.has_vote(server_id)):
+                found.add(server_id)
         return found - down
 
     def on_tick(self, now: float, *, is_refused: bool) -> None:
@@ -317,9 +321,7 @@ class ResultComparison:
                 marks[server_id] = each.differing_mark if each.differing == entry else own
             elif each.disputed == entry:
                 marks[server_id] = each.disputed_mark
-        names = {
-            ReleaseReport.decode(h.release).name for h in core.peer_headers() if h.id in answers
-        }
+        names = {each.name for i, each in core.peer_releases().items() if i in answers}
         is_same_code = _uses_releases(core) and names <= {core.features.release.own}
         return find_outvoted(answers, marks, core.membership.latest, is_same_code=is_same_code)
 
@@ -360,7 +362,7 @@ class ResultComparison:
     def _publish(self, now: float, entry: int, marks: dict[ServerID, int]) -> None:
         core, finding = self._core, None
         if entry:
-            states = {h.id: ReleaseReport.decode(h.release).state for h in core.peer_headers()}
+            states = {i: each.state for i, each in core.peer_releases().items()}
             outvoted = sorted(i for i in states if states[i] == ReleaseState.OUTVOTED)
             finding = _describe(entry, marks, outvoted, _uses_releases(core))
         if entry != self._published_entry:

@@ -31,7 +31,7 @@ def assess_health(core: Services, findings: Sequence[Finding] = ()) -> Health:
     if not (leader := core.state.leader()[1]):
         lost = core.elections.last_lost_round
         health["silent"] = list(lost.unreachable) if lost else []
-    elif status := ServerStatus.decode(core.status.of_leader):
+    elif status := ServerStatus.decode(core.state.leader_report.status):
         health["leader_findings"] = [i.reported_by(leader).to_fields() for i in status.findings]
     return health
 
@@ -60,7 +60,7 @@ def _assess_cluster(core: Services, leadership: Leader, reports: PeerReports) ->
     absent = {*reports.silent, *failed, *(peer.id for peer in reports.peers if peer.failures)}
     voters = [peer for peer in reports.peers if peer.counts and peer.id not in absent]
     # A server that stands by still counts toward the quorum, but some survivor must apply commands.
-    unfit = {each.id for each in leadership.peers.headers() if each.is_unhealthy}
+    unfit = {i for i, each in leadership.peers.reports().items() if each.is_unhealthy}
     successors = [peer.id for peer in voters if peer.id not in unfit]
     # A new leader knows nothing of a peer until that has acknowledged an entry.
     counted = {core.local_id, *(peer.id for peer in voters if peer.match_index)}

@@ -13,7 +13,6 @@ class OwnStatus:
         self._started_at = runtime.monotonic()
         self.encoded = b""  # the latest `ServerStatus`
         self.has_findings = False  # whether that has any
-        self.of_leader = b""  # the status in the leader's latest heartbeat
         self.ready_at = 0.0  # the uptime at which this server was last seen ready
         self.failed_links: dict[ServerID, tuple[float, str]] = {}  # as in `ServerStatus`
         self.reached: frozenset[Server] = frozenset()  # those that have accepted a connection

@@ -1,6 +1,6 @@
 """The facts that the leader draws from its peers' responses to heartbeats."""
 
-from raft.consensus.replication.heartbeat import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.encoding.health import MAX_CLOCK_SKEW, ServerStatus
 from raft.engine.services import Services
 from raft.types import Peer, ServerID
@@ -15,14 +15,14 @@ class PeerReports:
     def __init__(self, core: Services) -> None:
         self._core, leadership = core, core.leadership
         self.peers = core.peers()
-        self._reports = {} if leadership is None else leadership.peers.heartbeat_reports()
-        decoded = {i: ServerStatus.decode(each.status) for i, each in self._reports.items()}
+        self._stats = {} if leadership is None else leadership.peers.heartbeat_stats()
+        decoded = {i: ServerStatus.decode(each.report.status) for i, each in self._stats.items()}
         self.statuses = {i: status for i, status in decoded.items() if status is not None}
         self.silent = [peer.id for peer in self.peers if self.is_silent(peer)]
 
-    def of(self, server_id: ServerID) -> HeartbeatReport:
-        """Return the report of a peer, or a blank one if it has just been removed."""
-        return self._reports.get(server_id, HeartbeatReport())
+    def of(self, server_id: ServerID) -> HeartbeatStats:
+        """Return the heartbeats of a peer, which are blank if it has just been removed."""
+        return self._stats.get(server_id, HeartbeatStats())
 
     def is_silent(self, peer: Peer) -> bool:
         """Return True if a peer does not answer heartbeats. A refusal is an answer."""

@@ -118,8 +118,8 @@ def _relayed_problems(
 ) -> Iterator[Finding]:
     """Yield what the peers report: their own findings, or a feature that they lack."""
     absent = {peer.id for peer in reports.peers if peer.failures}
-    for header in core.peer_headers():
-        peer, status = header.id, reports.statuses.get(header.id)
+    for peer, report in core.peer_reports().items():
+        status = reports.statuses.get(peer)
         found = () if status is None else status.findings
         yield from (each.reported_by(peer) for each in found if each.kind == Kind.FORECAST)
         problems = [each for each in found if each.kind != Kind.FORECAST]
@@ -128,7 +128,7 @@ def _relayed_problems(
         verb = "said last" if peer in absent else "says"
         text = f"{peer} {verb}: {sanitize_for_log(join_findings(problems))}"
         yield from (replace(each, text=text, reporter=peer) for each in problems)
-        if not problems and (lacking := core.features.missing_on_peer(header)):
+        if not problems and (lacking := core.features.missing_on_peer(report.program)):
             summary = f"{peer} lacks {lacking}, which is in use."
             yield Finding(Kind.WRONG_CODE, summary, ["Upgrade its application."], [peer])
 

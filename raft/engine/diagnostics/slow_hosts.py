@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 
 from raft.encoding.health import SLOW_HOST, HostDelays
 from raft.engine.diagnostics.peer_reports import PeerReports
-from raft.engine.releases.labels import ReleaseReport
 from raft.engine.services import Services
 from raft.status.findings import Finding, Kind
 from raft.util.system import processor_seconds
@@ -73,7 +72,7 @@ def processor_advice(core: Services) -> list[str]:
 
 def _has_successor(core: Services) -> bool:
     """Return True if another voter applies commands, and does not stand by."""
-    unable = {i.id for i in core.peer_headers() if not ReleaseReport.decode(i.release).can_apply()}
+    unable = {i for i, each in core.peer_releases().items() if not each.can_apply()}
     voters = {each.id for each in core.state.published().configuration.voters()}
     return bool(voters - unable - {core.local_id})
 

@@ -53,7 +53,7 @@ def admit_forwarded_commands(
         )
     faults = [
         core.features.rejection_reason(data)
-        or upgrades.admit_command(request.header, call_id, data)
+        or upgrades.admit_command(request.program, call_id, data)
         for call_id, data in request.commands
     ]
     if reason := next(filter(None, faults), ""):

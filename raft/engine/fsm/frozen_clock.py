@@ -72,7 +72,9 @@ class FrozenClock:
         if shared_fsm is not None and self._upgrades.uses_shared_parts():
             now = self._timers.real_now() if frozen is None else frozen
             command = shared_fsm.advance_clock(self._elapsed_since_sync(frozen), now)
-            if command and not self._upgrades.admit_command(self._core.header, b"", command):
+            if command and not self._upgrades.admit_command(
+                self._core.report.program, b"", command
+            ):
                 index = self._dispatch(Apply(LogType.COMMAND, command))
         self._timers.frozen_at, self._synced_at = frozen, self._core.runtime.elapsed()
         return index

@@ -55,7 +55,7 @@ from raft.engine.releases.takeover import must_restore
 from raft.engine.services import Services
 from raft.engine.versions.tracker import make_release_entry
 from raft.errors import LeadershipTransferInProgressError, NotAppliedError, RaftError
-from raft.messages import RPCHeader
+from raft.messages import ForwardRequest, RelayRequest
 from raft.status.findings import Finding, Kind
 from raft.status.release_state import ReleaseState
 from raft.types import Peer, ServerID
@@ -119,7 +119,7 @@ class Deployments:
         self._switch_at = math.inf  # when to seal for a majority's release, or to open the first
         self._hand_over_at = math.inf  # when to stop waiting for the slower hosts of a switch
         self._sealed = ""  # the sealed release, once it is known
-        self._predecessor = ReleaseReport.decode(core.state.leader_header.release)
+        self._predecessor = ReleaseReport.decode(core.state.leader_report.release)
         core.release_finding = None
 
     # ---- for the leader's other work ----
@@ -176,19 +176,20 @@ class Deployments:
             self.on_tick()
         return None if self.is_holding() else self._label or ""
 
-    def rejection(self, sender: RPCHeader) -> str:
+    def rejection(self, request: ForwardRequest) -> str:
         """Return why a member's commands cannot be appended now, or ""."""
         if self.is_holding():
             awaited = self._core.release_finding or ""
             switch = f"the cluster is switching releases. {awaited}".rstrip(". ")
             return self.describe_backlog() or switch
-        report = self._label and ReleaseReport.decode(sender.release)
+        sender, program = request.header.id, request.program
+        has_other_code = self._label and self._label != (program and program.release)
         # Unless it is a guest, such a member would wait in vain for its own state machine. It soon
         # stands by, and relays.
-        if report and report.can_apply() and report.name != self._label:
-            is_guest = self._effect_log is not None and self._effect_log.welcomes(sender)
+        if has_other_code and not isinstance(request, RelayRequest):
+            is_guest = self._effect_log is not None and self._effect_log.welcomes(sender, program)
             if not is_guest:
-                return f"the cluster runs release {self._label}, and {sender.id} does not"
+                return f"the cluster runs release {self._label}, and {sender} does not"
         return ""
 
     def reason_to_keep_vote(self) -> str:
@@ -236,11 +237,11 @@ class Deployments:
         if server_id in (rivals := self._rival_voters(voters)):
             return f"{' and '.join(rivals)} run different new releases"
         if report.state == ReleaseState.GUEST:
-            return "" if self._label is not None and self._have_all_answered() else None
+            return "" if self._label is not None and self._peers.have_voters_reported() else None
         alike = [i for i, each in reports.items() if each.state and each.name == report.name]
         if report.name == self._label or sum(map(members.has_vote, alike)) >= members.quorum():
             return f"the switch to {describe_release(report.name)} is not complete"
-        if not self._have_all_answered() or self.is_holding():
+        if not self._peers.have_voters_reported() or self.is_holding():
             return None
         if self._core.snapshotter.failure:  # so no switch can succeed
             return f"the last snapshot of {self._core.local_id} has failed"
@@ -251,7 +252,7 @@ class Deployments:
         asked_at = self._stop_asked_at.setdefault(server_id, self._core.runtime.monotonic())
         self._peers.heartbeat_voters()  # only responses update the reports
         # An older report may come from a server that has gone since.
-        is_informed = self._peers.have_answered_since(asked_at, only_voters=True)
+        is_informed = self._peers.have_voters_reported(asked_at)
         self.on_tick()
         has_label = self._release.is_used and self._label != ""
         if may_stop := not has_label or (is_informed and self._is_dispensable(server_id, report)):
@@ -265,7 +266,9 @@ class Deployments:
             return self._core.state.applied_index >= self._core.raft_log.last_index()
         voters = self._voters()
         is_counted = server_id not in voters or voters[server_id].is_stopping
-        if self._is_busy() or not (is_counted and self._is_settled() and self._have_all_answered()):
+        if self._is_busy() or not (
+            is_counted and self._is_settled() and self._peers.have_voters_reported()
+        ):
             return False
         is_sending = self._label == SEALED and not self._snapshot_failure()
         if is_sending and self._has_stalled(voters) and not self._core.snapshotter.is_busy():
@@ -278,10 +281,8 @@ class Deployments:
     # ---- the reports ----
 
     def _reports(self, *, only_voters: bool = True) -> Reports:
-        headers = self._peers.reachable_headers(only_voters=only_voters).items()
-        reports = {
-            i: ReleaseReport.decode(each.release) for i, each in headers if each.id or each.address
-        }
+        said = self._peers.reachable_reports(only_voters=only_voters)
+        reports = {i: ReleaseReport.decode(each.release) for i, each in said.items()}
         own = self._core.release_report()
         if self._ticked_at < self._leaving_until:
             own = own._replace(is_stopping=True)
@@ -294,10 +295,6 @@ class Deployments:
     def _counts(self, server_id: ServerID) -> bool:
         has_vote = self._core.membership.latest.has_vote(server_id)
         return has_vote and server_id not in self._peers.voters.excluded
-
-    def _have_all_answered(self) -> bool:
-        headers = self._peers.reachable_headers(only_voters=True).values()
-        return all(each.id or each.address for each in headers)
 
     def _is_settled(self) -> bool:
         return (
@@ -330,8 +327,7 @@ class Deployments:
         seconds = self._core.fsm.timings.seconds
         passing_on = seconds["snapshot"] + seconds["persist"] + seconds["restore"]
         limit = self._core.config.election_timeout + passing_on
-        heartbeats = self._peers.heartbeat_reports().items()
-        behind = {i for i, each in heartbeats if each.replay_seconds > limit}
+        behind = {i for i, each in self._peers.reports().items() if each.replay_seconds > limit}
         active = {i for i, each in voters.items() if each.state == ReleaseState.ACTIVE}
         return {i for i in behind & active if not voters[i].is_stopping}
 
@@ -361,7 +357,8 @@ class Deployments:
             if not self._is_busy():
                 core.release_finding = self._decide(self._voters())
         if self._label == SEALED:
-            self._peers.send_entries()  # the commit index, and responses with the latest reports
+            self._peers.send_entries()  # the commit index
+            self._peers.heartbeat_voters()  # `has_news` would take another round trip
 
     def _decide(self, voters: Reports) -> Finding | None:
         """Take the next step, if one is due. Return what it waits for, or None."""
@@ -436,7 +433,9 @@ class Deployments:
         soon = self._ticked_at + _SWITCH_DELAY
         self._switch_at = min(self._switch_at, soon) if is_switch else math.inf
         is_due = self._ticked_at >= self._switch_at
-        is_last_chance = self._is_ending(voters) and (is_switch or self._have_all_answered())
+        is_last_chance = self._is_ending(voters) and (
+            is_switch or self._peers.have_voters_reported()
+        )
         if is_due or is_last_chance:
             self._append(SEALED)
             return None
@@ -531,7 +530,7 @@ class Deployments:
                 servers=[],
             )
         name, sealed = self._majority_release(voters), self._sealed_release(voters)
-        if name is None and not self._have_all_answered():
+        if name is None and not self._peers.have_voters_reported():
             return None
         expected = voters
         if name is None and sealed == self._release.own:
@@ -634,7 +633,7 @@ class Deployments:
     def _hand_over(self, name: str, ready: Reports) -> None:
         """Transfer leadership to one of the `ready` servers, which run the release `name`."""
         core, asked = self._core, self._successor_asked_at
-        heartbeats = self._peers.heartbeat_reports()
+        heartbeats = self._peers.heartbeat_stats()
 
         def rank(peer: Peer) -> tuple[float, int, int]:
             slowness = slowness_rank(peer, heartbeats[peer.id])

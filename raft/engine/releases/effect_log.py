@@ -10,11 +10,10 @@ from collections.abc import Callable
 from raft.consensus.inbox_messages import Apply, LeaderCallback
 from raft.consensus.replication.peers import Peers
 from raft.consensus.transfer import LeadershipTransfers
-from raft.encoding import sql_control
 from raft.engine.releases.effects import Effects
 from raft.engine.releases.labels import SEALED, ReleaseReport
 from raft.engine.services import Services
-from raft.messages import RPCHeader
+from raft.messages import ProgramInfo
 from raft.runtime import Throttle
 from raft.status.release_state import ReleaseState
 from raft.types import NO_INDEX, LogType, ServerID
@@ -45,27 +44,28 @@ class EffectLog:
         self._handovers = Throttle(core.runtime, core.config.election_timeout)
         effects.on_applied = self._wake
 
-    def welcomes(self, sender: RPCHeader) -> bool:
+    def welcomes(self, sender: ServerID, program: ProgramInfo | None) -> bool:
         """Return True if a member with other code can be a guest. Else make it stand by."""
-        if _sqlite_of(sender) == _sqlite_of(self._core.header):
-            self._guests[sender.id] = None
+        if _sqlite_of(program) == _sqlite_of(self._core.report.program):
+            self._guests[sender] = None
             self.append_if_due()
             return True
         if not self._is_busy() and self._notices.allow():
             self._append(NO_INDEX)  # it covers nothing, but shows this leader's SQLite
         return False
 
-    def on_read(self, sender: RPCHeader) -> None:
+    def on_read(self, sender: ServerID, program: ProgramInfo | None) -> None:
         """Notice a new guest before the next tick, because its reader waits."""
-        if sender.id not in self._guests and self._is_guest(ReleaseReport.decode(sender.release)):
-            self.welcomes(sender)
+        name = "" if program is None else program.release
+        if name and sender not in self._guests and self._release.label not in ("", SEALED, name):
+            self.welcomes(sender, program)
 
     def on_tick(self) -> None:
         """Find the guests, and append the entry or start the transfer that is due."""
         if not self._release.is_used:
             return
-        headers = self._peers.reachable_headers().items()
-        reports = {i: ReleaseReport.decode(each.release) for i, each in headers}
+        said = self._peers.reachable_reports().items()
+        reports = {i: ReleaseReport.decode(each.release) for i, each in said}
         self._guests = {i: None for i, each in reports.items() if self._is_guest(each)}
         self.append_if_due()
         if self._effects.is_awaited and not self._is_busy():
@@ -120,5 +120,5 @@ class EffectLog:
                 return
 
 
-def _sqlite_of(header: RPCHeader) -> int:
-    return sql_control.SQLReport.decode(header.sql).sqlite_version // _PATCH_LEVELS
+def _sqlite_of(program: ProgramInfo | None) -> int:
+    return 0 if program is None else program.sqlite_version // _PATCH_LEVELS

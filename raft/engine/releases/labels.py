@@ -93,7 +93,7 @@ class OutvotedError(OtherReleaseError):
 
 
 class ReleaseReport(NamedTuple):
-    """The content of `RPCHeader.release`. `state` is as in `Raft.stats`, or "" without releases."""
+    """The form of `ServerReport.release`. `state` is as in `Raft.stats`, or "" without releases."""
 
     name: str = ""
     state: str = ""
@@ -106,7 +106,7 @@ class ReleaseReport(NamedTuple):
     refresh: str = ""  # how urgently a server that stands by wants the leader to take a snapshot
 
     def encode(self) -> bytes:
-        """Return the report for a header."""
+        """Return the report as `decode` reads it."""
         text = (
             f"{self.name} {self.state} {self.needs} {self.progress} {self.is_stopping:d}"
             f" {self.sealed} {self.is_neutral:d}"

@@ -98,5 +98,5 @@ def may_get_effects(state: NodeState, leader: LeaderClient) -> bool:
     if not state.leader()[1]:
         return True  # the next one may, and until then any follower waits
     applying = ReleaseState.ACTIVE, ReleaseState.SEALED, ReleaseState.PENDING
-    is_applying = ReleaseReport.decode(state.leader_header.release).state in applying
+    is_applying = ReleaseReport.decode(state.leader_report.release).state in applying
     return is_applying and not leader.is_local_leader()

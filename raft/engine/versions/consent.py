@@ -19,7 +19,7 @@ from raft.consensus.disk_loss.own_vote import intended_voters, is_staging
 from raft.consensus.replication.peers import Peers
 from raft.engine.services import Services
 from raft.engine.versions.tracker import BASE_SHARED_VERSION, Versions, advertised_versions
-from raft.messages import RPCHeader
+from raft.messages import RPCHeader, ServerReport
 from raft.types import ServerID
 
 _UPGRADE_ADVICE = "upgrade it to the version that the other servers run, or remove it"
@@ -47,12 +47,12 @@ class Consent:
         """Return why `needed` must not be activated now and what to do, or "" if it may be."""
         if not any(needed):
             return ""
-        headers = self.voter_headers()
-        for server_id, reachable in headers.items():
-            header = reachable or self._header_before_interruption(server_id)
-            if reachable is not None and not reachable.id:
+        headers, reports = self._voter_headers(), self.voter_reports()
+        for server_id, header in headers.items():
+            if header is not None and reports[server_id] is None:
                 return f"{server_id} has not answered yet"
-            if lacking := header and advertised_versions(header).describe_missing(needed):
+            report = reports[server_id] or self._report_before_interruption(server_id)
+            if lacking := report and advertised_versions(report.program).describe_missing(needed):
                 return f"{server_id} has not said that it knows {lacking}: {_UPGRADE_ADVICE}"
         absent = self._absent(headers)
         if len(headers) - len(absent) < self._core.membership.latest.quorum():
@@ -69,18 +69,19 @@ class Consent:
         does not prevent the restore, so that a majority can rebuild a lost cluster.
         """
         core, features = self._core, self._core.features
-        before, votes = features.in_use(), core.elections.vote_headers(self._term)
-        # Right after the election, a voter's only response may be its vote.
-        headers = {
-            i: header if header is None or header.id or header.address else votes.get(i)
-            for i, header in self.voter_headers().items()
-        }
+        before, votes = features.in_use(), core.elections.votes_in(self._term)
+        headers, reports = self._voter_headers(), self.voter_reports()
+        programs = {i: each.program for i, each in reports.items() if each}
+        for server_id in [i for i in headers if headers[i] and i not in programs]:
+            headers[server_id] = None
+            if vote := votes.get(server_id):  # right after the election, its only response
+                headers[server_id], programs[server_id] = vote.header, vote.program
         absent = self._absent(headers)
         has_majority = len(headers) - len(absent) >= core.membership.latest.quorum()
 
         def check() -> str:
-            for server_id, header in headers.items():
-                if header is not None and (lacking := features.missing_on_peer(header)):
+            for server_id, program in programs.items():
+                if lacking := features.missing_on_peer(program):
                     return f"{server_id} lacks {lacking}: {_UPGRADE_ADVICE}"
             needed = features.in_use().newer_than(before)
             if any(needed) and not has_majority:
@@ -95,21 +96,27 @@ class Consent:
         """Return the voters that are no part of a majority: unreachable or without their data."""
         return [i for i, h in headers.items() if not h or self._has_lost_data(i, h.incarnation)]
 
-    def voter_headers(self) -> dict[ServerID, RPCHeader | None]:
+    def voter_reports(self) -> dict[ServerID, ServerReport | None]:
+        """Return the latest report of each voter and staging server, or None if it is silent."""
+        core = self._core
+        said = {core.local_id: core.report, **self._peers.reachable_reports(only_voters=True)}
+        return {i: said.get(i) for i in intended_voters(core.membership.latest)}
+
+    def _voter_headers(self) -> dict[ServerID, RPCHeader | None]:
         """Return the latest header of each voter and staging server, or None if unreachable."""
         core = self._core
         said = {core.local_id: core.header, **self._peers.reachable_headers()}
         return {i: said.get(i) for i in intended_voters(core.membership.latest)}
 
-    def _header_before_interruption(self, server_id: ServerID) -> RPCHeader | None:
-        """Return an unreachable voter's last header, if that is less than a heartbeat timeout old.
+    def _report_before_interruption(self, server_id: ServerID) -> ServerReport | None:
+        """Return an unreachable voter's last report, if that is less than a heartbeat timeout old.
 
         A broken connection or a pause of this process thus does not overrule a voter's objection.
         """
         timeout = self._core.config.heartbeat_timeout
-        for peer, header in zip(self._peers.states(), self._peers.headers(), strict=True):
-            if peer.id == header.id == server_id and (peer.last_contact or 0.0) < timeout:
-                return header
+        for peer in self._peers.states():
+            if peer.id == server_id and (peer.last_contact or 0.0) < timeout:
+                return self._peers.reports().get(server_id)
         return None
 
     def _has_lost_data(self, server_id: ServerID, incarnation: str) -> bool:

@@ -16,7 +16,7 @@ from raft.consensus.replication.peers import Peers
 from raft.encoding.sql_control import PAUSING_RULES, Action, SQLControl, SQLReport
 from raft.engine.releases import labels
 from raft.engine.services import Services
-from raft.messages import RPCHeader
+from raft.messages import ServerReport
 from raft.runtime import Throttle
 from raft.status.findings import Finding, Kind
 from raft.status.release_state import ReleaseState
@@ -45,8 +45,8 @@ class SQLAborts:
 
     def on_tick(self, rules: int) -> None:
         """Append the entry that is due under the `rules` at the end of the log."""
-        core, own, headers = self._core, self._core.sql_report(), self._headers()
-        reports = {p.id: SQLReport.decode(h.sql) for p in core.peers() if (h := headers.get(p.id))}
+        core, own, said = self._core, self._core.sql_report(), self._latest_reports()
+        reports = {p.id: SQLReport.decode(said[p.id].sql) for p in core.peers() if p.id in said}
         reports[core.local_id], self.finding = own, None
         # A stored log may end in a stuck command under earlier rules, which keeps a leader with a
         # release from raising them. Those rules detect no missed abort, so all voters take part.
@@ -76,9 +76,9 @@ class SQLAborts:
         are_all_able = voters <= able & self._peers.counting_servers()
         return [reports[i] for i in voters] if are_all_able else []
 
-    def _headers(self) -> dict[ServerID, RPCHeader]:
-        core = self._core
-        return {each.id: each for each in (core.state.leader_header, *core.peer_headers())}
+    def _latest_reports(self) -> dict[ServerID, ServerReport]:
+        state = self._core.state
+        return {state.leader_header.id: state.leader_report} | self._core.peer_reports()
 
     def _find_absent(self, index: int) -> list[ServerID]:
         """Implement `SQLControl.find_absent`. Any thread may call this."""
@@ -86,14 +86,14 @@ class SQLAborts:
 
     def _unpaused_peers(self, index: int) -> Iterator[tuple[Peer, SQLReport]]:
         """Yield the peers that may be running the command at `index`, or may have completed it."""
-        headers = self._headers()
+        said = self._latest_reports()
         for peer in self._core.peers():
             if peer.failures and max(peer.match_index or NO_INDEX, self._start_index) < index:
                 continue  # only this leader could have sent it the command
-            if (header := headers.get(peer.id)) is None:
+            if (latest := said.get(peer.id)) is None:
                 yield peer, SQLReport()
-            elif self._runs_new_commands(labels.ReleaseReport.decode(header.release)):
-                report = SQLReport.decode(header.sql)
+            elif self._runs_new_commands(labels.ReleaseReport.decode(latest.release)):
+                report = SQLReport.decode(latest.sql)
                 if report.stuck != index and not report.needs and report.rules >= PAUSING_RULES:
                     yield peer, report
 

@@ -31,8 +31,8 @@ from raft.engine.releases import labels
 from raft.engine.services import Services
 from raft.engine.versions.consent import Consent
 from raft.engine.versions.sql_aborts import SQLAborts
-from raft.engine.versions.tracker import Versions, advertised_versions
-from raft.messages import RPCHeader
+from raft.engine.versions.tracker import Versions
+from raft.messages import ServerReport
 from raft.status.findings import Finding, Kind
 from raft.types import NO_INDEX, LogType, ServerID
 from raft.util.durations import format_duration
@@ -59,8 +59,8 @@ class _Rehearsal:
     retry_at: float | None = None  # None until the attempt has ended without success
 
 
-def _can_rehearse(header: RPCHeader | None) -> bool:
-    return header is not None and labels.ReleaseReport.decode(header.release).can_apply()
+def _can_rehearse(said: ServerReport | None) -> bool:
+    return said is not None and labels.ReleaseReport.decode(said.release).can_apply()
 
 
 class SQLCoordinator:
@@ -79,7 +79,7 @@ class SQLCoordinator:
         activate: Callable[[Versions], None],
         active: Callable[[], Versions],
     ) -> None:
-        self._core, self._control, self._consent = core, control, consent
+        self._core, self._control, self._consent, self._peers = core, control, consent, peers
         self._dispatch, self._activate, self._active = dispatch, activate, active
         core.sql_findings = ()
         self._rehearsal: _Rehearsal | None = None
@@ -154,31 +154,26 @@ class SQLCoordinator:
     def on_tick(self) -> None:
         """Append the entries that are due."""
         self._next_check_at = self._core.runtime.monotonic() + _POLL_INTERVAL
-        headers = self._consent.voter_headers()
-        reports = {
-            i: SQLReport.decode(header.sql if header else b"") for i, header in headers.items()
-        }
+        voters = self._consent.voter_reports()
+        reports = {i: SQLReport.decode(each.sql if each else b"") for i, each in voters.items()}
         if self._core.local_id in reports:
             reports[self._core.local_id] = self._core.sql_report()
         if self._is_new_cluster:
-            if not self._can_start(headers):
+            if not self._can_start(voters):
                 return
             if self._is_empty():
-                reports = {i: each for i, each in reports.items() if _can_rehearse(headers[i])}
+                reports = {i: each for i, each in reports.items() if _can_rehearse(voters[i])}
         if self._active().rules == SEEDED_RULES - 1 and not self.is_holding():
             # Every peer supports these, and tokens must not stay predictable while one is down.
             self._activate(Versions(rules=SEEDED_RULES))
         rules = min([RULES_VERSION, *(each.rules for each in reports.values())])
-        self._append_due_entries(rules, self._common_version(headers), reports)
+        self._append_due_entries(rules, self._common_version(voters), reports)
         self._publish_findings()
 
-    def _common_version(self, headers: dict[ServerID, RPCHeader | None]) -> int:
+    def _common_version(self, voters: dict[ServerID, ServerReport | None]) -> int:
         """Return the highest version of the application that all responding voters support."""
-        # A server that uses another wire protocol has no incarnation, and reports no versions.
-        known = (
-            each for each in (self._core.header, *headers.values()) if each and each.incarnation
-        )
-        return min(advertised_versions(each).own for each in known)
+        programs = (each.program for each in (self._core.report, *voters.values()) if each)
+        return min(each.own for each in programs if each)  # other wire protocols name no versions
 
     def _append_due_entries(
         self, rules: int, version: int, reports: dict[ServerID, SQLReport]
@@ -199,14 +194,14 @@ class SQLCoordinator:
         if self._is_new_state and not self.is_holding():
             self._is_new_state, self._read_floor = False, self._core.raft_log.last_index()
 
-    def _can_start(self, headers: dict[ServerID, RPCHeader | None]) -> bool:
+    def _can_start(self, voters: dict[ServerID, ServerReport | None]) -> bool:
         """Return True once the state is current, and each voter has responded or failed to."""
         if not self._is_empty():
             return True
         members = self._core.membership.latest
-        responding = {i: each for i, each in headers.items() if each is not None}
+        responding = [i for i, each in voters.items() if each is not None]
         has_majority = sum(map(members.has_vote, responding)) >= members.quorum()
-        is_heard = has_majority and all(each.id or each.address for each in responding.values())
+        is_heard = has_majority and self._peers.have_voters_reported()
         return is_heard and self._core.state.applied_index >= self._start_index
 
     def _update_budget(self, reports: list[SQLReport]) -> None:

@@ -25,7 +25,7 @@ from raft.encoding.shared_format import (
     VERSION_ENTRY_DATA,
     describe_shared_version,
 )
-from raft.encoding.sql_control import ENTRY_PREFIX, RULES_VERSION, SQLReport
+from raft.encoding.sql_control import ENTRY_PREFIX, RULES_VERSION
 from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.streams import RestoreReader
 from raft.engine.fsm.thread import Caller, call_directly
@@ -39,7 +39,7 @@ from raft.engine.releases.labels import (
 )
 from raft.errors import RaftError, SnapshotError, TooOldError, too_old_error
 from raft.interfaces import FSM, FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM, fsm_layers
-from raft.messages import RPCHeader
+from raft.messages import ProgramInfo
 from raft.persistent import PersistentFSM
 from raft.sessions import (
     OPERATION_PREFIX,
@@ -104,20 +104,15 @@ class Versions(NamedTuple):
         return self.shared > 1 or self.own > 0 or self.rules > 0
 
 
-def advertised_versions(header: RPCHeader) -> Versions:
-    """Return the versions that a server advertises in its message header.
+def advertised_versions(program: ProgramInfo | None) -> Versions:
+    """Return the versions that a server supports.
 
-    A server that uses another wire protocol has no incarnation, and cannot report its features. It
-    is assumed to have client sessions and `raft.shared`.
+    A server that uses another wire protocol cannot describe its program. It is assumed to have
+    client sessions and `raft.shared`.
     """
-    is_reported = header.incarnation or header.lacks_sessions
-    shared, own = header.versions[:2] or (0 if is_reported else BASE_SHARED_VERSION, 0)
-    return Versions(not header.lacks_sessions, shared, own, SQLReport.decode(header.sql).rules)
-
-
-def reports_application(header: RPCHeader) -> bool:
-    """Return True if a header shows that its server runs a state machine of the user."""
-    return any(header.versions[3:4]) or header.versions[:1] == (0,)
+    if program is None:
+        return Versions(True, BASE_SHARED_VERSION)
+    return Versions(program.max_sessions > 0, program.shared, program.own, program.rules)
 
 
 def make_version_entry(to: Versions) -> tuple[LogType, bytes, bytes]:
@@ -225,12 +220,16 @@ class VersionTracker:
         packages = {type(each).__module__.partition(".")[0] for each in layers}
         return not ((is_plain or is_alone) and packages <= {"raft", "raftsqlite"})
 
-    def header_versions(self) -> tuple[int, ...]:
-        """Return the value for `RPCHeader.versions`, which is empty for a plain FSM."""
-        if self.sessions is not None:
-            has_both = self.shared_fsm is not None and self.shared_fsm.has_application
-            return *self.supported[1:3], self.sessions._max_sessions, *([1] if has_both else [])
-        return self.supported[1:3] if any(self.supported) else ()
+    def describe_program(self) -> ProgramInfo:
+        """Return what the peers must know about this server's code."""
+        shared = self.shared_fsm
+        return ProgramInfo(
+            0 if self.sessions is None else self.sessions._max_sessions,
+            *self.supported[1:],
+            sqlite_version=0 if self.sql is None else self.sql.report().sqlite_version,
+            has_application=any(self.supported) if shared is None else shared.has_application,
+            release=self.release.own,
+        )
 
     def in_use(self) -> Versions:
         """Return the versions that the state uses. A server needs all of them to apply the log."""
@@ -242,12 +241,9 @@ class VersionTracker:
         )
         return self._activated.join(Versions(has_sessions, has_shared_fsm))
 
-    def missing_on_peer(self, other: RPCHeader) -> str:
-        """Describe a feature that the state uses but a peer lacks, or return "" if there is none.
-
-        `other` is the header of a message from that peer.
-        """
-        return advertised_versions(other).describe_missing(self.in_use()) if other.id else ""
+    def missing_on_peer(self, program: ProgramInfo | None) -> str:
+        """Describe a feature that the state uses but a peer lacks, or return "" if it has all."""
+        return advertised_versions(program).describe_missing(self.in_use())
 
     def rejection_reason(self, command: bytes) -> str:
         """Return why a `raft.shared` command must not be appended, or "" if it is valid."""

@@ -28,7 +28,7 @@ from raft.engine.versions.tracker import (
 )
 from raft.errors import NotAppliedError
 from raft.interfaces import PartsFSM
-from raft.messages import ForwardRequest, RPCHeader
+from raft.messages import ForwardRequest, ProgramInfo
 from raft.sessions import OPERATION_PREFIX, encode_limits, opens_session
 from raft.types import NO_INDEX, LogType
 
@@ -102,13 +102,13 @@ class Upgrades:
         alone would not know that the cluster is new. For a `SQLiteFSM`, see `SQLCoordinator.begin`.
 
         No entry uses a lower version, so the leader does not wait for the other voters. A server
-        that uses another wire protocol has no incarnation, and cannot report its version.
+        that uses another wire protocol cannot report its version.
         """
         core = self._core
         if self._start_index != _FIRST_LEADER_START_INDEX or self.sql is not None:
             return []
-        votes = core.elections.vote_headers(core.state.term).values()
-        versions = [advertised_versions(each).own for each in votes if each.incarnation]
+        votes = core.elections.votes_in(core.state.term).values()
+        versions = [each.program.own for each in votes if each.program]
         own = min([core.features.supported.own, *versions])
         return [self._next_version_entry(Versions(own=own))] if own else []
 
@@ -121,8 +121,8 @@ class Upgrades:
         features = self._core.features
         if features.supported.own > (used := self._active().own):
             known = min(
-                advertised_versions(said).own if said else 0
-                for said in self.consent.voter_headers().values()
+                advertised_versions(said.program).own if said else 0
+                for said in self.consent.voter_reports().values()
             )
             if known > used:
                 self._append_version_entry(Versions(own=min(known, features.supported.own)))
@@ -139,7 +139,7 @@ class Upgrades:
 
     # ---- commands ----
 
-    def admit_command(self, sender: RPCHeader, extensions: bytes, command: bytes) -> str:
+    def admit_command(self, sender: ProgramInfo | None, extensions: bytes, command: bytes) -> str:
         """Check that the voters can apply a command. Return "" if so, or the reason to reject it.
 
         When it accepts a command, this method may append an entry that raises a feature version.
@@ -152,7 +152,7 @@ class Upgrades:
         if refusal and not (is_library_command(command) or opens_session(extensions)):
             return refusal
         appended, features = self._appended_versions, self._core.features
-        has_shared_fsm = features.shared_fsm is not None or any(sender.versions[:1])
+        has_shared_fsm = features.shared_fsm is not None or bool(sender and sender.shared)
         sessions = extensions.startswith(OPERATION_PREFIX)
         shared = has_shared_fsm and shared_version_of(command)
         if sessions <= appended.sessions and shared <= appended.shared:
@@ -180,21 +180,20 @@ class Upgrades:
         """Return `request`, with the session limit in each command that opens a session."""
         if not any(opens_session(call_id) for call_id, _ in request.commands):
             return request
-        limits = self._encode_session_limits(request.header)
+        limits = self._encode_session_limits(request.program)
         commands = [(i, limits if opens_session(i) else data) for i, data in request.commands]
         return replace(request, commands=tuple(commands))
 
-    def _encode_session_limits(self, sender: RPCHeader) -> bytes:
+    def _encode_session_limits(self, sender: ProgramInfo | None) -> bytes:
         """Return the limit of the sender's wrapper, which every member then applies."""
-        if len(sender.versions) < 3:  # it has no wrapper
+        if sender is None or not sender.max_sessions:  # it has no wrapper
             return b""
-        core, limit = self._core, sender.versions[2]
-        sessions = core.features.sessions
-        return encode_limits(limit, 0 if sessions is None else sessions._legacy_limit)
+        sessions = self._core.features.sessions
+        return encode_limits(sender.max_sessions, 0 if sessions is None else sessions._legacy_limit)
 
-    def missing_on_peer(self, header: RPCHeader) -> str:
+    def missing_on_peer(self, program: ProgramInfo | None) -> str:
         """Describe a feature that a peer lacks and the log needs, even in an unapplied entry."""
-        return advertised_versions(header).describe_missing(self._active()) if header.id else ""
+        return advertised_versions(program).describe_missing(self._active())
 
     def _append_version_entry(self, to: Versions) -> None:
         self._dispatch(self._next_version_entry(to))
@@ -234,7 +233,7 @@ class Upgrades:
             command = (
                 b"" if shared_fsm is None else shared_fsm.behind_restore(token, self._timers.now())
             )
-            if command and (who := self.admit_command(core.header, b"", command)):
+            if command and (who := self.admit_command(core.report.program, b"", command)):
                 core.logger.warning(
                     "lock fencing tokens may decrease after this restore cause=%s", who
                 )

@@ -23,7 +23,7 @@ def test_runs_about_releases_reach_every_stage_and_kind_of_deployment():
 
 @pytest.mark.full
 def test_a_switch_that_waits_for_a_dead_host_fails_the_run(monkeypatch):
-    monkeypatch.setattr(Peers, "alive", lambda peers: list(peers.heartbeat_reports()))
+    monkeypatch.setattr(Peers, "alive", lambda peers: list(peers.heartbeat_stats()))
     monkeypatch.setattr(ReleaseTrials, "roll_out", ReleaseTrials.kill_in_switch)
 
     def run_seeds():

@@ -231,7 +231,7 @@ def test_a_leader_that_is_lost_during_its_load_is_replaced(world, fate, limit):
 
 
 def test_the_error_names_the_stall_if_followers_ignore_the_announcement(world, monkeypatch):
-    monkeypatch.setattr("raft.consensus.replication.heartbeat.announce_restore", lambda same: same)
+    monkeypatch.setattr("raft.consensus.append_entries.record_announcement", lambda *_: None)
 
     def story():
         leader, *_ = world.elect()

@@ -165,7 +165,7 @@ def test_a_leader_that_names_no_successor_hands_over_although_all_others_replay(
         restart_with_replay(world, 6.0, [FOLLOWER, OTHER_FOLLOWER])
         world.scheduler.sleep(0.7)
         core = world.hosts[LEADER].node._core
-        assert min(i.replay_seconds for i in core.leadership.peers.heartbeat_reports().values()) > 2
+        assert min(i.replay_seconds for i in core.peer_reports().values()) > 2
         world.spawn(LEADER, leave)
         leaders = leaders_within(world, core.config.heartbeat_timeout / 2)  # before any timeout
         world.stop(LEADER)

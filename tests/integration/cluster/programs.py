@@ -51,8 +51,8 @@ def deploy(cluster, member, make_fsm):
     cluster.followers()
 
     def is_heard():
-        core, own = cluster.leader().node._core, member.node._core.header
-        heard = [(i.id, i.versions, i.lacks_sessions) for i in (core.header, *core.peer_headers())]
-        return (own.id, own.versions, own.lacks_sessions) in heard
+        core = cluster.leader().node._core
+        heard = ({core.local_id: core.report} | core.peer_reports()).get(member.id)
+        return heard and heard.program == member.node._core.report.program
 
     wait_for(is_heard, what=f"the leader to know the program of {member.id}")

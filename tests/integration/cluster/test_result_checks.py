@@ -117,7 +117,7 @@ class Servers:
     def wait_for_reports(self):
         """A check does not wait for a server that has never reported, which needs another."""
         core = self.cluster.leader().node._core
-        wait_for(lambda: sum(bool(each.results) for each in core.peer_headers()) == 2)
+        wait_for(lambda: sum(bool(each.results) for each in core.peer_reports().values()) == 2)
 
     def wait_until_judged(self, index):
         records = [member.node._core.fsm.checks.record for member in self.cluster.running()]

@@ -1,11 +1,11 @@
 """Builds a `Services` in a given state, for tests of the diagnostics."""
 
-from raft.consensus.replication.heartbeat import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.encoding.health import ServerStatus
 from raft.engine.diagnostics.explain import find_problems, local_findings
 from raft.engine.diagnostics.peers import join_findings
 from raft.engine.services import Services
-from raft.messages import RPCHeader
+from raft.messages import ServerReport
 from raft.status.findings import problem_texts
 from raft.testing.script import ScriptedNode, servers
 from raft.types import Configuration, Peer, RaftState, ServerSuffrage
@@ -43,10 +43,11 @@ def describe_local_problems(core: Services) -> str:
     return join_findings(local_findings(core))
 
 
-def receive(core, peer, *findings, links=(), skew=0.0, **report):
+def receive(core, peer, *findings, links=(), skew=0.0, **stats):
     """Give a leader the response of a peer whose calls to `links` failed two seconds ago."""
     now = core.runtime.wall_time_ns() / 1e9
     status = ServerStatus("9.9", True, findings, dict.fromkeys(links, (98.0, "refused")))
     data = ServerStatus.add_times(status.encode(), 100.0, now + skew)
-    core.leadership.reports[peer] = HeartbeatReport(data, now, 0.0, 50.0)._replace(**report)
-    core.leadership.headers = [RPCHeader(each) for each in core.leadership.reports]
+    core.leadership.stats[peer] = HeartbeatStats(
+        ServerReport(status=data), now, 0.0, 50.0
+    )._replace(**stats)

@@ -1,7 +1,8 @@
 """The reports of quick and slow hosts."""
 
-from raft.consensus.replication.heartbeat import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.encoding.health import HostDelays, ServerStatus
+from raft.messages import ServerReport
 
 QUICK = 0.0002, 0.002, 0.0005
 
@@ -16,4 +17,4 @@ def delays_of(host):
 def report_of(host, now=0.0):
     status = ServerStatus("9.9", True, [], {}, delays=delays_of(host))
     data = ServerStatus.add_times(status.encode(), 100.0, now)
-    return HeartbeatReport(data, now, answered_for=50.0, delay=host[2])
+    return HeartbeatStats(ServerReport(status=data), now, answered_for=50.0, delay=host[2])

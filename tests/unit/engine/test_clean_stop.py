@@ -19,7 +19,7 @@ class Stopping(FakeCore):
         super().__init__(release="old")
         self.release, self.began = self.features.release, self.runtime.now
         self.release.applied(label, "old", self.raft_log.last_index())
-        self.report = ReleaseReport("old", "sealed" if label == SEALED else "active")
+        self.own_release = ReleaseReport("old", "sealed" if label == SEALED else "active")
         self.inbox, self.main_exited = Fake(post=self.emit), self.runtime.event()
         self.leader_client.is_local_leader = lambda: leads and not self.waited()
         self.storage_error = None

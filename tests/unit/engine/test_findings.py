@@ -163,13 +163,13 @@ def test_a_status_with_huge_texts_fits_into_a_response_and_keeps_its_first_findi
 def test_no_value_in_a_status_breaks_the_leader_and_later_fields_are_ignored():
     core = leader_with(n2={}, n3={})
     receive(core, "n2", Finding("of_tomorrow", "It is new."), links=["n3"])
-    valid = core.leadership.reports["n2"]
-    fields = json.loads(valid.status)
+    valid = core.leadership.stats["n2"]
+    fields = json.loads(valid.report.status)
     (finding,) = fields["findings"]
 
     def verdict(changes):
         data = json.dumps(fields | changes).encode()
-        core.leadership.reports["n2"] = valid._replace(status=data)
+        core.leadership.stats["n2"] = valid._replace(report=valid.report._replace(status=data))
         json.dumps(assess_health(core, find_problems(core)), allow_nan=False)
         return kinds(core)
 

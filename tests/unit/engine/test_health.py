@@ -10,7 +10,6 @@ from raft.engine.diagnostics.growth import forecasts
 from raft.engine.diagnostics.health import assess_health
 from raft.engine.fsm.timings import Timings
 from raft.interfaces import fsm_layers
-from raft.messages import RPCHeader
 from raft.shared import SharedMachine
 from raft.state import StateMachine
 from raft.status.machine_status import explain_stall
@@ -35,7 +34,8 @@ from tests.unit.state.graphs import Graph, restored
 )
 def test_the_tolerance_leaves_a_quorum_and_a_server_that_applies_commands(n5, unfit, tolerance):
     core = leader_with(n2={}, n3={}, n4={}, n5=n5)
-    core.leadership.headers = [RPCHeader(each, is_unhealthy=True) for each in unfit]
+    for each in unfit:
+        core.leadership.hear(each, is_unhealthy=True)
 
     assert assess_health(core)["failure_tolerance"] == tolerance
 

@@ -27,7 +27,8 @@ def test_a_server_without_the_application_recognizes_its_commands(make, command,
 
 def test_a_leader_names_a_peer_that_lacks_a_feature_in_use():
     core = leader_with(n2={}, n3={})
-    core.leadership.headers = [program("n2", 3), program("n3", 2)]
+    for name, shared in (("n2", 3), ("n3", 2)):
+        core.leadership.hear(name, program=program(name, shared).report.program)
     core.features.in_use = lambda: Versions(True, 3)
     (finding,) = explain(core)
     assert finding.startswith("n3 lacks")

@@ -1,6 +1,5 @@
 """Test each reason for which a server is not ready. A rollout stops the next host once it is."""
 
-from dataclasses import replace
 from operator import attrgetter
 
 import pytest
@@ -11,6 +10,7 @@ from raft.engine.releases.labels import OtherReleaseError, ReleaseReport, Unread
 from raft.engine.versions.sql_entries import MissedAbortError
 from raft.engine.versions.tracker import Versions
 from raft.errors import TooOldError
+from raft.messages import ServerReport
 from raft.status.findings import Finding, Kind
 from raft.testing.script import ScriptedNode, header
 from tests.unit.engine.cores import explain, leader_with
@@ -18,7 +18,7 @@ from tests.unit.fake_node import Fake
 
 STANDBY = {"fsm.restores.failure": OtherReleaseError("other code"), "standby_check.objection": ""}
 STANDBY["standby_check.is_current"] = True
-CARETAKER = replace(header("n2"), release=ReleaseReport("new", "standby").encode())
+CARETAKER = ServerReport(release=ReleaseReport("new", "standby").encode())
 FULL_DISK = Fake(
     is_full=True, is_healthy=lambda: True, is_stalled=lambda: False, average_write_seconds=0
 )
@@ -61,7 +61,7 @@ def follower(facts, *, has_applied=True):
         (STANDBY | {"standby_check.objection": None}, "passes calls"),
         (STANDBY | {"standby_check.is_current": False}, "passes calls"),
         (STANDBY | {"features.release.failure": "unreadable"}, "no commands: unreadable"),
-        (STANDBY | {"state.leader_header": CARETAKER}, "no commands: other code"),
+        (STANDBY | {"state.leader_report": CARETAKER}, "no commands: other code"),
         (STANDBY | {"state.leader_header": header("n3")}, "no commands: other code"),
     ],
 )
@@ -137,7 +137,7 @@ def test_a_leader_is_not_ready_during_its_replay(is_replaying):
 )
 def test_a_server_that_should_not_lead_tells_the_leader(facts):
     update_advertised_health(core := follower(facts | {"config.priority": 5}))
-    assert (core.header.is_unhealthy, core.header.priority) == ((True, 0) if facts else (False, 5))
+    assert (core.report.is_unhealthy, core.report.priority) == ((True, 0) if facts else (False, 5))
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_the_finding_of_each_component_reaches_the_operator(path):
 def test_a_server_reports_its_part_in_a_switch(facts, report):
     core = follower(facts | {"features.release.own": "new"})
     core.advertise_release()
-    assert ReleaseReport.decode(core.header.release)._replace(restore="") == ReleaseReport(
+    assert ReleaseReport.decode(core.report.release)._replace(restore="") == ReleaseReport(
         "new", *report
     )
 
@@ -206,4 +206,4 @@ def test_a_server_reports_whether_it_has_restored_its_snapshot(release, failure,
     facts = {"fsm.restores.failure": failure, "fsm.restores.requested": requested}
     core = follower(facts | {"features.release.own": release})
     core.advertise_release()
-    assert ReleaseReport.decode(core.header.release).restore == state
+    assert ReleaseReport.decode(core.report.release).restore == state

@@ -7,7 +7,6 @@ import pytest
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.slow_hosts import DelayMeter
 from raft.engine.releases.labels import ReleaseReport
-from raft.messages import RPCHeader
 from raft.status.findings import Kind, problem_texts
 from tests.unit.engine.cores import leader_with
 from tests.unit.engine.host_delays import LOSSY, QUICK, SLOW_DISK, THROTTLED, delays_of, report_of
@@ -25,7 +24,7 @@ def leader_of(own, *others, leading_for=60.0):
     core = leader_with(**{name: {} for name in names})
     core.state.leader_since = core.runtime.monotonic() - leading_for
     core.status.delays, now = delays_of(own), core.runtime.wall_time_ns() / 1e9
-    core.leadership.reports |= {i: report_of(h, now) for i, h in zip(names, others, strict=True)}
+    core.leadership.stats |= {i: report_of(h, now) for i, h in zip(names, others, strict=True)}
     return core
 
 
@@ -64,7 +63,8 @@ def test_a_slow_host_is_a_forecast_and_only_a_leader_is_advised_to_transfer():
 
 def test_a_slow_leader_is_not_advised_to_transfer_while_all_others_stand_by():
     core, standby = leader_of(THROTTLED, QUICK, QUICK), ReleaseReport("new", "standby").encode()
-    core.leadership.headers = [RPCHeader(id=name, release=standby) for name in ("n2", "n3")]
+    for name, stats in core.leadership.stats.items():
+        core.leadership.stats[name] = stats._replace(report=stats.report._replace(release=standby))
 
     (forecast,) = [each for each in find_problems(core) if each.cause == "processor of n1"]
 

@@ -5,7 +5,6 @@ import io
 import pytest
 
 from raft import SnapshotError, TooOldError, VersionedFSM
-from raft.codec import decode_message, encode_message
 from raft.consensus.storage.snapshot_writer import persist, write_snapshot
 from raft.encoding.values import dump_value
 from raft.engine.fsm.state_machine import Applier
@@ -18,7 +17,6 @@ from raft.engine.versions.tracker import (
     read_versions,
 )
 from raft.interfaces import WrappingFSM
-from raft.messages import RPCHeader, TimeoutNowRequest
 from raft.runtime import THREADS
 from raft.sessions import ExactlyOnce, encode_open_session
 from raft.shared import SharedMachine
@@ -248,10 +246,3 @@ def test_only_one_layer_has_a_version():
 
     with pytest.raises(TypeError, match="Outer and Shop"):
         VersionTracker(Outer())
-
-
-@pytest.mark.parametrize("versions", [(), (0, 0), (2, 7)])
-def test_versions_travel_in_the_header(versions):
-    request = TimeoutNowRequest(RPCHeader("n1", "a:1", versions=versions))
-
-    assert decode_message(*encode_message(request)) == request

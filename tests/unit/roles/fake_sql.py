@@ -1,7 +1,5 @@
 """A fake `SQLiteFSM`, and its peers' reports, for tests of the leader."""
 
-from dataclasses import replace
-
 from raft import LogType
 from raft.encoding.sql_control import PAUSING_RULES, SQLReport, parse_control_entry
 from raft.engine.versions.tracker import parse_version_entry
@@ -46,11 +44,11 @@ class Machine(Versioned, PersistentFSM):
 
 def upgraded(name, own=0, **fields):
     report = SQLReport(rules=1, applied=10**6)._replace(**fields)
-    return replace(program(name, 0, own), sql=report.encode())
+    return program(name, 0, own, rules=report.rules).reporting(sql=report.encode())
 
 
 def in_command(name, **fields):
-    """Return the header of a server that runs the command at index 2, and can pause it."""
+    """Return a host that runs the command at index 2, and can pause it."""
     return upgraded(name, rules=PAUSING_RULES, applied=1, **fields)
 
 

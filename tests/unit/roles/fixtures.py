@@ -12,7 +12,7 @@ from raft.consensus.leader import Leader
 from raft.consensus.state import HardState
 from raft.errors import PeerUnreachableError
 from raft.futures import Future, IndexFuture
-from raft.messages import AppendEntriesRequest, AppendEntriesResponse
+from raft.messages import AppendEntriesRequest, AppendEntriesResponse, ServerReport
 from raft.runtime import Deadline
 from raft.testing.script import ScriptedNode, entries, header, servers
 from raft.types import RaftState
@@ -68,8 +68,9 @@ class LeaderHarness:
         last = call.request.prev_log_index + len(call.request.entries)
         promise = self.promise if call.request.is_heartbeat() else 0
         peer = replace(
-            header(call.server_id),
-            incarnation=self.incarnations.get(call.server_id, ""),
+            header(call.server_id), incarnation=self.incarnations.get(call.server_id, "")
+        )
+        report = ServerReport(
             priority=self.priorities.get(call.server_id, 0),
             is_unhealthy=call.server_id in self.lagging,
         )
@@ -80,6 +81,7 @@ class LeaderHarness:
             success=self.term == TERM,
             promise=promise,
             epoch=self.runs.get(call.server_id, 0),
+            report=call.request.report and report,
         )
 
     def store(self, *peers):

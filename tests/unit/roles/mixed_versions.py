@@ -1,6 +1,6 @@
 """A scripted leader whose peers report different features and releases."""
 
-from dataclasses import replace
+from typing import NamedTuple
 
 from raft import VersionedFSM
 from raft.consensus.inbox_messages import ChangeConfiguration
@@ -14,7 +14,9 @@ from raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     IncarnationRecord,
+    ProgramInfo,
     RPCHeader,
+    ServerReport,
 )
 from raft.runtime import Deadline
 from raft.sessions import OPERATION_PREFIX
@@ -27,22 +29,27 @@ SESSIONS, PARTS, FUNCTIONS = 0, 1, 3  # the version of `raft.shared` that a comm
 THREE, FIVE = servers("n1", "n2", "n3"), servers("n1", "n2", "n3", "n4", "n5")
 
 
-def program(name, shared=FUNCTIONS, own=0, disk=""):
-    """Return the header of a server. `shared=None` means that it also lacks `ExactlyOnce`."""
-    versions = () if shared is None else (shared, own)
-    return RPCHeader(
-        name,
-        f"{name}:1",
-        incarnation=disk or f"disk-{name}",
-        lacks_sessions=shared is None,
-        versions=versions,
-    )
+class Host(NamedTuple):
+    """What a server says about itself."""
+
+    header: RPCHeader
+    report: ServerReport
+
+    def reporting(self, **fields):
+        return Host(self.header, self.report._replace(**fields))
+
+
+def program(name, shared=FUNCTIONS, own=0, disk="", rules=0):
+    """Return a host with these versions. `shared=None` means that it also lacks `ExactlyOnce`."""
+    info = ProgramInfo() if shared is None else ProgramInfo(1024, shared, own, rules)
+    header = RPCHeader(name, f"{name}:1", incarnation=disk or f"disk-{name}")
+    return Host(header, ServerReport(info))
 
 
 def probe(term):
     """Return the first request of leader n2, which knows the data directories of all servers."""
     notes = tuple(IncarnationRecord(f"n{i}", f"disk-n{i}", 1) for i in range(2, 6))
-    return AppendEntriesRequest(program("n2"), term, 1, 1, records=notes)
+    return AppendEntriesRequest(program("n2").header, term, 1, 1, records=notes)
 
 
 def follower(configuration=THREE, last_term=3):
@@ -50,7 +57,7 @@ def follower(configuration=THREE, last_term=3):
     node = ScriptedNode(configuration=configuration, fsm=SharedMachine(RecordingFSM()))
     node.ask(probe(3))
     logs = tuple(entries(2, terms=(last_term,)))
-    node.ask(AppendEntriesRequest(program("n2"), last_term, 1, 1, logs))
+    node.ask(AppendEntriesRequest(program("n2").header, last_term, 1, 1, logs))
     return node.restarted(fsm=SharedMachine(RecordingFSM()))
 
 
@@ -62,12 +69,12 @@ class Versioned(RecordingFSM, VersionedFSM):
 
 
 class Led:
-    """n1 as leader. The peers in `headers` respond."""
+    """n1 as leader. The peers in `hosts` respond."""
 
-    def __init__(self, *headers, node=None):
+    def __init__(self, *hosts, node=None):
         self.node = node or follower()
         self.core, self.runtime = self.node.core, self.node.runtime
-        self.headers = {each.id: each for each in headers}
+        self.hosts = {each.header.id: each for each in hosts}
         self.node.transport.has_pipelines = False
         self.node.transport.respond = self._respond
         self.core.save_hard_state(HardState(max(TERM, self.core.state.term), "n1", "n1:1"))
@@ -76,24 +83,29 @@ class Led:
 
     def _respond(self, call):
         request, name = call.request, call.server_id
-        if name not in self.headers:
+        if name not in self.hosts:
             return PeerUnreachableError("down")
         last = request.prev_log_index + len(request.entries)
-        return AppendEntriesResponse(self.headers[name], request.term, last, True)
+        header, report = self.hosts[name]
+        return AppendEntriesResponse(
+            header, request.term, last, True, report=request.report and report
+        )
 
-    def restart(self, header):
-        self.headers[header.id] = header
+    def restart(self, host):
+        self.hosts[host.header.id] = host
         self.runtime.advance(0.03)
 
     def silence(self, *names, seconds=0.15):
         for name in names:
-            del self.headers[name]
+            del self.hosts[name]
         self.runtime.advance(seconds)
 
     def admit(self, shared):
         """Return the reason why the leader rejects a command, or "" if it accepts it."""
         command = b"\0raft.shared %d\n" % shared if shared else b"x"
-        return self.leader.hooks.upgrades.admit_command(self.core.header, OPERATION_PREFIX, command)
+        return self.leader.hooks.upgrades.admit_command(
+            self.core.report.program, OPERATION_PREFIX, command
+        )
 
     def change(self, kind, name, catch_up=False):
         future, deadline = IndexFuture(self.node.host), Deadline(self.runtime, None)
@@ -108,4 +120,4 @@ class Led:
 
 
 def running(name, release, state, disk=""):
-    return replace(program(name, disk=disk), release=ReleaseReport(release, state).encode())
+    return program(name, disk=disk).reporting(release=ReleaseReport(release, state).encode())

@@ -6,6 +6,7 @@ from raft.consensus.candidate import Candidate
 from raft.consensus.configurations import ChangeKind
 from raft.consensus.leader import Leader
 from raft.engine.versions.tracker import Versions, parse_version_entry
+from raft.errors import PeerUnreachableError
 from raft.messages import (
     RequestPreVoteRequest,
     RequestPreVoteResponse,
@@ -16,11 +17,13 @@ from raft.shared import SharedMachine
 from raft.testing.fsm import RecordingFSM
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import ScriptedNode, entries, servers
+from raft.types import RaftState
 from tests.unit.roles.mixed_versions import (
     FUNCTIONS,
     PARTS,
     SESSIONS,
     TERM,
+    Host,
     Led,
     Versioned,
     follower,
@@ -83,16 +86,15 @@ def next_term(led):
 
 def test_a_voter_that_was_never_heard_holds_back_only_a_version_above_4():
     led = Led(program("n2", 5))
-    led.core.header = program("n1", 5)
+    led.core.report = program("n1", 5).report
 
     assert led.admit(FUNCTIONS) == led.admit(4) == ""
     assert "n3 must respond" in led.admit(5)
 
 
 def test_a_voter_of_another_wire_protocol_is_assumed_to_have_version_4():
-    led = Led(
-        RPCHeader("n2", "n2:1"), RPCHeader("n3", "n3:1"), node=ScriptedNode(fsm=SharedMachine())
-    )
+    hosts = (Host(RPCHeader(name, f"{name}:1"), None) for name in ("n2", "n3"))
+    led = Led(*hosts, node=ScriptedNode(fsm=SharedMachine()))
 
     assert led.admit(4) == ""
     assert "has not said that it knows" in led.admit(5)
@@ -132,14 +134,17 @@ def elected(version):
     node = ScriptedNode(fsm=Versioned())
 
     def vote(call):
-        is_pre_vote = isinstance(call.request, RequestPreVoteRequest)
-        kind = RequestPreVoteResponse if is_pre_vote else RequestVoteResponse
-        if call.server_id == "n2":
-            return kind(program("n2", 0, version), call.request.term, True)
-        return None
+        header, report = program("n2", 0, version)
+        if call.server_id != "n2":
+            return PeerUnreachableError("down")
+        if isinstance(call.request, RequestPreVoteRequest):
+            return RequestPreVoteResponse(header, call.request.term, True)
+        return RequestVoteResponse(header, call.request.term, True, program=report.program)
 
     node.transport.respond = vote
-    node.play(Candidate)
+    node.start(Candidate)
+    node.runtime.advance(5.0)
+    assert node.core.state.role is RaftState.LEADER
     node.transport.respond = lambda _: None
     return node
 

@@ -5,10 +5,10 @@ import math
 import pytest
 
 from raft.client import _MAX_RETRY_DELAY
-from raft.consensus.replication.heartbeat import HeartbeatReport
+from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.engine.releases.deployments import Deployments
 from raft.engine.releases.labels import ENTRY_PREFIX, FENCE, SEALED, ReleaseReport
-from raft.messages import RPCHeader
+from raft.messages import ForwardRequest, ProgramInfo, RelayRequest, RPCHeader
 from raft.testing.script import servers
 from raft.types import EntryID
 from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore, FakeTransfers
@@ -55,9 +55,9 @@ class Cluster(FakeCore):
         self.hear(**{f"n{number}": each for number, each in enumerate(reports, 1)})
 
     def hear(self, **reports):
-        self.report = reports.pop("n1", self.report)
-        self.release.is_stopping = self.report.is_stopping
-        self.release.is_neutral = self.report.is_neutral
+        self.own_release = reports.pop("n1", self.own_release)
+        self.release.is_stopping = self.own_release.is_stopping
+        self.release.is_neutral = self.own_release.is_neutral
         for peer, report in reports.items():
             if report == SILENT:
                 self.others.silent.add(peer)
@@ -65,7 +65,7 @@ class Cluster(FakeCore):
                 self.others.silent.add(peer)
                 self.others.down.add(peer)
             elif report == UNHEARD:
-                self.others.said[peer] = RPCHeader()
+                self.others.said[peer] = None
             else:
                 self.others.say(peer, release=report.encode())
 
@@ -291,7 +291,9 @@ def test_commands_wait_through_a_transfer_only_under_a_release(label):
 def test_a_member_is_refused_if_it_would_wait_in_vain_for_its_own_result(label, sender, is_refused):
     cluster = Cluster(OLD, OLD, SILENT, label=label)
     cluster.tick()
-    assert bool(cluster.policy.rejection(RPCHeader("n2", release=sender.encode()))) == is_refused
+    kind = ForwardRequest if sender.can_apply() else RelayRequest
+    request = kind(RPCHeader("n2"), (), program=ProgramInfo(release=sender.name))
+    assert bool(cluster.policy.rejection(request)) == is_refused
 
 
 # ---- handing over ----
@@ -313,7 +315,7 @@ def test_a_server_that_was_ready_and_fell_silent_is_not_counted_as_ready(switchi
 
 
 def test_the_leader_opens_the_new_release_and_hands_over_to_its_fastest_host(switching):
-    switching.others.reports["n2"] = HeartbeatReport(delay=0.03)
+    switching.others.stats["n2"] = HeartbeatStats(delay=0.03)
     assert switching.tick(n2=ready("new"), n3=ready("new")) == ["new"]
     assert switching.transfers.asked == ["n3"]
 

@@ -24,7 +24,7 @@ def test_a_caretaker_asks_a_server_that_applies_or_else_one_that_has_come_furthe
     own, second, third, asked
 ):
     core, transfers = FakeCore(), FakeTransfers()
-    core.fsm.restores.failure, core.report = OSError(), standby(own)
+    core.fsm.restores.failure, core.own_release = OSError(), standby(own)
     core.state.commit_index = 0
     core.others.say("n2", release=second.encode())
     core.others.say("n3", release=third.encode())

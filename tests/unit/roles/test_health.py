@@ -1,7 +1,5 @@
 """Test that a leader with a nearly full disk rejects commands before writing or sending them."""
 
-from dataclasses import replace
-
 from raft.engine.diagnostics.apply_lag import ApplyLag
 from raft.engine.diagnostics.explain import update_advertised_health
 from raft.errors import DiskFullError, NotAppliedError, SnapshotError
@@ -56,13 +54,13 @@ def test_it_ends_when_space_is_back_without_a_write():
     """Until then others do not prefer this server: it would hand leadership back at once."""
     harness = full(priority=7)
     update_advertised_health(harness.core)
-    assert harness.core.header.priority == 0
+    assert harness.core.report.priority == 0
     harness.is_full = False
 
     harness.runtime.advance(0.05)
     update_advertised_health(harness.core)
 
-    assert harness.core.header.priority == 7
+    assert harness.core.report.priority == 7
     assert harness.node.apply(b"x").result(0) == 2
 
 
@@ -88,10 +86,7 @@ def test_after_some_time_in_office_leadership_is_handed_over():
 def test_a_server_with_room_is_asked_before_another_full_one():
     """Two full ones would hand leadership to each other for ever, and no command would work."""
     harness = full()
-    heart = harness.leader.peers._replicators["n2"].heartbeats
-    heart.record_contact = lambda peer, at: type(heart).touch(
-        heart, replace(peer, is_unhealthy=True), at
-    )
+    harness.lagging.add("n2")
 
     harness.runtime.advance(1.1)
 
@@ -172,7 +167,7 @@ def test_a_leader_with_a_lagging_fsm_transfers_leadership():
     harness.runtime.advance(0.9)
     assert asked(harness) == []
     update_advertised_health(harness.core)
-    assert (harness.core.header.is_unhealthy, harness.core.header.priority) == (True, 0)
+    assert (harness.core.report.is_unhealthy, harness.core.report.priority) == (True, 0)
     harness.runtime.advance(0.3)
 
     assert asked(harness) == ["n2"]
@@ -181,11 +176,7 @@ def test_a_leader_with_a_lagging_fsm_transfers_leadership():
 def test_where_all_are_late_the_leader_stays():
     """They may be at one slow command, and an election would not help."""
     harness = LeaderHarness(storing=["n2", "n3"], election_timeout=0.1, disk_stall_timeout=1.0)
-    for replicator in harness.leader.peers._replicators.values():
-        replicator.heartbeats.record_contact(
-            replace(replicator.heartbeats.peer_header, is_unhealthy=True), harness.runtime.now
-        )
-        replicator.heartbeats.record_contact = lambda *_: None
+    harness.lagging |= {"n2", "n3"}
     harness.node.fsm.watch(lambda _: harness.runtime.event().wait(), lambda _: None)
     harness.node.apply(b"hangs")
 

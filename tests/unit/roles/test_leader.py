@@ -552,7 +552,7 @@ def test_the_node_knows_its_leadership_only_while_it_leads():
     harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
 
     assert harness.core.leadership is None
-    assert (harness.core.peers(), harness.core.peer_headers()) == ((), [])
+    assert (harness.core.peers(), harness.core.peer_reports()) == ((), {})
 
 
 def test_a_leader_with_a_stale_term_is_rejected():

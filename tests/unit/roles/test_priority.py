@@ -2,7 +2,6 @@
 
 import pytest
 
-from raft.consensus.replication.heartbeat import HeartbeatReport
 from raft.engine.autopilot.handover import PriorityHandover
 from raft.testing.script import ScriptedNode
 from raft.types import Peer, ServerSuffrage
@@ -42,10 +41,10 @@ def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
 
 def test_the_best_one_leads_only_after_its_replay(core):
     preference = PriorityHandover(core)
-    core.leadership.reports["n2"] = HeartbeatReport(replay_seconds=30.0)
+    core.leadership.hear("n2", priority=5, replay_seconds=30.0)
     assert [preference.select_target(now) for now in (100.0, 100.0 + WHILE)] == [None, None]
 
-    core.leadership.reports["n2"] = HeartbeatReport()
+    core.leadership.hear("n2", priority=5)
 
     assert preference.select_target(101.0 + WHILE).id == "n2"
 

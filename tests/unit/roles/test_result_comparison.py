@@ -1,7 +1,6 @@
 """Test that servers are reported as diverged only if both their results and their states differ."""
 
 from concurrent.futures import Future
-from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -279,7 +278,7 @@ def test_a_digest_counts_until_its_server_has_a_new_disk():
     cluster.run(11)
     cluster.others.say("n3")
     assert compare_digests(cluster, cluster.fsm.checks.compared).different == ("n3",)
-    cluster.others.said["n3"] = replace(cluster.others.said["n3"], incarnation="new")
+    cluster.others.disks["n3"] = "new"
     assert compare_digests(cluster, cluster.fsm.checks.compared)[1:] == ((), ("n3",))
 
 

@@ -1,7 +1,5 @@
 """Test that the log, and not a server's wrapper, decides which client sessions are evicted."""
 
-from dataclasses import replace
-
 import pytest
 
 from raft import Config
@@ -9,7 +7,7 @@ from raft.engine.fsm.state_machine import Applier
 from raft.engine.lifecycle.recovery import recover
 from raft.engine.versions.legacy_sessions import FEATURE_RECORDS_KEY, load_legacy_limit
 from raft.errors import FSMFailedError
-from raft.messages import ForwardRequest
+from raft.messages import ForwardRequest, ProgramInfo
 from raft.sessions import ExactlyOnce, Operation, encode_open_session
 from raft.shared import SharedMachine
 from raft.snapshots import FileSnapshotStore, InmemSnapshotStore
@@ -21,8 +19,8 @@ from tests.unit.roles.mixed_versions import THREE, Led, program
 
 OPEN = encode_open_session("n2", b"abcd", 3600.0)
 WRAPPERS = [ExactlyOnce, SharedMachine]
-# `RPCHeader.versions`, by wrapper
-NEW_ONCE, NEW_SHARED = (0, 0, 64), (4, 0, 1024)
+# The programs with each wrapper
+NEW_ONCE, NEW_SHARED = ProgramInfo(64), ProgramInfo(1024, shared=4)
 
 
 def history(data, others=64):
@@ -147,17 +145,17 @@ def test_recovery_with_another_wrapper_keeps_the_log(tmp_path):
 # ---- the leader's choice ----
 
 
-def header(name, versions):
-    return replace(program(name), versions=versions)
-
-
 def lead(*peers):
     node = ScriptedNode(configuration=THREE, fsm=SharedMachine(Adder()))
-    return Led(*(header(f"n{i}", each) for i, each in enumerate(peers, 2)), node=node)
+    return Led(
+        *(program(f"n{i}").reporting(program=each) for i, each in enumerate(peers, 2)), node=node
+    )
 
 
 def opening_data(led):
-    request = ForwardRequest(led.headers["n2"], ((OPEN, b"limit 1 1"), (b"call/n2/open/1", b"x")))
+    header, report = led.hosts["n2"]
+    commands = (OPEN, b"limit 1 1"), (b"call/n2/open/1", b"x")
+    request = ForwardRequest(header, commands, program=report.program)
     opening, other = led.leader.hooks.upgrades.add_session_limits(request).commands
     assert other == request.commands[1]
     return opening[1]

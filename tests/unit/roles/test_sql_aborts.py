@@ -5,7 +5,6 @@ import pytest
 from raft.encoding.sql_control import Action, SQLReport
 from raft.engine.releases import labels
 from raft.engine.versions.sql_aborts import SQLAborts
-from raft.messages import RPCHeader
 from tests.unit.fake_node import Fake, FakeCore
 
 COMMAND, GRACE = 9, 5
@@ -55,7 +54,7 @@ def test_a_server_with_another_sqlite_is_awaited_and_named(is_down):
 
 def test_a_server_that_was_never_heard_is_awaited():
     led = Paused(RUNNING, is_down=True)
-    led.others.said["n3"] = RPCHeader()
+    led.others.said["n3"] = None
     assert led.decide() == []
 
 

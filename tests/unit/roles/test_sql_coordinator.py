@@ -6,14 +6,12 @@ from dataclasses import replace
 import pytest
 
 from raft import LogType
-from raft.codec import decode_message, encode_message
 from raft.consensus.follower import Follower
 from raft.consensus.inbox_messages import Apply, NewerTermSeen, TransferLeadership
 from raft.encoding.sql_control import FAILED, Action, SQLReport
 from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
 from raft.errors import LeadershipTransferInProgressError, NotLeaderError
 from raft.futures import Future, IndexFuture
-from raft.messages import AppendEntriesResponse
 from raft.runtime import Deadline
 from raft.sessions import ExactlyOnce
 from raft.testing.script import ScriptedNode, entries
@@ -31,12 +29,12 @@ from tests.unit.roles.mixed_versions import THREE, Led, probe, program
 pytestmark = pytest.mark.slow
 
 
-def lead(*headers, own=0, is_new=False, **fields):
+def lead(*hosts, own=0, is_new=False, **fields):
     node = ScriptedNode(configuration=THREE, fsm=ExactlyOnce(Machine(own, **fields)))
     node.core.features.sql.has_tables = not is_new
     if not is_new:
         node.ask(replace(probe(3), entries=tuple(entries(2, terms=(3,)))))
-    led = Led(*headers, node=node)
+    led = Led(*hosts, node=node)
     led.runtime.advance(0.15)
     return led
 
@@ -237,11 +235,7 @@ def test_a_large_version_of_the_application_is_not_taken_for_rules(own):
     assert parse_version_entry(entry) == Versions(shared=1, own=own)
 
 
-@pytest.mark.parametrize("versions", [(0, 0), (0, 3, 64), (4, 3, 1024, 1)])
-def test_a_report_survives_the_wire(versions):
+def test_a_report_survives_the_wire():
     report = SQLReport(1, 3_040_001, 2**63 - 1, 5, 3, 2**32 - 1, 2)
-    header = replace(program("n2"), versions=versions, sql=report.encode())
-    message = AppendEntriesResponse(header, 1, 1, True)
 
-    assert decode_message(*encode_message(message)) == message
-    assert SQLReport.decode(header.sql + b"later fields") == report
+    assert SQLReport.decode(report.encode() + b"later fields") == report

@@ -1,7 +1,6 @@
 """Test when a leader sets a budget, repeats a rehearsal, and lets a new database be read."""
 
 import math
-from dataclasses import replace
 
 import pytest
 
@@ -10,7 +9,7 @@ from raft.encoding.sql_control import FAILED, Action, SQLReport, parse_control_e
 from raft.engine.releases import labels
 from raft.engine.versions import sql_coordinator
 from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
-from raft.messages import RPCHeader
+from raft.messages import ProgramInfo, ServerReport
 from raft.status.findings import Finding, Kind
 from tests.unit.fake_node import Fake, FakeCore
 
@@ -29,7 +28,7 @@ class Database(FakeCore):
     def __init__(self, version=1, *, is_new=False, budget=0):
         super().__init__()
         self.features.supported, self.active = Versions(own=version), Versions(rules=3)
-        self.header = replace(self.header, incarnation="disk-n1", versions=(0, version))
+        self.report = ServerReport(ProgramInfo(own=version))
         self.control = Fake(
             has_tables=not is_new,
             failure="",
@@ -54,17 +53,15 @@ class Database(FakeCore):
         self.active = self.active.join(versions)
         self.dispatch(Apply(*make_version_entry(versions)))
 
-    def voter_headers(self):
-        return dict.fromkeys(ALL) | {"n1": self.header} | self.others.reachable_headers()
+    def voter_reports(self):
+        return dict.fromkeys(ALL) | {"n1": self.report} | self.others.reachable_reports()
 
     def hear(self, *names, release=b"", **fields):
         report = SQLReport(rules=3, applied=99)._replace(**fields)
         if "n1" in names:
             self.sql = report
         for name in set(names) - {"n1"}:
-            self.others.say(
-                name, sql=report.encode(), versions=self.header.versions, release=release
-            )
+            self.others.say(name, sql=report.encode(), program=self.report.program, release=release)
 
     def rehearse(self, *names, verdict=PASSED):
         self.hear(*names, rehearsed=self.raft_log.last_index(), verdict=verdict)
@@ -137,7 +134,7 @@ def test_a_newer_version_does_not_wait_for_the_retry_of_a_failed_one():
     led.tick()
     led.rehearse(*ALL, verdict=FAILED)
     led.tick()
-    led.header = replace(led.header, versions=(0, 2))
+    led.report = ServerReport(ProgramInfo(own=2))
     led.rehearse(*ALL, verdict=FAILED)
     assert led.tick() == [(Action.REHEARSE, 2)]
 
@@ -184,7 +181,7 @@ def test_the_first_migration_waits_until_the_leader_knows_the_state_and_the_vote
     if doubt == "minority":
         led.others.down = {"n2", "n3"}
     if doubt == "unheard":
-        led.others.said["n3"] = RPCHeader()
+        led.others.said["n3"] = None
     assert (led.tick(), led.policy.is_holding()) == ([], True)
 
 

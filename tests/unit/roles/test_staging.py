@@ -38,14 +38,14 @@ def members(kinds):
     return Configuration([Server(f"n{i}", f"n{i}:1", suffrages[k]) for i, k in enumerate(kinds, 1)])
 
 
-def lead(*headers, kinds="vvs", **options):
-    led = Led(*headers, node=ScriptedNode(members(kinds), entries(2, terms=(1,)), **options))
+def lead(*hosts, kinds="vvs", **options):
+    led = Led(*hosts, node=ScriptedNode(members(kinds), entries(2, terms=(1,)), **options))
     led.runtime.advance(0.15)
     return led
 
 
-def restart(led, header):
-    led.restart(header)
+def restart(led, host):
+    led.restart(host)
     led.runtime.advance(0.15)
 
 

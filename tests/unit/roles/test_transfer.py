@@ -15,7 +15,7 @@ from raft.errors import (
     RPCTimeoutError,
 )
 from raft.futures import IndexFuture
-from raft.messages import AppendEntriesRequest, TimeoutNowRequest, TimeoutNowResponse
+from raft.messages import AppendEntriesRequest, ServerReport, TimeoutNowRequest, TimeoutNowResponse
 from raft.testing.script import header, servers
 from raft.types import ChangeKind, LogType, Peer, RaftState, ServerSuffrage
 from tests.unit.engine.host_delays import QUICK, SLOW_DISK, report_of
@@ -341,7 +341,7 @@ def with_backlogs(own, others):
 
     def report_backlog(call):
         response = respond(call)
-        return response and replace(response, replay=int(1000 * others))
+        return response and replace(response, report=ServerReport(replay_seconds=others))
 
     harness.transport.respond = report_backlog
     harness.core.startup_replay.remaining_seconds = lambda: own

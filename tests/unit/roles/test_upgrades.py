@@ -36,7 +36,7 @@ class Cluster(FakeCore):
         )
 
     def admit(self, command, sender=None):
-        return self.upgrades.admit_command(sender or self.header, OPERATION_PREFIX, command)
+        return self.upgrades.admit_command(sender, OPERATION_PREFIX, command)
 
     def restore(self):
         self.appended.clear()
@@ -72,7 +72,7 @@ def test_a_version_is_not_taken_as_used_while_an_unapplied_restore_could_lower_i
 def test_a_command_is_plain_data_unless_the_leader_or_its_sender_has_the_shared_parts(version):
     cluster = Cluster(known=0)
     cluster.features.shared_fsm = None
-    assert bool(cluster.admit(shared(1), program("n2", version))) == bool(version)
+    assert bool(cluster.admit(shared(1), program("n2", version).report.program)) == bool(version)
 
 
 @pytest.mark.parametrize(

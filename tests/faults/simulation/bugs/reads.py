@@ -23,9 +23,8 @@ BUGS = (
         "asker sends a cached term",
         "the term was read before the readers arrived",
         "LeaderClient.read_index",
-        "request = ReadIndexRequest(self.header, self._state.term, self._has_watches())",
-        "request = ReadIndexRequest(self.header, getattr(self, 'cached', self._state.term));"
-        " self.cached = self._state.term",
+        "self._state.term",
+        "vars(self).setdefault('cached', self._state.term)",
         caught_by="tests/unit/roles/test_reads.py::test_a_follower_sends_its_term_and_its_present_incarnation",
     ),
     bug(

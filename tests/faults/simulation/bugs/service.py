@@ -113,7 +113,8 @@ BUGS = (
         "        appended, features = self._appended_versions, self._core.features\n",
         "        appended, features = self._appended_versions, self._core.features\n"
         "        if extensions.startswith(OPERATION_PREFIX) and any(\n"
-        "            said.lacks_sessions for said in self._core.peer_headers()\n"
+        "            said.program and not said.program.max_sessions\n"
+        "            for said in self._core.peer_reports().values()\n"
         "        ):\n"
         '            return "a server lacks ExactlyOnce"\n',
         caught_by="tests/unit/roles/test_consent.py::test_a_nonvoter_without_sessions_does_not_hold_them_back",
@@ -130,8 +131,8 @@ BUGS = (
         "silent voter does not hold a version back",
         "rabbitmq/ra #490: a majority was enough, and the others stopped serving",
         "Upgrades.on_tick",
-        "if said else 0 for said in self.consent.voter_headers().values()",
-        "for said in self.consent.voter_headers().values() if said",
+        "if said else 0 for said in self.consent.voter_reports().values()",
+        "for said in self.consent.voter_reports().values() if said",
         caught_by="tests/unit/roles/test_consent.py::test_the_own_version_waits_for_a_voter_that_is_silent",
     ),
     bug(

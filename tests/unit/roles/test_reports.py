@@ -1,0 +1,103 @@
+"""Test how the leader and its followers exchange reports."""
+
+from dataclasses import replace
+
+import pytest
+
+from raft.codec import encode_message
+from raft.engine.releases.labels import ReleaseReport
+from raft.messages import AppendEntriesRequest, AppendEntriesResponse, ServerReport
+from raft.testing.script import ScriptedNode, entries, header
+from tests.unit.roles.fixtures import TERM, LeaderHarness
+
+HEARTBEAT = AppendEntriesRequest(header("n2"), 1, report=ServerReport())
+STANDBY = ServerReport(release=ReleaseReport("new", "standby").encode())
+
+
+def append(node):
+    last = node.core.raft_log.last()
+    logs = tuple(entries(last.index + 1, terms=(1,)))
+    return node.ask(AppendEntriesRequest(header("n2"), 1, last.index, last.term, logs)).response
+
+
+@pytest.mark.parametrize("has_news", [False, True])
+def test_an_acknowledgement_has_at_most_fifty_bytes(has_news):
+    node = ScriptedNode(config={"priority": 5, "release": "2024-01-01"})
+    node.core.has_news = has_news
+
+    response = append(node)
+
+    own = replace(response.header, address="10.0.0.11:7001")
+    _, payload = encode_message(replace(response, header=own, term=200, last_log=10**9))
+    assert response.success
+    assert own.incarnation
+    assert len(payload) <= 50
+
+
+def test_acknowledgements_announce_a_new_report_until_a_heartbeat_has_fetched_it():
+    node = ScriptedNode()
+    assert append(node).has_news  # the leader may know only the server's previous process
+    assert not node.ask(HEARTBEAT).response.report.is_unhealthy
+    assert not append(node).has_news
+
+    node.core.advertise_health(is_unhealthy=True)
+
+    assert append(node).has_news
+    assert node.ask(HEARTBEAT).response.report.is_unhealthy
+    assert not append(node).has_news
+
+
+@pytest.mark.parametrize("prev_index", [1, 99], ids=["accepted", "rejected"])
+def test_a_leader_s_first_request_exchanges_the_reports(prev_index):
+    node = ScriptedNode(config={"priority": 5})
+
+    asked = node.ask(AppendEntriesRequest(header("n2"), 1, prev_index, 1, report=STANDBY))
+
+    assert (asked.response.report.priority, node.core.state.leader_report) == (5, STANDBY)
+
+
+def test_a_leader_without_a_report_does_not_inherit_that_of_the_previous_one():
+    node = ScriptedNode()
+    node.ask(replace(HEARTBEAT, report=STANDBY))
+
+    node.ask(AppendEntriesRequest(header("n3"), 2))
+
+    assert node.core.state.leader_report == ServerReport()
+
+
+def test_the_leader_has_a_report_before_its_first_heartbeat():
+    harness = LeaderHarness()
+    harness.priorities["n2"] = 5
+
+    harness.store("n2")
+
+    assert not any(call.request.is_heartbeat() for call in harness.transport.calls)
+    assert harness.core.peer_reports() == {"n2": ServerReport(priority=5)}
+
+
+@pytest.mark.parametrize("has_news", [False, True])
+def test_the_leader_fetches_an_announced_report_at_once(has_news):
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.priorities["n2"], respond = 5, harness.transport.respond
+    harness.transport.respond = lambda call: replace(respond(call), has_news=has_news)
+
+    harness.node.apply(b"x")
+    harness.runtime.run()
+
+    assert harness.core.peer_reports()["n2"].priority == (5 if has_news else 0)
+
+
+def test_a_late_report_does_not_replace_that_of_a_later_request():
+    """The late one may come from a process with other code, which has since been replaced."""
+    harness = LeaderHarness()
+    harness.beating.remove("n2")
+    harness.runtime.advance(0.03)
+    calls = [call for call in harness.transport.open_calls() if call.server_id == "n2"]
+    probe, heartbeat = sorted(calls, key=lambda call: call.request.is_heartbeat())
+
+    for call, priority in ((heartbeat, 2), (probe, 1)):
+        report = ServerReport(priority=priority)
+        call.answer(AppendEntriesResponse(header("n2"), TERM, 2, True, report=report))
+        harness.runtime.run()
+
+    assert harness.core.peer_reports()["n2"].priority == 2
