@@ -174,7 +174,7 @@ def take_over_as_leader(core: Services) -> None:
             core.write("fork begins", partial(_store_fork, core))
         core.logger.info("taking over from a crashed release release=%s", standby.label)
         release.takes_over_upto = log.last_index() + 1
-        core.fsm.resume(None if has_state else newest)
+        core.fsm.restores.resume(None if has_state else newest)
 
 
 def _read_entries(core: Services, first: int) -> Iterator[Log]:

@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from raft.engine.fsm.restores import RestoreManager
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.overload.window import Window
 from raft.engine.releases.deployments import Deployments
@@ -97,7 +98,7 @@ def test_a_host_is_outvoted_amid_deployments_and_must_then_stop(monkeypatch):
 
 @pytest.mark.full
 def test_a_restore_of_a_snapshot_that_the_replay_has_passed_fails_the_run(monkeypatch):
-    monkeypatch.setattr(FsmRunner, "_skip_passed_snapshot", lambda _: False)
+    monkeypatch.setattr(RestoreManager, "drop_passed_snapshot", lambda _: None)
 
     with pytest.raises(SeedFailedError, match="went back from index"):
         run_one_trial(monkeypatch, "slow", "store_catch_up_snapshot_slowly", range(100))
