@@ -24,7 +24,7 @@ from raft.util.files import open_file, read_file
 WINDOW = 1 << 16  # slots in the ring
 _SLOT = struct.Struct("<QqQQ")  # aligned, so that no sector's boundary can tear it
 _HEAD_BYTES = 512
-_MAX_UNWRITTEN = 1024  # slots
+_MAX_UNWRITTEN_BYTES = 1024 * _SLOT.size
 _INDEX, _APPENDED_AT = attrgetter("index"), attrgetter("appended_at")
 
 
@@ -53,7 +53,7 @@ class ResultRecord:
         self._seed = zlib.crc32(incarnation.encode())  # so that a file counts only beside its log
         self._file: int | None = None
         self.findings, self._ring = Findings(), bytearray()
-        self._unwritten = range(0)  # indexes
+        self._written = self._end = 0  # the file lacks the ring's bytes between these offsets
         with suppress(OSError, ValueError, TypeError):
             data = b"" if path is None else read_file(path, _HEAD_BYTES + WINDOW * _SLOT.size)
             if data[:4] == self._checksum(data[4:_HEAD_BYTES]):
@@ -109,23 +109,22 @@ class ResultRecord:
             self._put(index, _SLOT.pack(index, appended_at, mark, mark))
 
     def _put(self, first: int, slots: bytes) -> None:
-        ring, begin = self._ring, first % WINDOW * _SLOT.size
-        room = WINDOW * _SLOT.size - begin
-        if len(slots) > room:
+        begin = first % WINDOW * _SLOT.size
+        if (end := begin + len(slots)) > WINDOW * _SLOT.size:
+            room = WINDOW * _SLOT.size - begin
             self._put(first, slots[:room])
-            self._put(first + room // _SLOT.size, slots[room:])
+            self._put(0, slots[room:])
             return
-        if first != self._unwritten.stop or not begin or len(self._unwritten) > _MAX_UNWRITTEN:
+        if begin != self._end or begin - self._written > _MAX_UNWRITTEN_BYTES:
             self.flush()
-            self._unwritten = range(first, first)
-            ring += bytes(max(0, begin - len(ring)))
-        ring[begin : begin + len(slots)] = slots
-        self._unwritten = range(self._unwritten.start, first + len(slots) // _SLOT.size)
+            self._written = begin
+            self._ring += bytes(max(0, begin - len(self._ring)))
+        self._ring[begin:end], self._end = slots, end
 
     def clear(self, index: int, *, keeps_findings: bool = False) -> None:
         """Forget all marks, and by default the findings. Continue after `index`."""
         self.close()
-        self._ring, self._unwritten, self.highest = bytearray(), range(0), index
+        self._ring, self._written, self._end, self.highest = bytearray(), 0, 0, index
         if keeps_findings:
             self.findings = replace(self.findings, checked=index)
         else:
@@ -134,14 +133,13 @@ class ResultRecord:
 
     def has_unwritten(self) -> bool:
         """Return True if `flush` would write to the file."""
-        return bool(self._unwritten) and self.path is not None
+        return self._written < self._end and self.path is not None
 
     def flush(self) -> None:
         """Write the new slots, so that they survive a crash of the process."""
-        if indexes := self._unwritten:
-            begin = indexes.start % WINDOW * _SLOT.size
-            self._write(_HEAD_BYTES + begin, self._ring[begin : begin + len(indexes) * _SLOT.size])
-            self._unwritten = range(indexes.stop, indexes.stop)
+        if self._written < self._end:
+            self._write(_HEAD_BYTES + self._written, self._ring[self._written : self._end])
+            self._written = self._end
 
     def save(self) -> None:
         """Write the new slots and the findings."""
