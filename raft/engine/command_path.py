@@ -10,13 +10,14 @@ from raft.consensus.inbox_messages import Apply, LeaderCallback
 from raft.consensus.leader import Leader
 from raft.engine.append_gate import AppendGate
 from raft.engine.forwarding.forward_queue import Forwarded, ForwardQueue
-from raft.engine.forwarding.forwarded_commands import admit_forwarded_commands, to_apply_requests
+from raft.engine.forwarding.forwarded_commands import ForwardRejection, admit_forwarded_commands
 from raft.engine.fsm.frozen_clock import FrozenClock
 from raft.engine.overload.admission import Command, CommandAdmission
 from raft.engine.services import Services
 from raft.errors import RaftError
 from raft.futures import Future
 from raft.messages import RPC, ForwardRequest, ForwardResponse
+from raft.types import NO_INDEX
 
 
 class CommandPath:
@@ -26,7 +27,6 @@ class CommandPath:
         self, core: Services, leader: Leader, gate: AppendGate, clock: FrozenClock
     ) -> None:
         self._core, self._leader, self._gate, self._clock = core, leader, gate, clock
-        self._upgrades = gate.upgrades
         self.forwards = ForwardQueue(
             core.features.shared_fsm,
             lambda: bool(leader.inflight.entries),
@@ -42,9 +42,15 @@ class CommandPath:
 
     def _append_local(self, batch: list[Apply]) -> None:
         if batch := self.admission.claim(batch):
-            self._clock.sync(is_write=True)
-            self.admission.record_appended(batch, self._leader.dispatch(batch) - len(batch) + 1)
+            self._dispatch(batch)
             self._core.inbox.record_dispatched(len(batch))
+
+    def _dispatch(self, applies: list[Apply]) -> int:
+        """Append commands, and return the index of the first."""
+        self._clock.sync(is_write=True)
+        first = self._leader.dispatch(applies) - len(applies) + 1
+        self.admission.record_appended(applies, first)
+        return first
 
     def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
         """Append the commands that a member has forwarded, now or with those of other members."""
@@ -54,10 +60,8 @@ class CommandPath:
             return
         if request.header.id == self._core.local_id:  # a call must not pass an earlier `apply`
             self.admit_local(self._core.inbox.take_applies(sys.maxsize, sys.maxsize))
-        is_alone, is_near = (
-            len(self._core.membership.latest.servers) == 1,
-            self._leader.peers.are_near,
-        )
+        is_alone = len(self._core.membership.latest.servers) == 1
+        is_near = self._leader.peers.are_near
         self.append_forwarded(self.forwards.add(rpc, request, is_alone=is_alone, is_near=is_near))
 
     def append_forwarded(self, batch: list[Forwarded]) -> bool:
@@ -71,25 +75,26 @@ class CommandPath:
 
         A response carries only the first index. The member's own FSM computes the results.
         """
-        core, accepted = self._core, []
+        core, term, gate = self._core, self._leader.term, self._gate
+        accepted = []
+        applies: list[Apply] = []
         try:
-            for rpc, received, refused in batch:
-                request = self._upgrades.add_session_limits(received)
+            for rpc, request, refused in batch:
                 if refused:  # it must not pass an earlier command of its chain
-                    rpc.respond(ForwardResponse(core.header, self._leader.term))
-                elif reason := self._gate.reason_to_refuse(request, self._leader.term):
-                    rpc.respond(ForwardResponse(core.header, self._leader.term, 0, reason))
-                elif refusal := admit_forwarded_commands(core, request, self._upgrades):
-                    rpc.respond(ForwardResponse(core.header, self._leader.term, 0, *refusal))
+                    rpc.respond(ForwardResponse(core.header, term))
+                    continue
+                if reason := gate.reason_to_refuse(request, term):
+                    rpc.respond(ForwardResponse(core.header, term, NO_INDEX, reason))
+                    continue
+                outcome = admit_forwarded_commands(core, request, gate.upgrades)
+                if isinstance(outcome, ForwardRejection):
+                    rpc.respond(ForwardResponse(core.header, term, NO_INDEX, *outcome))
                 else:
-                    accepted.append((rpc, to_apply_requests(core, request)))
-            if applies := [each for _, some in accepted for each in some]:
-                self._clock.sync(is_write=True)
-                first = self._leader.dispatch(applies) - len(applies) + 1
-                self.admission.record_appended(applies, first)
-                for rpc, some in accepted:
-                    rpc.respond(ForwardResponse(core.header, self._leader.term, first))
-                    first += len(some)
+                    accepted.append((rpc, len(applies)))
+                    applies += outcome
+            first = self._dispatch(applies) if applies else NO_INDEX
+            for rpc, offset in accepted:
+                rpc.respond(ForwardResponse(core.header, term, first + offset))
         except RaftError as failure:
             for rpc, *_ in batch:
                 rpc.respond(None, failure)

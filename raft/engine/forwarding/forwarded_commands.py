@@ -1,7 +1,6 @@
 """Validates and tracks the commands that other members forward to the leader."""
 
 from collections.abc import Sequence
-from functools import partial
 from typing import NamedTuple
 
 from raft.consensus.inbox_messages import Apply
@@ -10,7 +9,7 @@ from raft.engine.versions.upgrades import Upgrades
 from raft.futures import IndexFuture
 from raft.messages import ForwardRequest, RelayRequest
 from raft.runtime import Deadline
-from raft.sessions import name_in_log
+from raft.sessions import name_in_log, opens_session
 from raft.types import LogType, ServerID
 
 # The maximum size of a command id, in bytes. The leader allows this much on top of
@@ -30,56 +29,43 @@ class ForwardRejection(NamedTuple):
 
 def admit_forwarded_commands(
     core: Services, request: ForwardRequest, upgrades: Upgrades
-) -> ForwardRejection | None:
-    """Return the reason to reject a batch of forwarded commands, or None to accept it.
+) -> list[Apply] | ForwardRejection:
+    """Return the `Apply` requests for a batch of forwarded commands, or why it is rejected.
 
     The size of accepted commands counts against the leader's `max_pending_bytes`.
     """
     sender, limit = request.header.id, core.config.max_command_bytes
     if core.membership.latest.server(sender) is None:
         return ForwardRejection(f"{sender} is not a member")
-    # Each command id must name its sender. Ids are visible in the log, so a member could otherwise
-    # forge another server's next id. The caller on that server would then get the forged command's
-    # result, and the caller's own command would be lost.
-    name = name_in_log(sender)
-    foreign = [call_id.split(b"/", 2)[1:2] != [name] for call_id, _ in request.commands]
-    if any(foreign):
-        return _reject_commands(foreign, f"the command does not name {sender} as its sender")
-    sizes = [len(call_id) + len(data) for call_id, data in request.commands]
-    too_large = [size > limit + _MAX_COMMAND_ID_BYTES for size in sizes]
-    if any(too_large):
-        return _reject_commands(
-            too_large, f"the command is larger than max_command_bytes ({limit}) of {core.local_id}"
-        )
-    faults = [
-        core.features.rejection_reason(data)
-        or upgrades.admit_command(request.program, call_id, data)
-        for call_id, data in request.commands
-    ]
-    if reason := next(filter(None, faults), ""):
-        return _reject_commands([fault == reason for fault in faults], reason)
-    if not core.budget.acquire(sum(sizes), Deadline(core.runtime, 0.0), use_reserve=True):
+    name, program, total = name_in_log(sender), request.program, 0
+    applies: list[Apply] = []
+    faults: dict[str, list[int]] = {}  # the positions, by reason
+    for place, (call_id, sent) in enumerate(request.commands):
+        data = upgrades.session_limits(program) if opens_session(call_id) else sent
+        size = len(call_id) + len(data)
+        # Each command id must name its sender. Ids are visible in the log, so a member could
+        # otherwise forge another server's next id. The caller on that server would then get the
+        # forged command's result, and the caller's own command would be lost.
+        if call_id.split(b"/", 2)[1:2] != [name]:
+            fault = f"the command does not name {sender} as its sender"
+        elif size > limit + _MAX_COMMAND_ID_BYTES:
+            fault = f"the command is larger than max_command_bytes ({limit}) of {core.local_id}"
+        else:
+            fault = core.features.rejection_reason(data)
+        if fault := fault or upgrades.admit_command(program, call_id, data):
+            faults.setdefault(fault, []).append(place)
+        total += size
+        applies.append(Apply(LogType.COMMAND, data, call_id, IndexFuture(), core.budget, sender))
+    if faults:
+        reason, places = next(iter(faults.items()))
+        return ForwardRejection(reason, tuple(places[:_MAX_REPORTED_COMMANDS]))
+    if not core.budget.acquire(total, Deadline(core.runtime, 0.0), use_reserve=True):
         return ForwardRejection(f"pending commands on {core.local_id} exceed max_pending_bytes")
-    return None
-
-
-def _reject_commands(are_at_fault: list[bool], reason: str) -> ForwardRejection:
-    positions = [place for place, is_so in enumerate(are_at_fault) if is_so]
-    return ForwardRejection(reason, tuple(positions[:_MAX_REPORTED_COMMANDS]))
-
-
-def to_apply_requests(core: Services, request: ForwardRequest) -> list[Apply]:
-    """Convert accepted forwarded commands into `Apply` requests for the leader's log."""
     if isinstance(request, RelayRequest):  # this server's state machine must give the results
-        future_for = partial(core.relay_server.future_for, request)
-        return [
-            Apply(LogType.COMMAND, data, call_id, future_for(call_id), core.budget, core.local_id)
-            for call_id, data in request.commands
-        ]
-    return [
-        Apply(LogType.COMMAND, data, call_id, IndexFuture(), core.budget, request.header.id)
-        for call_id, data in request.commands
-    ]
+        for each in applies:
+            each.future = core.relay_server.future_for(request, each.extensions)
+            each.origin = core.local_id
+    return applies
 
 
 def complete_forwarded_commands(
@@ -90,11 +76,12 @@ def complete_forwarded_commands(
     Return the remaining local requests, and the ids of the forwarding members. Each member gets its
     results from its own FSM, so it does not wait for the leader's FSM, which may be stuck.
     """
-    ours = ("", core.local_id)
-    forwarded = [apply for _, apply in committed if apply.origin not in ours]
-    if not forwarded:
-        return committed, []
-    for apply in forwarded:
-        apply.succeed()
-    own = [each for each in committed if each[1].origin in ours]
-    return own, list(dict.fromkeys(apply.origin for apply in forwarded))
+    own = []
+    members: dict[ServerID, None] = {}
+    for index, apply in committed:
+        if apply.origin and apply.origin != core.local_id:
+            apply.succeed()
+            members[apply.origin] = None
+        else:
+            own.append((index, apply))
+    return own, list(members)

@@ -10,7 +10,6 @@ is raised only on first use, so that an upgrade of the library alone can be roll
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from raft.consensus.inbox_messages import Apply
 from raft.consensus.replication.peers import Peers
@@ -28,7 +27,7 @@ from raft.engine.versions.tracker import (
 )
 from raft.errors import NotAppliedError
 from raft.interfaces import PartsFSM
-from raft.messages import ForwardRequest, ProgramInfo
+from raft.messages import ProgramInfo
 from raft.sessions import OPERATION_PREFIX, encode_limits, opens_session
 from raft.types import NO_INDEX, LogType
 
@@ -176,16 +175,8 @@ class Upgrades:
         self._update_blocker()
         return ""
 
-    def add_session_limits(self, request: ForwardRequest) -> ForwardRequest:
-        """Return `request`, with the session limit in each command that opens a session."""
-        if not any(opens_session(call_id) for call_id, _ in request.commands):
-            return request
-        limits = self._encode_session_limits(request.program)
-        commands = [(i, limits if opens_session(i) else data) for i, data in request.commands]
-        return replace(request, commands=tuple(commands))
-
-    def _encode_session_limits(self, sender: ProgramInfo | None) -> bytes:
-        """Return the limit of the sender's wrapper, which every member then applies."""
+    def session_limits(self, sender: ProgramInfo | None) -> bytes:
+        """Return the data of a command that opens a session: the limit of its sender's wrapper."""
         if sender is None or not sender.max_sessions:  # it has no wrapper
             return b""
         sessions = self._core.features.sessions

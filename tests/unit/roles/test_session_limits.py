@@ -3,6 +3,7 @@
 import pytest
 
 from raft import Config
+from raft.engine.forwarding.forwarded_commands import admit_forwarded_commands
 from raft.engine.fsm.state_machine import Applier
 from raft.engine.lifecycle.recovery import recover
 from raft.engine.versions.legacy_sessions import FEATURE_RECORDS_KEY, load_legacy_limit
@@ -156,9 +157,9 @@ def opening_data(led):
     header, report = led.hosts["n2"]
     commands = (OPEN, b"limit 1 1"), (b"call/n2/open/1", b"x")
     request = ForwardRequest(header, commands, program=report.program)
-    opening, other = led.leader.hooks.upgrades.add_session_limits(request).commands
-    assert other == request.commands[1]
-    return opening[1]
+    opening, other = admit_forwarded_commands(led.leader.core, request, led.leader.hooks.upgrades)
+    assert (other.extensions, other.data) == request.commands[1]
+    return opening.data
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,8 @@ BUGS = (
         "writes wait for the leader's machine",
         "commands of other servers counted until the leader had applied them",
         "forwarded_commands.complete_forwarded_commands",
-        "    for apply in forwarded:\n        apply.succeed()\n"
-        "    own = [each for each in committed if each[1].origin in ours]",
-        "    own = committed",
+        "apply.succeed()",
+        "own.append((index, apply))",
         caught_by="tests/unit/roles/test_forwarded.py::test_others_write_although_the_leader_s_state_machine_hangs",
     ),
     bug(
