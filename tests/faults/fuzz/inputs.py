@@ -39,15 +39,15 @@ OTHER_PROTOCOLS = (
     b"SSH-2.0-x\r\n",
     b"RAFTPY\n\n",
 )
-_HEAD = struct.Struct(">IB")
+_HEAD = struct.Struct(">IBI")
 _PLACE = b"here is where many items go"
 _GREETING = struct.Struct(">8sHI")
 
 
 def frame(code: int, payload: bytes, length: int | None = None) -> bytes:
     """Return a frame with a right checksum; its length may be a lie."""
-    head = _HEAD.pack((len(payload) if length is None else length) & 0xFFFFFFFF, code & 0xFF)
-    return head + struct.pack(">I", zlib.crc32(payload, zlib.crc32(head))) + payload
+    length = len(payload) if length is None else length
+    return _HEAD.pack(length & 0xFFFFFFFF, code & 0xFF, zlib.crc32(payload, code & 0xFF)) + payload
 
 
 def message_frame(message: Request | Response) -> bytes:

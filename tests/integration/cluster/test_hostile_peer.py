@@ -28,8 +28,7 @@ def greeting(fields):
 
 
 def frame(code, payload):
-    head = struct.pack(">IB", len(payload), code)
-    return head + struct.pack(">I", zlib.crc32(payload, zlib.crc32(head))) + payload
+    return struct.pack(">IBI", len(payload), code, zlib.crc32(payload, code)) + payload
 
 
 ANSWERS = {
