@@ -40,7 +40,9 @@ from raft.types import NO_INDEX, Log, LogType, ServerID, SnapshotMeta
 # The extensions of the barriers. Their data is a list of the arguments of their handlers.
 CHECK, VERDICT, ACCEPT = b"results check", b"results verdict", b"results accept"
 BARRIERS = (CHECK, VERDICT, ACCEPT)
-COMPARISON = NO_INDEX, NO_INDEX, b"", True  # the arguments of such a `CHECK`
+# The arguments of the two kinds of `CHECK` that have no marks.
+_FOR_COMPARISON, _FOR_STOP = "comparison", "stop"
+COMPARISON, STOP = (NO_INDEX, NO_INDEX, b"", _FOR_COMPARISON), (NO_INDEX, NO_INDEX, b"", _FOR_STOP)
 _BARRIER = LogType.BARRIER  # looking up an enum's member costs as much as a call
 MAX_COMPARED = WINDOW // 2  # entries; the rest of the ring allows for the age of a report
 # Servers have marks from different entries on. So the checksums are of ever longer ranges, which
@@ -297,13 +299,11 @@ class ResultChecks:
             elif log.extensions == VERDICT:
                 self._conclude(log.index, *loads(log.data))
             elif log.index > self.startup_index:
-                self._check(log.index, *loads(log.data))
+                self._check(log, *loads(log.data))
         return True
 
-    def _check(
-        self, index: int, checked: int, start: int, marks: bytes, is_comparison: bool = False
-    ) -> None:
-        theirs = _unpack(marks)
+    def _check(self, log: Log, checked: int, start: int, marks: bytes, purpose: str = "") -> None:
+        index, theirs, is_comparison = log.index, _unpack(marks), purpose == _FOR_COMPARISON
         end, judged = start + len(theirs), min(checked, self.record.findings.checked)
         own_start = min(end, max(start, self._start, index - WINDOW))
         own = _unpack(self.record.marks(own_start, end))
@@ -314,7 +314,10 @@ class ResultChecks:
         began = self.hasher.timings.now()
         if is_comparison:
             self.compared, self.compared_at, self.is_restored = answer, began, False
-        state = self.hasher.hash(logged_index=index if is_comparison else NO_INDEX)
+        state = self.hasher.hash(
+            logged_index=index if is_comparison else NO_INDEX,
+            stop=log if purpose == _FOR_STOP else None,
+        )
         state.add_done_callback(lambda _: self._on_hashed(answer, state.result(), began))
 
     def _on_hashed(self, answer: Answer, state: int, began: float) -> None:

@@ -18,9 +18,10 @@ from raft.engine.determinism.digest_comparison import (
 )
 from raft.engine.determinism.marks import STATES_DIFFER, differ
 from raft.engine.determinism.outvoting import find_minority, find_outvoted
-from raft.engine.determinism.result_checks import CHECK, COMPARISON, VERDICT, ResultReport
+from raft.engine.determinism.result_checks import CHECK, COMPARISON, STOP, VERDICT, ResultReport
 from raft.engine.determinism.state_hash import (
     BUSY,
+    MAX_STATE_BYTES,
     PENDING,
     UNAVAILABLE,
     are_comparable,
@@ -49,10 +50,11 @@ _MIN_COST_FACTOR, _MAX_COST_FACTOR = 10, 100
 _LAG_TIMEOUT, _DIGEST_TIMEOUT = 5.0, 600.0  # seconds that a check waits for its answers
 _COMPARISON_LAG_TIMEOUT = 30.0  # longer, because a comparison is not repeated soon
 _MIGRATION_DELAY = 5.0  # seconds in which the slower hosts of a switch restore the state
-_STOP_TIMEOUT = 1.0  # the longest that a stop waits for the comparison of the states
+_STOP_SHARE = 0.5  # of `shutdown_timeout`: the longest that a stop waits for the states' hashes
 _STOP_GAP = 5.0  # a server that has not asked for this many seconds has begun another stop
-_CHEAP_SECONDS = 0.1  # a stop compares only a state that is hashed, saved and restored this quickly
-_LARGE_BYTES = 1 << 20  # a smaller snapshot is slow only because its host is, which may pass
+# A stop always compares a state whose snapshot is this small, however slow its host is. A larger
+# one must be hashed, saved and restored this quickly.
+_SMALL_BYTES, _CHEAP_SECONDS = 1 << 20, 0.1
 
 
 class ResultComparison:
@@ -90,11 +92,17 @@ class ResultComparison:
         now = self._core.runtime.monotonic()
         is_new = now > self._stop_asked_at.get(server_id, -math.inf) + _STOP_GAP
         self._stop_asked_at[server_id] = now
+        if -math.inf < self._stops_wait_until <= now:
+            self._stops_wait_until = -math.inf
+            self._core.logger.warning(
+                "the servers' states were not compared in time for a stop, so run `raft compare`"
+                " before you go on deploying"
+            )
         if is_new and now >= self._stops_wait_until and self._has_witnesses(server_id):
             if self._is_cheap():
-                self._stops_wait_until, self.deadline = now + _STOP_TIMEOUT, now
-                self._stop_check = NO_INDEX
-            elif self._core.features.sql is None and self._is_large():
+                self._stops_wait_until = now + _STOP_SHARE * self._core.config.shutdown_timeout
+                self._stop_check, self.deadline = NO_INDEX, now
+            elif self._core.features.sql is None:
                 self._warn_of_size()
         return now < self._stops_wait_until
 
@@ -106,14 +114,14 @@ class ResultComparison:
         return stopping in alike and len(alike) >= needed
 
     def _is_cheap(self) -> bool:
-        core = self._core
-        is_on_disk = core.fsm.persistent is not None or core.config.no_snapshot_restore_on_start
-        return not is_on_disk and max(core.fsm.timings.seconds.values()) < _CHEAP_SECONDS
-
-    def _is_large(self) -> bool:
+        core, size = self._core, 0
         with suppress(RaftError, OSError):
-            return any(each.size > _LARGE_BYTES for each in self._core.snapshots.list()[:1])
-        return False
+            size = sum(each.size for each in core.snapshots.list()[:1])
+        # A start restores no state on disk, so it may never have been timed.
+        is_on_disk = core.fsm.persistent is not None or core.config.no_snapshot_restore_on_start
+        if is_on_disk and size > MAX_STATE_BYTES:
+            return False
+        return size <= _SMALL_BYTES or max(core.fsm.timings.seconds.values()) < _CHEAP_SECONDS
 
     def _warn_of_size(self) -> None:
         self._core.logger.warning(
@@ -195,7 +203,7 @@ class ResultComparison:
         elif now >= self._next_review_at and (may_end or (entry and self._is_recount_due)):
             self._begin_check(own, reports, is_review=True)
         elif now < self._stops_wait_until:
-            self._stop_check = self._append(CHECK, own.checked, own.applied, b"")
+            self._stop_check = self._append(CHECK, *STOP)
             self._minority = None
         elif self._is_comparison_due(now):
             self._check = self._append(CHECK, *COMPARISON)

@@ -30,14 +30,14 @@ from raft.logs import Logger, get_logger
 from raft.persistent import PersistentFSM
 from raft.runtime import reraise_if_thread_exit
 from raft.status.machine_status import status_of
-from raft.types import NO_INDEX
+from raft.types import NO_INDEX, Log
 
 _log = get_logger(__name__)
 
 # These stand in for a hash. `BUSY` means that a later attempt may succeed.
 UNAVAILABLE, PENDING, BUSY = range(3)
 _OF_DIGEST, _OF_SNAPSHOT = b"\1", b"\2"  # the highest byte of a hash
-_MAX_STATE_BYTES = 16 << 20  # in memory, or in a snapshot
+MAX_STATE_BYTES = 16 << 20  # in memory, or in a snapshot
 DIGEST_TIMEOUT = 2.0  # seconds that a replay waits for the future of a `digest`
 # A callback may lead to the whole program, so the size of a state excludes what it refers to.
 _CODE_TYPES = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType, partial)
@@ -111,10 +111,13 @@ class StateHasher:
         # A state machine may rely on one snapshot being released before it is asked for the next.
         self._is_taking_snapshot = is_taking_snapshot
 
-    def hash(self, logged_index: int = NO_INDEX) -> AnyFuture[int]:
+    def hash(self, logged_index: int = NO_INDEX, stop: Log | None = None) -> AnyFuture[int]:
         """Return a future for the hash of the present state. It never fails.
 
         With `logged_index`, an error is logged, unless it is the same as the last one.
+
+        The snapshot of a `PersistentFSM` is hashed only for a `stop`, which is the entry of that
+        check. It may contain stored results, so it is no evidence for outvoting a server.
         """
         result: AnyFuture[int] = AnyFuture()
 
@@ -134,7 +137,7 @@ class StateHasher:
         elif self._is_taking_snapshot():
             result.set_result(BUSY)
         else:
-            complete(self._snapshot_bytes, _OF_SNAPSHOT)
+            complete(partial(self._snapshot_bytes, stop), _OF_SNAPSHOT)
         return result
 
     def hash_and_wait(self) -> int:
@@ -152,11 +155,13 @@ class StateHasher:
             return UNAVAILABLE
         return self.hash_and_wait()
 
-    def _snapshot_bytes(self) -> bytes:
+    def _snapshot_bytes(self, stop: Log | None) -> bytes:
         fsm, sink = self._application, _LimitedSink()
-        was_large = any(meta.size > _MAX_STATE_BYTES for meta in self._snapshots.list()[:1])
-        if was_large or isinstance(fsm, PersistentFSM) or _is_large(fsm):
+        was_large = any(meta.size > MAX_STATE_BYTES for meta in self._snapshots.list()[:1])
+        if was_large or (isinstance(fsm, PersistentFSM) and stop is None) or _is_large(fsm):
             raise OverflowError("the state is too large to compare")
+        if isinstance(fsm, PersistentFSM) and stop is not None:
+            fsm.store_position(fsm.position_after(stop))  # as before any snapshot
         view = take_fsm_snapshot(fsm)
         try:
             write_view(view, sink)
@@ -182,7 +187,7 @@ class MemorySink(io.BytesIO):
 
 class _LimitedSink(MemorySink):
     def write(self, data: Any) -> int:
-        if self.tell() + len(data) > _MAX_STATE_BYTES:
+        if self.tell() + len(data) > MAX_STATE_BYTES:
             raise OverflowError("the state is too large to compare")
         return super().write(data)
 
@@ -192,7 +197,7 @@ def _is_large(fsm: FSM) -> bool:
     module = getattr(sys.modules.get(type(fsm).__module__), "__dict__", {})
     tables = [each for each in list(module.values()) if type(each) in (dict, list, set)]
     level, seen, size = [fsm, *vars(type(fsm)).values(), *tables], set[int](), 0
-    while level and (size := size + sum(map(sys.getsizeof, level))) <= _MAX_STATE_BYTES:
+    while level and (size := size + sum(map(sys.getsizeof, level))) <= MAX_STATE_BYTES:
         kinds = {
             kind
             for kind in set(map(type, level)) - IMMUTABLE_TYPES
@@ -201,6 +206,6 @@ def _is_large(fsm: FSM) -> bool:
         new = {id(each): each for each in level if type(each) in kinds and id(each) not in seen}
         seen.update(new)
         level = gc.get_referents(*new.values())
-        if len(level) * sys.getsizeof(0) > _MAX_STATE_BYTES:
+        if len(level) * sys.getsizeof(0) > MAX_STATE_BYTES:
             return True
     return bool(level)

@@ -90,6 +90,8 @@ class Shop:
             shutil.copytree(former, folder / former.name, ignore=shutil.ignore_patterns("*-shm"))
         fsm = SQLiteFSM(folder, code.apply, migrations=code.migrations, max_steps=code.max_steps)
         fsm._effect_basis = code.basis or fsm._effect_basis
+        # The digest's own thread must not call the node, which runs in virtual time.
+        vars(fsm)["digest"] = lambda: SQLiteFSM.digest(fsm).result()
         self._machines[host] = fsm
         self._all_machines.append(fsm)
         return SharedMachine(fsm)
@@ -121,6 +123,11 @@ class Shop:
     def lose_database(self, host: SimServer) -> None:
         host.crash()
         del self._machines[host]
+
+    def edit(self, host: SimServer, statement: str) -> None:
+        """Change a host's database without a command."""
+        with closing(sqlite3.connect(self._machines[host]._folder.current())) as db, db:
+            db.execute(statement)
 
     def deploy(self, host: SimServer, code: Code) -> None:
         self.stop(host)

@@ -76,6 +76,21 @@ def test_a_harmless_edit_and_its_rollback_take_and_send_no_snapshot(simulate, co
     simulate(story, count=count)
 
 
+def test_a_deployment_does_not_spread_a_row_that_no_result_has_shown(simulate):
+    def story(shop):
+        odd, *others = shop.hosts
+        shop.edit(odd, "insert into orders (item, price) values ('ghost', 0)")
+
+        for host in *others, odd:
+            shop.deploy(host, DEARER)
+            shop.buy(host, "cake")
+
+        shop.await_states("active", "active", "active")
+        assert [item for item, *_ in shop.rows(odd)] == list(shop.ledger)
+
+    simulate(story)
+
+
 def test_a_guest_stands_by_at_the_first_other_effect_and_keeps_the_rows_before_it(simulate):
     def story(shop):
         guest = with_guest(shop, DEARER)

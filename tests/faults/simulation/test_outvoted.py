@@ -1,5 +1,6 @@
 """A server that a majority contradicts stands by, and a correct program keeps being served."""
 
+from concurrent.futures import Future
 from functools import partial
 from itertools import product
 
@@ -156,8 +157,8 @@ def test_a_stop_reports_that_the_last_two_hosts_of_a_release_differ(caplog):
 
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_a_stop_reports_that_the_state_is_too_large_to_compare(caplog, monkeypatch, is_slow):
-    monkeypatch.setattr("raft.engine.determinism.state_hash._MAX_STATE_BYTES", 1)
-    monkeypatch.setattr(result_comparison, "_LARGE_BYTES", 0)
+    monkeypatch.setattr("raft.engine.determinism.state_hash.MAX_STATE_BYTES", 1)
+    monkeypatch.setattr(result_comparison, "_SMALL_BYTES", 0)
     world = Counters(0)
     n1, n2, _ = world.hosts
 
@@ -207,6 +208,34 @@ def test_a_stop_compares_a_small_state_whose_callback_refers_to_a_large_object()
         for host in world.hosts:
             host.fsm.callback = callback
         assert_a_stop_repairs_the_third_host(world)
+
+    world.scheduler.run(run)
+
+
+@pytest.mark.parametrize("slow", [0, 2], ids=["leader", "follower"])
+def test_a_stop_compares_a_small_state_on_a_slow_host(slow):
+    world = Counters(0, result=lambda *_: None, hashed="digest")
+
+    def run():
+        world.begin(world.hosts[0])
+        fsm = world.hosts[slow].fsm
+        usual, fsm.digest = fsm.digest, lambda: world.scheduler.sleep(2) or usual()
+        world.hosts[slow].node._core.fsm.timings.seconds["persist"] = 0.5
+        assert_a_stop_repairs_the_third_host(world)
+
+    world.scheduler.run(run)
+
+
+def test_a_stop_goes_on_and_warns_if_a_hash_never_comes(caplog):
+    world = Counters(0, hashed="digest")
+    n1, n2, n3 = world.hosts
+
+    def run():
+        world.begin(n1)
+        n3.fsm.digest = Future
+        world.restart(n2)
+        assert sum("were not compared in time" in each for each in caplog.messages) == 1
+        assert "without a leader's consent" not in caplog.text
 
     world.scheduler.run(run)
 

@@ -55,12 +55,25 @@ class TillOnDisk(Till, PersistentFSM):
         self.data["position"] = position
 
 
+class TillThatSkips(Till):
+    """Keeps its data as hashicorp/raft's users do, with `no_snapshot_restore_on_start`."""
+
+    def apply(self, log):
+        if log.index > self.data.get("index", 0):
+            super().apply(log)
+            self.data["index"] = log.index
+
+    def resume_from(self, _earlier):
+        """The simulator calls this for a durable machine."""
+
+
 class Tills:
     """A cluster that begins with the old code. Only the chosen hosts campaign."""
 
     def __init__(self, monkeypatch, machine, voters):
         self.scheduler = Scheduler(1)
         self.cluster = SimCluster(self.scheduler, lambda _: None)
+        self.cluster.has_durable_fsms = machine is TillThatSkips
         self.cluster.choose_program = lambda host: Program(release=self._releases[host])
         self._machine, self._releases, self._data, self._numbers = machine, {}, {}, count()
         self.hosts = [self.add() for _ in range(voters)]
@@ -131,6 +144,9 @@ class Tills:
             if replayed:
                 host.node._core.features.release.replayed = replayed
 
+    def stop(self, host):
+        assert host.call(lambda node: node.shutdown().result(), PATIENCE) == (True, None)
+
     def isolate_after_takeover(self):
         """Cut the first host off once it has the crashed release's state, and before it seals."""
         core = self.hosts[0].node._core
@@ -194,6 +210,26 @@ def test_a_state_on_disk_is_valid_again_once_the_new_release_is_open(monkeypatch
 
         world.sell()
         assert world.states() == {(23, 0)}
+
+    world.run(story)
+
+
+@pytest.mark.parametrize("machine", [TillOnDisk, TillThatSkips])
+def test_a_deployment_does_not_spread_a_wrong_state_on_disk(monkeypatch, machine):
+    world = Tills(monkeypatch, machine, 3)
+    first, *others = world.hosts
+
+    def story():
+        first.fsm.data["total"] += 100
+        world.candidate = others[-1]
+        for host in others:
+            world.stop(host)
+            world.install("new", host)
+            world.wait_for(host.node.is_ready, "a ready host")
+        world.install("new", first)
+
+        world.await_active(*world.hosts)
+        assert {total for total, _ in world.states()} == {3}
 
     world.run(story)
 
