@@ -8,8 +8,8 @@
    apply the seal themselves (`effect_log.py`), and need none.
 3. Once the other release has restored that, the leader opens it and transfers leadership to it.
    Slower hosts that respond get one election timeout more than the first, and catch up later.
-4. A leader of sealed state opens its own release if a majority runs that. It first passes a forked
-   state on to a majority, because another fork could change the commands that follow.
+4. A leader of sealed state opens its own release if a majority runs that. No release opens on a
+   forked state until a majority has it, because another fork could change the commands that follow.
 5. Without such a majority, only the sealed release may reopen. That also undoes a failed switch.
 
 A minority's release never follows another, because it may be code that missed a deployment, and
@@ -28,7 +28,6 @@ later, and each further attempt doubles the limit and the wait.
 import math
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 
 from raft.consensus.disk_loss.own_vote import intended_voters, is_staging
 from raft.consensus.inbox_messages import Apply
@@ -47,6 +46,7 @@ from raft.engine.releases.labels import (
     FailedSwitch,
     ReleaseReport,
     describe_release,
+    find_seal,
     find_sealed_release,
     is_forked_seal,
 )
@@ -54,7 +54,7 @@ from raft.engine.releases.refreshes import Refreshes
 from raft.engine.releases.takeover import must_restore
 from raft.engine.services import Services
 from raft.engine.versions.tracker import make_release_entry
-from raft.errors import LeadershipTransferInProgressError, NotAppliedError, RaftError
+from raft.errors import LeadershipTransferInProgressError, NotAppliedError
 from raft.messages import ForwardRequest, RelayRequest
 from raft.status.findings import Finding, Kind
 from raft.status.release_state import ReleaseState
@@ -542,24 +542,33 @@ class Deployments:
             name = sealed
         if name is None:
             return self._await_majority(voters, sealed)
-        if name == self._release.own and self._must_pass_fork_on(voters):
-            summary = "Commands wait until a majority has restored the state of the replay."
-            return Finding(Kind.SWITCH_BLOCKED, summary, servers=[])
+        if self._must_pass_fork_on(voters):
+            return self._await_holders(voters, sealed)
         if name == self._release.own:
             self._append(name)
             return None
         return self._pass_state_on(name, sealed, _running(name, expected), voters)
 
     def _must_pass_fork_on(self, voters: Reports) -> bool:
-        """Return True while no majority has this leader's forked state, but one can get it."""
-        holders = sum(map(self._is_ready, voters.values()))
-        is_rare = holders < self._core.membership.latest.quorum() and self._has_forked_seal()
-        return is_rare and not (self._snapshot_failure() or self._has_stalled(voters))
+        """Return True while the sealed state is forked, and no majority has it."""
+        if sum(map(self._is_ready, voters.values())) >= self._core.membership.latest.quorum():
+            return False
+        seal = find_seal(self._core.raft_log, self._release.since)
+        return seal is not None and is_forked_seal(seal)
 
-    def _has_forked_seal(self) -> bool:
-        with suppress(RaftError):  # the log may begin after the seal
-            return is_forked_seal(self._core.raft_log.entries(self._release.since, 1, 1)[0])
-        return False
+    def _await_holders(self, voters: Reports, sealed: str | None) -> Finding:
+        """Return that commands wait for the forked state, and refuse them once that is stuck."""
+        summary = "Commands wait until a majority has restored the state of the replay."
+        failure = self._snapshot_failure()
+        if not (failure or self._has_stalled(voters)):
+            return Finding(Kind.SWITCH_BLOCKED, summary, servers=[])
+        step = "Run `raft doctor` on the other hosts."
+        if failure:
+            summary += f" Its snapshot has failed: {failure}."
+            step = f"If `snapshot` is broken, deploy a fix with RAFT_RELEASE={sealed} on all hosts."
+        finding = Finding(Kind.SWITCH_BLOCKED, summary, steps=[step], servers=[])
+        self._fail_held(LeadershipTransferInProgressError(str(finding)))
+        return finding
 
     def _add_busy_voters(self, voters: Reports) -> Reports:
         """Add the busy voters as servers of another release, if that gives it a majority.

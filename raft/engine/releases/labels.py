@@ -183,13 +183,20 @@ def is_forked_seal(log: Log) -> bool:
     return log.extensions.endswith(FORK_SUFFIX.encode()) and parse_release_entry(log) is not None
 
 
-def find_sealed_release(log: RaftLog, index: int) -> str:
-    """Return the release whose state is sealed at `index`, or "" if the log has lost the seal."""
+def find_seal(log: RaftLog, index: int) -> Log | None:
+    """Return the seal of a state that is sealed at `index`, or None if the log has lost it."""
     with suppress(RaftError):
         for earlier in range(index, NO_INDEX, -1):
-            if labels := parse_release_entry(log.entries(earlier, 1, 1)[0]):
-                return labels[1]
-    return ""
+            if parse_release_entry(entry := log.entries(earlier, 1, 1)[0]):
+                return entry
+    return None
+
+
+def find_sealed_release(log: RaftLog, index: int) -> str:
+    """Return the release whose state is sealed at `index`, or "" if the log has lost the seal."""
+    seal = find_seal(log, index)
+    labels = seal and parse_release_entry(seal)
+    return labels[1] if labels else ""
 
 
 def label_header(label: str) -> bytes:

@@ -11,7 +11,7 @@ from raft.consensus.replication.peers import Peers
 from raft.engine.releases import object_readers
 from raft.engine.releases.deployments import Deployments
 from raft.engine.releases.labels import SEALED
-from raft.errors import NothingNewToSnapshotError
+from raft.errors import NotAppliedError, NothingNewToSnapshotError
 from raft.persistent import PersistentFSM
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.machine import Program
@@ -355,8 +355,66 @@ def test_a_leader_passes_its_replay_on_before_it_opens_the_release_in_a_later_te
     world.run(story)
 
 
+def fail(*_):
+    raise ValueError("broken")
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [(Peers, "send_snapshot", lambda *_: True), (Till, "snapshot", fail)],
+    ids=["stall", "error"],
+)
+def test_no_command_is_acknowledged_until_a_majority_has_the_state_of_a_replay(monkeypatch, fault):
+    world = Tills(monkeypatch, Till, 3)
+    first, second, third = world.hosts
+
+    def story():
+        world.sell(2)
+        world.snapshot(first)  # so another replay has another outcome
+        world.sell()
+        world.install("new", *world.hosts, replayed="old")
+        with monkeypatch.context() as patch:
+            patch.setattr(*fault)
+            world.wait_for(lambda: first.node._core.features.release.label == SEALED, "a seal")
+            _, error = first.call(lambda node: node.apply(b"x").exception(), 2 * PATIENCE)
+            assert isinstance(error, NotAppliedError)
+            assert "the state of the replay" in str(error)
+            first.crash()
+
+        world.candidate = second
+        world.sell()
+        assert second.fsm.query(b"") == third.fsm.query(b"")
+
+    world.run(story)
+
+
+def test_a_minority_that_has_the_state_of_a_replay_opens_no_release(monkeypatch):
+    world = Tills(monkeypatch, Till, 5)
+    first, second, *_ = world.hosts
+    usual = Peers.send_snapshot
+
+    def story():
+        world.sell()
+        world.install("new", *world.hosts, replayed="old")
+        with monkeypatch.context() as patch:
+            patch.setattr(Peers, "send_snapshot", lambda *args: args[1] != "n2" or usual(*args))
+            release = second.node._core.features.release
+            world.wait_for(lambda: release.label == SEALED, "a second holder")
+            for host in world.hosts[1:]:  # with a rollback, the leader hands over
+                world.install("old", host)
+            world.scheduler.sleep(10.0)
+            assert second.node._core.features.release.label == SEALED
+
+        world.await_active(*world.hosts[1:])
+        world.candidate = second
+        world.sell()
+        assert second.fsm.query(b"")[0] == first.fsm.query(b"")[0] + 1
+
+    world.run(story)
+
+
 def test_a_replay_replaces_the_state_of_a_server_that_has_opened_the_new_release(monkeypatch):
-    monkeypatch.setattr(Deployments, "_has_stalled", lambda *_: True)
+    monkeypatch.setattr(Deployments, "_must_pass_fork_on", lambda *_: False)
     world = Tills(monkeypatch, Till, 3)
     first, *others = world.hosts
 
@@ -378,7 +436,7 @@ def test_a_replay_replaces_the_state_of_a_server_that_has_opened_the_new_release
 
 
 def test_a_server_gives_up_a_replay_past_the_seal_if_the_first_leader_returns(monkeypatch):
-    monkeypatch.setattr(Deployments, "_has_stalled", lambda *_: True)
+    monkeypatch.setattr(Deployments, "_must_pass_fork_on", lambda *_: False)
     world = Tills(monkeypatch, Till, 3)
     first, second, _ = world.hosts
 
