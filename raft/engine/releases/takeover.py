@@ -132,7 +132,9 @@ def take_over_at_startup(core: Services, call: Caller, newest: SnapshotMeta | No
         mark_restore_started(core.stable, newest.last)
     core.fsm.restores.failure = None
     is_current = not is_replaced and (applied or core.config.no_snapshot_restore_on_start)
+    stays_forked = bool(is_current) and release.is_forked  # only another state ends a fork
     call(lambda: core.fsm.start_from(newest, read=not is_current))
+    release.is_forked = stays_forked
     if not is_current and standby is not None and standby.label:
         core.snapshotter.kept_states.keep_crashed(newest, standby.label)
 

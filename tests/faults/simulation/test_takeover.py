@@ -10,7 +10,7 @@ from raft.consensus import follower
 from raft.consensus.replication.peers import Peers
 from raft.engine.releases import object_readers
 from raft.engine.releases.deployments import Deployments
-from raft.engine.releases.labels import SEALED
+from raft.engine.releases.labels import SEALED, ReleaseTracker
 from raft.errors import NotAppliedError, NothingNewToSnapshotError
 from raft.persistent import PersistentFSM
 from raft.testing.simulation.cluster import SimCluster
@@ -409,6 +409,41 @@ def test_a_minority_that_has_the_state_of_a_replay_opens_no_release(monkeypatch)
         world.candidate = second
         world.sell()
         assert second.fsm.query(b"")[0] == first.fsm.query(b"")[0] + 1
+
+    world.run(story)
+
+
+@pytest.mark.parametrize("is_snapshot_stale", [False, True])
+def test_a_sole_voter_that_restores_nothing_remembers_its_replay(monkeypatch, is_snapshot_stale):
+    world = Tills(monkeypatch, TillThatSkips, 1)
+    (voter,) = world.hosts
+
+    def story():
+        world.add_nonvoter()
+        data, usual = voter.fsm.data, Till.snapshot
+        with monkeypatch.context() as patch:
+            if is_snapshot_stale:  # the voter's snapshot keeps the label of the earlier release
+                patch.setattr(Till, "snapshot", lambda i: fail() if i.data is data else usual(i))
+            world.stop(voter)
+            world.scheduler.sleep(1.0)
+            world.install("new", *world.hosts)
+            world.await_active(*world.hosts)
+            synced = dict(data)
+            world.sell()
+            voter.crash()
+            data.update(synced)
+
+            patch.setattr(Deployments, "_decide", lambda *_: None)
+            permission = property(lambda _: "new", lambda *_: None)
+            patch.setattr(ReleaseTracker, "replayed", permission, raising=False)
+            world.install("old", voter)
+            world.wait_for(lambda: voter.node._core.features.release.is_forked, "a replay")
+            world.scheduler.sleep(1.0)
+            voter.crash()
+
+        world.install("new", voter)
+        world.sell()
+        assert {total for total, _ in world.states()} == {14}
 
     world.run(story)
 
