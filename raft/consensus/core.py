@@ -42,7 +42,7 @@ from raft.messages import RPC, RequestVoteRequest, RPCHeader, ServerReport
 from raft.metrics import Saturation, timed
 from raft.observer import LatestValue, LeaderObservation
 from raft.runtime import Event, ThreadGroup, Throttle
-from raft.types import NO_ENTRY, EntryID, RaftState, ServerAddress, ServerID, SnapshotMeta
+from raft.types import NO_ENTRY, EntryID, LogType, RaftState, ServerAddress, ServerID, SnapshotMeta
 lazy from raft.consensus.leader import Leader
 lazy from raft.engine.hooks import NodeHooks
 
@@ -135,6 +135,7 @@ class Core(NodeContext):
     # entries.
     storage_error: BaseException | None = None
     last_pause: ProcessPause | None = None
+    restored_at: float = 0.0  # the time of day at which a user's latest restore was committed
     has_news: bool = True  # True if no leader has fetched the present `report`
     # The terms of the last two heartbeats, or None for one that announced no user restore.
     # The last one alone would not do, because it may be an older one that has arrived late.
@@ -376,7 +377,7 @@ class Core(NodeContext):
             # belong to someone else.
             self.set_leader("", "")
         if (restored := self.pending_restore.meta) and upto >= restored.index:
-            self.hooks.on_restore_committed()
+            self.restored_at = self.runtime.wall_time_ns() / 1e9
             self.state.record_event(f"a restore has replaced the state, at entry {restored.index}")
             self.pending_restore.on_commit(upto)
         self.fsm.commit(upto, applies, wake=wake)
@@ -415,17 +416,18 @@ class Core(NodeContext):
 
     # ---- rejecting requests ----
 
-    def not_leader_error(self, advice: str = "") -> NotLeaderError:
+    def not_leader_error(self, refused: LogType | None = None) -> NotLeaderError:
         """Return a `NotLeaderError` that names the current leader, if one is known."""
         address, server_id = self.state.leader()
-        if problem := self.hooks.describe_outage():
+        problem, advice = self.hooks.explain_refusal(refused)
+        if problem:
             return NotLeaderError(problem)
         return NotLeaderError(leader_id=server_id, leader_address=address, advice=advice)
 
     def reject_not_leader(self, message: Message) -> None:
         """Fail a client request with `NotLeaderError`. Other kinds of message are ignored."""
         if isinstance(message, Apply):
-            message.fail(self.not_leader_error(self.hooks.advise_caller(message)))
+            message.fail(self.not_leader_error(message.type))
         elif isinstance(message, ClientMessage):
             message.fail(self.not_leader_error())
 

@@ -108,7 +108,7 @@ class Follower(Role):
         leader = self.core.state.leader()
         super().handle(message)
         if self.core.state.leader() != leader:
-            self.core.hooks.on_leader_changed()
+            self.core.hooks.update_report()  # some findings hold only while no leader is known
         self._update_deadline()
 
     def on_deadline(self) -> None:
@@ -158,7 +158,7 @@ class Follower(Role):
         is_compared = core.state.leader()[1] and core.epochs.compared_term == core.state.term
         if is_compared and core.storage_error is None and core.disk.is_healthy():
             core.epochs.advance_if_due(core.state.term, core.state.commit_index)
-        core.hooks.on_follower_tick()
+        core.hooks.update_report()
 
     def _postpone_after_pause(self, late: float, contact: float | None) -> bool:
         """Return True if the election must wait, because the timer fired `late` seconds late.

@@ -210,7 +210,7 @@ class SnapshotReceiver:
             core.state.set_commit_index(max(core.state.commit_index, meta.index))
             core.corruption.clear_if_repaired()  # an uncommitted snapshot may still be rolled back
         core.publish_log()
-        core.hooks.on_snapshot_installed()
+        core.hooks.update_report()  # before the response, because a promotion awaits the restore
         core.logger.info("installed snapshot id=%s index=%d", meta.id, meta.index)
 
     def _advance_to(self, meta: SnapshotMeta, *, may_go_back: bool) -> None:

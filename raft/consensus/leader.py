@@ -146,7 +146,7 @@ class Leader(Role):
             VerifyLeader: self.reads.add,
             ReadBarrier: self.reads.add,
             TransferLeadership: self.on_transfer,
-            UserRestore: self.on_user_restore,
+            UserRestore: self.restores.begin,
             CommitAdvanced: self.on_commit,
             LeaderCallback: self.on_leader_callback,
             NewerTermSeen: self.on_newer_term,
@@ -166,7 +166,6 @@ class Leader(Role):
             count(core.metrics, "raft.state.leader")
             core.announce_leadership(True)
             core.inbox.batcher = make_request_batcher(core.config.max_append_entries, core.runtime)
-        self.hooks.on_elected()
         core.silences.begin_term()
         self.peers.set_configuration(core.membership.latest)
         self.lease.renew(core.runtime.monotonic(), core.config.heartbeat_timeout)
@@ -183,7 +182,6 @@ class Leader(Role):
         until the running write has finished, because that write may still change the log.
         """
         core = self.core
-        self.hooks.on_leave()
         if self.is_superseded:
             self.peers.stop()
             self._abandon_operations(LeadershipLostError("the leader has started a new term"))
@@ -257,7 +255,6 @@ class Leader(Role):
 
     def on_apply(self, message: Apply) -> None:
         """Append a command in one batch with the commands queued behind it (group commit)."""
-        self.hooks.before_batch()
         config = self.core.config
         limit = config.max_append_entries - 1
         max_bytes = config.max_append_bytes - message.size()
@@ -414,14 +411,6 @@ class Leader(Role):
 
         self.core.inbox.post(LeaderCallback(self.term, resume))
 
-    def on_user_restore(self, message: UserRestore) -> None:
-        """Start a user restore, which replaces the cluster's state with the caller's snapshot."""
-        if refusal := self.hooks.write_rejection():
-            message.fail(refusal)
-            return
-        self.restores.check(message)
-        self.restores.begin(message)
-
     def _abort_pending_for_restore(self) -> NotAppliedError | None:
         """Fail the pending requests, because a restored snapshot is about to replace the log.
 
@@ -474,34 +463,29 @@ class Leader(Role):
     def on_deadline(self) -> None:
         """Run the leader's periodic work, and step down if a disk, commit or lease check fails."""
         now = self.core.runtime.monotonic()
-        self.hooks.before_tick()
         self.peers.send_batches()
         self.changes.expire()
         self._check_for_process_pause()
         self.peers.on_tick()
-        self.hooks.propose_entries(now)
-        if is_transferring := bool(self.transfers.target()):
-            self.transfers.on_tick(now)
-        self.hooks.supervise(now, was_transferring=is_transferring)
+        self.transfers.on_tick(now)
         if self._check_progress(now):
             self.changes.readmit_wiped_voter()
-            self.hooks.check_clock(now)
         if self.core.state.role is self.role and self.lease.is_expired(now):
             self._check_lease()
-        self.hooks.after_tick()
+        self.hooks.after_message()
         self._update_deadline()
 
     def _check_progress(self, now: float) -> bool:
-        """Step down and return False if this leader cannot store, commit or apply entries."""
+        """Step down if nothing can be stored, committed or applied. Return `is_leading`."""
         if not self.core.disk.is_healthy():
             # Step down even if the disk was only stalled and the write has since finished. A failed
             # background write is a reason to step down, too.
             self.step_down(StorageFailedError("the leader's disk has failed or stalled"))
             self.core.logger.error("local disk failed or stalled, stepped down")
             return False
-        if reason := self.stall_detector.on_tick(now) or self.hooks.reason_to_step_down(now):
+        if reason := self.stall_detector.on_tick(now) or self.hooks.on_tick(now):
             self.step_down(reason)
-        return not reason
+        return self.is_leading()
 
     def _check_lease(self) -> None:
         core, latest = self.core, self.core.membership.latest

@@ -16,6 +16,7 @@ from raft.consensus.inbox_messages import (
     LogCorrupted,
     Message,
     ReadConfirmed,
+    ReportChanged,
     RestoreStored,
     SnapshotReceived,
     SnapshotTaken,
@@ -86,7 +87,7 @@ class Role:
             RestoreStored: self.on_restore_stored,
             ConfigReloaded: self.on_reload,
             ReadConfirmed: self.on_read_confirmed,
-            **core.hooks.handlers(),
+            ReportChanged: lambda _: core.hooks.update_report(),
         }
 
     def run(self) -> None:
@@ -286,7 +287,7 @@ class Role:
 
     def on_reload(self, message: ConfigReloaded) -> None:
         """React to reloaded settings. Subclasses extend this method."""
-        self.core.hooks.on_reload()
+        self.core.hooks.update_report()
 
     def report_process_pause(self, seconds: float) -> None:
         """Record and log that this process was paused for `seconds`, with the likely cause."""

@@ -6,13 +6,11 @@ commit index. It runs on the main thread, unless its section says otherwise.
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
-from raft.consensus.inbox_messages import Apply, ReportChanged
 from raft.consensus.leader import Leader
-from raft.consensus.role import Handler, Role
+from raft.consensus.role import Role
 from raft.engine.diagnostics.entry_types import scan_with_types
-from raft.engine.diagnostics.explain import publish_status, update_advertised_health
+from raft.engine.diagnostics.explain import update_advertised_health
 from raft.engine.leader_hooks import LeaderHooks
 from raft.engine.releases import elections
 from raft.engine.releases.labels import OtherReleaseError, OutvotedError
@@ -42,9 +40,10 @@ class NodeHooks:
         """Build the additions of a new leader."""
         return LeaderHooks(self._core, leader)
 
-    def handlers(self) -> dict[type[Any], Handler]:
-        """Return the handlers of the additions' inbox messages."""
-        return {ReportChanged: lambda _: update_advertised_health(self._core)}
+    def update_report(self) -> None:
+        """Bring `Core.report` up to date, at each tick of a follower and after certain events."""
+        update_advertised_health(self._core)
+        self._core.relay_server.expire()
 
     def on_request(self, role: Role, rpc: RPC, request: Request) -> None:
         receive_request(self._core, role, rpc, request)
@@ -53,25 +52,12 @@ class NodeHooks:
         self._core.forwarder.wake()
         self._core.follower_reads.wake()
 
-    def on_leader_changed(self) -> None:
-        publish_status(self._core)  # some findings hold only while no leader is known
-
     def on_leader_commit(self, index: int) -> None:
         self._core.startup_replay.observe(index)
-
-    def on_follower_tick(self) -> None:
-        update_advertised_health(self._core)
-        self._core.relay_server.expire()
-
-    def on_reload(self) -> None:
-        update_advertised_health(self._core)
 
     def on_new_incarnation(self, incarnation: str) -> None:
         client = self._core.leader_client
         client.header = replace(client.header, incarnation=incarnation)
-
-    def on_restore_committed(self) -> None:
-        self._core.status.restored_at = self._core.runtime.wall_time_ns() / 1e9
 
     def report_fsm_failure(self, error: BaseException) -> bool:
         """Log that the FSM cannot apply entries, and tell the peers. Return False if it can."""
@@ -124,9 +110,6 @@ class NodeHooks:
         """Return True if the snapshot is only quicker than applying the entries."""
         return self._core.startup_replay.is_replaced_by(index)
 
-    def on_snapshot_installed(self) -> None:
-        self._core.advertise_release()
-
     def on_snapshot_ended(self) -> None:
         """Note that an offered snapshot is no longer on its way, whatever the outcome."""
         self._core.startup_replay.end_transfer()
@@ -151,14 +134,11 @@ class NodeHooks:
         """Return True if the state machine applies nothing for now, although it has not failed."""
         return bool(self._core.fsm.standby())
 
-    def describe_outage(self) -> str:
-        """Return why no leader could serve a request either, or ""."""
-        return self._core.describe_missing_release()
-
-    def advise_caller(self, refused: Apply) -> str:
-        """Return the advice for the `NotLeaderError` of a command or barrier, or ""."""
+    def explain_refusal(self, refused: LogType | None) -> tuple[str, str]:
+        """Return why no leader could serve a request either, and advice for the type of entry."""
         can_forward = self._core.leader_client.supports_forwarding()
-        return _FOLLOWER_ADVICE.get(refused.type, "") if can_forward else ""
+        advice = _FOLLOWER_ADVICE.get(refused, "") if can_forward and refused is not None else ""
+        return self._core.describe_missing_release(), advice
 
     def locate_leader(self, leader_id: ServerID, advertised: ServerAddress) -> Server:
         return self._core.leader_client.locate(leader_id, advertised)

@@ -60,6 +60,7 @@ class LeaderHooks:
                 core, effects, peers, transfers, dispatch, lambda: self.rejection() is not None
             )
         core.features.release.led_term = term
+        core.startup_replay.on_elected()
         self.deployments = Deployments(
             core,
             peers,
@@ -95,7 +96,6 @@ class LeaderHooks:
         # an outage. So they get its report as of its election.
         own = core.report
         self._report = ServerReport(own.program, release=own.release, sql=own.sql)
-        self._was_busy = False  # whether the gate rejected every entry during this tick
 
     # ---- entering and leaving ----
 
@@ -106,9 +106,6 @@ class LeaderHooks:
             SnapshotNeeded: self.lost_snapshot.on_snapshot_needed,
         }
 
-    def on_elected(self) -> None:
-        self._core.startup_replay.on_elected()
-
     def first_entries(self) -> Sequence[Apply]:
         """Return the entries to append together with the term's no-op."""
         return self.upgrades.first_entries()
@@ -117,10 +114,8 @@ class LeaderHooks:
         if self.upgrades.sql is not None:
             self.upgrades.sql.begin()
 
-    def on_leave(self) -> None:
-        self.results.log_finding()
-
     def abandon(self, refusal: RaftError) -> None:
+        self.results.log_finding()
         self.commands.abandon(refusal)
 
     def may_lead_without_fsm(self) -> bool:
@@ -138,15 +133,10 @@ class LeaderHooks:
     def rejection(self) -> NotAppliedError | None:
         return self.gate.rejection()
 
-    def write_rejection(self) -> NotAppliedError | None:
-        return self.gate.write_rejection()
-
-    def before_batch(self) -> None:
+    def admit(self, batch: list[Apply]) -> None:
         forwards = self.commands.forwards
         if forwards.deadline() < math.inf:  # a round begins anyway, so waiting gains nothing
             self.commands.append_forwarded(forwards.take())
-
-    def admit(self, batch: list[Apply]) -> None:
         self.commands.admit_local(batch)
 
     def timestamp(self) -> int:
@@ -201,7 +191,7 @@ class LeaderHooks:
         if self.effect_log is not None:
             self.effect_log.on_read(request.header.id, request.program)
 
-    # ---- the steps of a tick, in the order of `Leader.on_deadline` ----
+    # ---- ticks ----
 
     def deadline(self) -> float:
         """Return when an addition next needs a tick. Runs after every message."""
@@ -215,28 +205,17 @@ class LeaderHooks:
             math.inf if sql is None or self.gate.blocks_version_entries() else sql.deadline(),
         )
 
-    def before_tick(self) -> None:
+    def on_tick(self, now: float) -> str:
+        """Do the additions' periodic work. Return a reason to step down, or ""."""
         self.commands.append_forwarded(self.commands.forwards.take_if_due())
-
-    def propose_entries(self, now: float) -> None:
-        """Append the entries of releases, timers and result checks that are due."""
-        # This server may have joined after the cluster left releases. A peer that has stopped at
-        # one of their entries still needs a snapshot from `Deployments`.
-        if not (release := self._core.features.release).is_used:
-            reports = (each.release for each in self._leader.peers.reports().values())
-            if any(each and ReleaseReport.decode(each).needs for each in reports):
-                release.is_used = True
-        self.deployments.on_tick()
-        self.timers.on_tick(is_refused=self.gate.blocks_timers())
-        self.results.on_tick(now, is_refused=self.gate.blocks_timers())
-
-    def supervise(self, now: float, *, was_transferring: bool) -> None:
-        """Run the upgrades, the snapshots for new followers, and the handovers that are due."""
+        self._append_due_entries(now)
         # A handover would cancel a restore.
-        may_hand_over = not (was_transferring or self._leader.restores.is_in_progress())
+        may_hand_over = not (
+            self._leader.transfers.target() or self._leader.restores.is_in_progress()
+        )
         if may_hand_over and (preferred := self.priority_handover.select_target(now)):
             self._leader.transfers.transfer_to(preferred, "has a higher priority")
-        is_busy = self._was_busy = self.gate.rejection() is not None
+        is_busy = self.gate.rejection() is not None
         if (sql := self.upgrades.sql) is not None and not is_busy:
             sql.decide_on_commands()
         if not self.gate.blocks_version_entries():
@@ -247,16 +226,22 @@ class LeaderHooks:
         if not is_busy:
             self.catch_up.on_tick()
         self.health_handover.on_tick(now, is_busy=is_busy)
-
-    def reason_to_step_down(self, now: float) -> str | None:
-        return self.caretaker.on_tick(now)
-
-    def check_clock(self, now: float) -> None:
-        self.clock_jump_handover.on_tick(now, is_busy=self._was_busy)
-
-    def after_tick(self) -> None:
+        if not (reason := self.caretaker.on_tick(now)):
+            self.clock_jump_handover.on_tick(now, is_busy=is_busy)
         self._update_write_obstacle()
-        self.commands.release_waiting()
+        return reason
+
+    def _append_due_entries(self, now: float) -> None:
+        """Append the entries of releases, timers and result checks that are due."""
+        # This server may have joined after the cluster left releases. A peer that has stopped at
+        # one of their entries still needs a snapshot from `Deployments`.
+        if not (release := self._core.features.release).is_used:
+            reports = (each.release for each in self._leader.peers.reports().values())
+            if any(each and ReleaseReport.decode(each).needs for each in reports):
+                release.is_used = True
+        self.deployments.on_tick()
+        self.timers.on_tick(is_refused=self.gate.blocks_timers())
+        self.results.on_tick(now, is_refused=self.gate.blocks_timers())
 
     # ---- peers, transfers and membership changes ----
 
@@ -301,8 +286,10 @@ class LeaderHooks:
 
     # ---- user restores ----
 
-    def label_for_restore(self) -> str:
-        """Return the open release, for which the snapshot is stored. Raise during a switch."""
+    def admit_restore(self) -> str:
+        """Return the open release, for which the snapshot is stored. Raise if none may begin."""
+        if refusal := self.gate.write_rejection():
+            raise refusal
         if (label := self.deployments.label_for_restore()) is None:
             raise RestoreInProgressError("the cluster is switching releases. Try again")
         return label

@@ -119,20 +119,13 @@ class Services(Core):
             release=self.release_report().encode(),
             sql=b"" if self.features.sql is None else self.sql_report().encode(),
         )
-        self._advertise(report)
+        if report != self.report:
+            self.report = report
+            self.has_news = True
         if self.features.release.is_neutral and self.features.release.is_used:
             # The leader checks the name in forwarded commands, and this one follows the label.
             client = self.leader_client
             client.program = client.program._replace(release=self.features.release.own)
-
-    def advertise_release(self) -> None:
-        """Bring the release in this server's report up to date."""
-        self._advertise(self.report._replace(release=self.release_report().encode()))
-
-    def _advertise(self, report: ServerReport) -> None:
-        if report != self.report:
-            self.report = report
-            self.has_news = True
 
     def release_report(self) -> labels.ReleaseReport:
         """Return the state of this server's release. Thread-safe."""

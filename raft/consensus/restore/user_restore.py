@@ -163,7 +163,7 @@ class UserRestores:
             return None
         return RestoreInProgressError("a snapshot is being restored")
 
-    def check(self, message: UserRestore) -> None:
+    def _check(self, message: UserRestore) -> None:
         """Raise if the snapshot is invalid, or if a restore or membership change is pending."""
         core = self._core
         if self._current is not None:
@@ -187,7 +187,8 @@ class UserRestores:
     def begin(self, message: UserRestore) -> None:
         """Assign the snapshot an index and term, and copy it to the store on a new thread."""
         core, source = self._core, message.meta
-        label = self._hooks().label_for_restore()
+        label = self._hooks().admit_restore()
+        self._check(message)
         meta = SnapshotMeta(
             "",
             max(

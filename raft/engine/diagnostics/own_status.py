@@ -16,7 +16,6 @@ class OwnStatus:
         self.ready_at = 0.0  # the uptime at which this server was last seen ready
         self.failed_links: dict[ServerID, tuple[float, str]] = {}  # as in `ServerStatus`
         self.reached: frozenset[Server] = frozenset()  # those that have accepted a connection
-        self.restored_at = 0.0  # the time of day at which a user's latest restore was committed
         self.lacks_descriptors = False
         self.delays: HostDelays | None = None  # as in `ServerStatus`
         self.crashes: tuple[float, ...] = ()  # the times of day of the starts after a crash

@@ -183,7 +183,7 @@ def test_the_finding_of_each_component_reaches_the_operator(path):
 )
 def test_a_server_reports_its_part_in_a_switch(facts, report):
     core = follower(facts | {"features.release.own": "new"})
-    core.advertise_release()
+    core.advertise_health(is_unhealthy=False)
     assert ReleaseReport.decode(core.report.release)._replace(restore="") == ReleaseReport(
         "new", *report
     )
@@ -205,5 +205,5 @@ def test_a_server_reports_its_part_in_a_switch(facts, report):
 def test_a_server_reports_whether_it_has_restored_its_snapshot(release, failure, requested, state):
     facts = {"fsm.restores.failure": failure, "fsm.restores.requested": requested}
     core = follower(facts | {"features.release.own": release})
-    core.advertise_release()
+    core.advertise_health(is_unhealthy=False)
     assert ReleaseReport.decode(core.report.release).restore == state
