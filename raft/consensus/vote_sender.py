@@ -15,7 +15,7 @@ from raft.messages import (
 from raft.metrics import measure
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, Server
-from raft.util.network_errors import UNEXPECTED_COMMAND, is_unreachable
+from raft.util.network_errors import is_unreachable
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +47,7 @@ class VoteSender:
         try:
             vote = self._request_vote()
         except RemoteError as error:
-            # A peer that does not support pre-vote is treated as granting it.
-            is_granted = self._is_pre_vote() and UNEXPECTED_COMMAND in str(error)
-            vote = self._without_response(granted=is_granted, reason=str(error))
+            vote = self._without_response(reason=str(error))
         except (RaftError, OSError) as error:
             self.core.logger.debug("vote request failed peer=%s error=%s", self.server.id, error)
             vote = self._without_response(reason=describe_error(error))

@@ -58,7 +58,6 @@ from raft.transport.snapshot_stream import CHUNK_SIZE, Wire
 from raft.transport.stream import Stream
 from raft.transport.tcp import TCPStreamLayer, is_loopback
 from raft.types import ServerAddress, ServerID, sanitize_for_log
-from raft.util.network_errors import UNEXPECTED_COMMAND
 
 logger = get_logger(__name__)
 
@@ -402,6 +401,6 @@ class HashicorpTransport(NetworkTransport):
         try:
             return super().request_pre_vote(server_id, address, request, timeout)
         except RemoteError as error:
-            if UNEXPECTED_COMMAND not in str(error):
+            if "unexpected command" not in str(error):  # Go's errors are only text
                 raise
             return RequestPreVoteResponse(RPCHeader(server_id, address), request.term, True)

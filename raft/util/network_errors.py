@@ -10,9 +10,6 @@ from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError
 SILENCE = (PeerUnreachableError, ConnectionLostError, OSError)
 """The errors of a request that got no answer. Timeouts are among the `OSError`s."""
 
-UNEXPECTED_COMMAND = "unexpected command"
-"""The error with which hashicorp/raft rejects an unknown RPC, such as a pre-vote."""
-
 EXPIRED_ADVICE = (
     "A certificate, an authority or a revocation list has expired. The servers' logs say which one:"
     " replace that (`raft help life of a certificate`)."

@@ -217,20 +217,13 @@ def test_a_candidate_adopts_the_higher_term_of_a_refused_pre_vote():
     assert (node.core.state.role, node.core.state.term) == (RaftState.FOLLOWER, TERM + 5)
 
 
-@pytest.mark.parametrize(
-    ("error", "campaigns"),
-    [
-        (RemoteError("unexpected command"), True),
-        (RemoteError("disk on fire"), False),
-        (PeerUnreachableError("down"), False),
-    ],
-)
-def test_a_peer_without_support_for_pre_vote_counts_as_granting_it(error, campaigns):
+@pytest.mark.parametrize("error", [RemoteError("disk on fire"), PeerUnreachableError("down")])
+def test_a_failed_pre_vote_does_not_count_as_granted(error):
     node = node_with(pre_vote=True)
 
     node.play(Candidate, pre(node, n2=error, n3=error))
 
-    assert bool(requests(node, RequestVoteRequest)) is campaigns
+    assert not requests(node, RequestVoteRequest)
 
 
 def test_a_transport_without_pre_votes_campaigns_at_once():

@@ -2,15 +2,21 @@
 
 import socket
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import msgpack.fallback
 import pytest
 
-from raft.errors import ProtocolError, RPCTimeoutError, WrongServerError
-from raft.messages import AppendEntriesRequest, AppendEntriesResponse, RPCHeader
+from raft.errors import ProtocolError, RemoteError, RPCTimeoutError, WrongServerError
+from raft.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    RequestPreVoteRequest,
+    RPCHeader,
+)
 from raft.runtime import THREADS
-from raft.transport.hashicorp import HashicorpConnection, _IncomingSnapshot
+from raft.transport import NetworkTransport
+from raft.transport.hashicorp import HashicorpConnection, HashicorpTransport, _IncomingSnapshot
 from raft.transport.hashicorp_codec import encode_request, encode_response
 from raft.transport.stream import SocketStream
 from raft.types import Log
@@ -97,3 +103,17 @@ def test_an_answer_of_another_server_does_not_count():
 
         with pytest.raises(WrongServerError, match="server b answers at peer:1, where c was"):
             ours.receive_response(AppendEntriesResponse, WAIT_TIMEOUT)
+
+
+def test_a_peer_without_support_for_pre_vote_counts_as_granting_it(monkeypatch):
+    errors = iter(["unexpected command", "disk on fire"])
+
+    def refuse(*_):
+        raise RemoteError(next(errors))
+
+    monkeypatch.setattr(NetworkTransport, "request_pre_vote", refuse)
+    request = RequestPreVoteRequest(RPCHeader("a", "a:1"), 3, 1, 1)
+    with closing(HashicorpTransport("127.0.0.1:0")) as transport:
+        assert transport.request_pre_vote("b", "b:1", request).granted
+        with pytest.raises(RemoteError):
+            transport.request_pre_vote("b", "b:1", request)
