@@ -439,7 +439,7 @@ def test_a_non_voter_must_prove_a_migration(simulate, text, state):
 def test_a_host_with_another_sqlite_stands_by_before_it_takes_a_call(simulate, monkeypatch):
     def story(shop):
         guest = shop.hosts[-1]
-        monkeypatch.setattr(effect_log, "_sqlite_of", lambda header: header.id == guest.id)
+        monkeypatch.setattr(effect_log, "_sqlite_of", lambda program: program.release)
         shop.deploy(guest, HARMLESS._replace(apply=note, basis="sqlite4.0"))
 
         shop.buy(guest)

@@ -13,7 +13,7 @@ BUGS = (
                 "if len(headers) - len(absent) < self._core.membership.latest.quorum():",
                 "if False:",
             ),
-            Change("Consent.find_objection", " or self._header_before_interruption(server_id)", ""),
+            Change("Consent.find_objection", " or self._report_before_interruption(server_id)", ""),
         ),
         caught_by="tests/unit/roles/test_consent.py::test_a_leader_that_hears_no_majority_activates_nothing",
     ),
