@@ -89,7 +89,10 @@ class Services(Core):
         if leadership is None:
             return ()
         peers, reports = leadership.peers.states(), leadership.peers.reports()
-        return tuple(replace(i, priority=reports.get(i.id, ServerReport()).priority) for i in peers)
+        priorities = {i: each.priority for i, each in reports.items() if each.priority}
+        return tuple(
+            replace(i, priority=priorities[i.id]) if i.id in priorities else i for i in peers
+        )
 
     def peer_headers(self) -> list[RPCHeader]:
         """Return the header of each peer's latest response; empty unless this server leads."""
