@@ -1,6 +1,7 @@
 """Reads and writes the state of containers, dataclasses and errors without running their code."""
 
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, time, timezone
 from functools import lru_cache
@@ -21,13 +22,18 @@ _DATA_CLASS_MARKERS = "__dataclass_fields__", "__attrs_attrs__", "__pydantic_fie
 _PYDANTIC_SLOTS = "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__"
 
 
-@lru_cache
+def _cached[T](describe: Callable[[type], T]) -> Callable[[type], T]:
+    """Apply `lru_cache`, and keep the signature: to mypy, not every class is `Hashable`."""
+    return lru_cache(describe)
+
+
+@_cached
 def built_in_base(cls: type) -> Any:
     """Return the type in `BUILT_IN_BASES` from which `cls` derives, or None."""
     return next((base for base in BUILT_IN_BASES.values() if issubclass(cls, base)), None)
 
 
-@lru_cache
+@_cached
 def is_data_class(cls: type) -> bool:
     """Return True for dataclasses, attrs classes, pydantic models and `SimpleNamespace`."""
     return issubclass(cls, SimpleNamespace) or any(
@@ -65,7 +71,7 @@ def hidden_fields(cls: type) -> set[str]:
     return {name for name, field in _declared_fields(cls).items() if not field.repr}
 
 
-@lru_cache
+@_cached
 def slots_of(cls: type) -> dict[str, Any]:
     """Return the descriptors of the attributes that instances store outside their `__dict__`."""
     # Exceptions that are written in C expose part of their state through getters.
