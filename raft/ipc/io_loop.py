@@ -41,7 +41,7 @@ class Client(Protocol):
     def data_received(self, data: memoryview) -> None:
         """Handle received bytes. An exception closes the connection."""
 
-    def data_to_send(self) -> bytearray:
+    def data_to_send(self) -> memoryview:
         """Return the next bytes to send, which are empty if there are none."""
 
     def buffered_bytes(self) -> int:
