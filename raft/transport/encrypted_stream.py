@@ -149,7 +149,7 @@ class EncryptedStream(SocketStream):
             return False
         return True
 
-    def _try_send(self, data: bytes | memoryview) -> int:
+    def _try_send(self, data: bytes | bytearray | memoryview) -> int:
         records = self._unsent
         if not records:
             with self._tls_lock:
