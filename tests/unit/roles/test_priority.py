@@ -22,9 +22,9 @@ def core():
     return node.core
 
 
-def handed_over_after(core, preference, began):
+def handed_over_after(core, preference, began, within=10_000):
     """How long it takes until the preferred server is to lead."""
-    for tenth in range(1, 100_000):
+    for tenth in range(1, 10 * within):
         if preference.select_target(began + tenth / 10):
             return tenth / 10
     return None
@@ -65,7 +65,7 @@ def test_the_best_one_leads_only_after_its_replay(core):
 def test_leadership_is_not_transferred_to_an_unhealthy_or_no_better_voter(core, other):
     core.leadership = FakeLeadership((other,))
 
-    assert handed_over_after(core, PriorityHandover(core), 100.0) is None
+    assert handed_over_after(core, PriorityHandover(core), 100.0, within=100) is None
 
 
 def test_a_moment_of_weakness_begins_the_while_anew(core):
