@@ -177,8 +177,9 @@ def _parts_of(owner: Any) -> Iterable[Any]:
         return owner.values()
     if isinstance(owner, (list, deque, tuple)):
         return owner
-    in_slots = [getattr(owner, name, None) for name in _slots_of(type(owner))]
-    return chain(in_slots, vars(owner).values()) if type(owner).__dictoffset__ else in_slots
+    kind: type = type(owner)
+    in_slots = [getattr(owner, name, None) for name in _slots_of(kind)]
+    return chain(in_slots, vars(owner).values()) if kind.__dictoffset__ else in_slots
 
 
 @cache
