@@ -12,6 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.breadth.__main__ import format_row
+from benchmarks.breadth.lab import Row
+from benchmarks.breadth.rows import GROUPS
 from benchmarks.harness.processes import BenchmarkError
 from benchmarks.harness.procfs import family_usage
 from benchmarks.overload.load import Failure, History, Outcome, Phase, Schedule
@@ -218,6 +221,43 @@ def test_the_bytecode_benchmark_finds_the_work_that_a_checkout_adds_to_the_calle
     assert slow - usual == pytest.approx(1000, abs=50)
     assert len(re.findall(r"\| leader \| [1-9][\d,]+ \| [1-9]", done.stdout)) == 2
     assert re.search(r"\| raft slow \| .* \| [\d.]+ \([\d.]+ to [\d.]+\) \|", done.stdout)
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+@pytest.mark.parametrize("group", GROUPS)
+def test_the_breadth_benchmark_has_a_baseline_beside_each_row(group):
+    done = bench("breadth", "--rows", group, "--rounds=1", "--scale=0.01")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = re.findall(r"\| [\d,.]+ \| [^|]+ [\d,.]+ \| [\d,.]+ \|\n", done.stdout)
+    assert len(rows) == done.stdout.count("|\n") - 2 >= 5
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+def test_the_breadth_benchmark_fails_a_checkout_that_restores_nothing(tmp_path):
+    shutil.copytree(ROOT / "raft", tmp_path / "raft")
+    for name in "raftsqlite", "examples":
+        (tmp_path / name).symlink_to(ROOT / name)
+    with open(tmp_path / "raft" / "state" / "machine.py", "a") as file:
+        file.write("StateMachine.restore = lambda *_: None")
+
+    done = bench("breadth", "--rows=keys", "--scale=0.01", "--checkout", tmp_path)
+
+    failure = re.search(r"expected .* but found .* The logs are in (.*)", done.stderr)
+    assert failure, done.stdout + done.stderr
+    for folder in failure[1].split(", "):
+        shutil.rmtree(folder)
+    assert done.returncode == 1
+
+
+def test_a_row_of_the_breadth_benchmark_has_the_medians_of_the_ratios_within_each_round():
+    rounds = [
+        [Row("restore", ours, "pickle", baseline), Row("restore", old, "pickle", 1)]
+        for ours, baseline, old in [(10, 10, 60), (20, 5, 40), (30, 15, 90)]
+    ]
+
+    assert format_row(rounds) == "| restore | 20.0 | pickle 10.0 | 2.00 | 60.0 | 3.00 |"
 
 
 @pytest.mark.timeout(120)

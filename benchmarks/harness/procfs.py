@@ -1,5 +1,6 @@
 """Read CPU times and context switches from /proc, so that no system needs instrumentation."""
 
+import math
 import os
 import time
 from collections.abc import Iterable
@@ -25,6 +26,15 @@ def machine_cpu_seconds() -> float:
     ticks = [int(field) for field in (_PROC / "stat").read_text().split()[1:9]]
     idle, iowait = ticks[3:5]
     return (sum(ticks) - idle - iowait) / os.sysconf("SC_CLK_TCK")
+
+
+def peak_megabytes(pid: int) -> float:
+    """Return the most memory that a process has used since its start, or NaN without /proc."""
+    with suppress(OSError):
+        for line in (_PROC / f"{pid}/status").read_bytes().splitlines():
+            if line.startswith(b"VmHWM:"):
+                return int(line.split()[1]) * 1024 / 1e6
+    return math.nan
 
 
 def voluntary_switches(pids: Iterable[int]) -> dict[int, int]:
@@ -69,7 +79,7 @@ def family_usage(pid: int, ignored: str) -> FamilyUsage:
         with suppress(OSError):  # the process has exited
             if (_PROC / f"{member}/comm").read_text().strip() == ignored:
                 continue
-            seconds += time.clock_gettime(_cpu_clock(member))
+            seconds += time.clock_gettime(cpu_clock(member))
             for thread, wakeups in voluntary_switches([member]).items():
                 with suppress(OSError):
                     times = (_PROC / f"{member}/task/{thread}/schedstat").read_text()
@@ -77,7 +87,7 @@ def family_usage(pid: int, ignored: str) -> FamilyUsage:
     return FamilyUsage(seconds, threads)
 
 
-def _cpu_clock(pid: int) -> int:
+def cpu_clock(pid: int) -> int:
     """Return Linux's id for the CPU clock of a process. Python lacks `clock_getcpuclockid`."""
     return ~pid << 3 | 2
 

@@ -1,0 +1,1 @@
+"""The processor time of each feature, beside a baseline without replication."""
