@@ -9,7 +9,11 @@ there fails if the restart takes longer than its timeout of five seconds, so use
 
 Before the deployments, all servers take snapshots at once, and a dataclass computes its digests.
 Then `raft doctor` gives its forecasts. The state "json" has texts of 1 KB, and "records" has lists
-of 50 bytes. Both are saved by one `json.dumps`.
+of 50 bytes. Both are saved by one `json.dumps`. The others are dataclasses: a megabyte has 10,000
+records of two fields, or with "orders" 5,000 records of seven fields.
+
+With --all-addresses, the nodes have a secret, and the web servers and the holders of locks connect
+over TCP, with their own host first, as docs/install.md advises for a large state.
 
 With --checkout, those steps are skipped, and a cluster of each version deploys in turn. The ratio
 of their longest requests is the median of the deployments, with its 95 % confidence interval. For
@@ -25,6 +29,7 @@ import json
 import math
 import os
 import random
+import secrets
 import shutil
 import statistics
 import subprocess
@@ -36,7 +41,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import NamedTuple
 
-from benchmarks.deployments.seats import ADD_MEGABYTE, DataclassSeats
+from benchmarks.deployments.seats import ADD_MEGABYTE, DATACLASS_STATES, DataclassSeats
 from benchmarks.harness.command import exit_on_signals
 from benchmarks.harness.figures import describe_ratios
 from benchmarks.harness.processes import (
@@ -48,6 +53,7 @@ from benchmarks.harness.processes import (
     wait_for,
     wait_until_ready,
 )
+from benchmarks.harness.procfs import peak_megabytes
 from examples.ports import free_address
 from raft import RaftClient, RaftError
 from raft.shared import LockLostError, Shared
@@ -70,21 +76,32 @@ class Host:
     """A node and its web server."""
 
     def __init__(
-        self, processes: Processes, name: str, members: str, options: argparse.Namespace
+        self,
+        processes: Processes,
+        name: str,
+        members: str,
+        ports: dict[str, str],
+        options: argparse.Namespace,
     ) -> None:
+        """`ports` has each node's address for TCP clients."""
         self.name, self._processes, self._web = name, processes, free_address()
         self._socket = socket = processes.folder / f"{name}.sock"
         self._variables = {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": str(socket)}
         self._variables["FOLDER"] = str(processes.folder / "data" / name)
         self._variables["STATE"] = options.state
-        self.client = RaftClient(socket)
+        self.client = self.lock_client = RaftClient(socket)
+        web = {"VIEW_TIMEOUT": str(options.timeout or "")}
+        if options.all_addresses:
+            secret = processes.folder / "secret"
+            self._variables |= {"RAFT_CLIENTS": ports[name], "SECRET_FILE": str(secret)}
+            addresses = [f"tcp://{ports[i]}" for i in sorted(ports, key=lambda i: i != name)]
+            web["RAFT_SOCKET"] = ",".join(addresses)
+            self.lock_client = RaftClient(addresses, secret=secret.read_bytes())
         self.ready_at = 0.0  # infinite during a restart
         self._start_node("r0")
         flags = ["--bind", self._web, "--workers=2", "--preload"]
         gunicorn = [sys.executable, "-m", "gunicorn", *flags, "benchmarks.deployments.views:app"]
-        processes.spawn(
-            f"{name}-web", gunicorn, self._variables | {"VIEW_TIMEOUT": str(options.timeout or "")}
-        )
+        processes.spawn(f"{name}-web", gunicorn, self._variables | web)
 
     def _start_node(self, release: str) -> None:
         serve = [sys.executable, "-m", "raft", "serve", "benchmarks.deployments.seats:machine"]
@@ -105,11 +122,7 @@ class Host:
 
     def peak_megabytes(self) -> float:
         """Return the most memory that the node has used since its start, or NaN without /proc."""
-        with suppress(OSError), open(f"/proc/{self._node.pid}/status", encoding="utf-8") as status:
-            for line in status:
-                if line.startswith("VmHWM:"):
-                    return int(line.split()[1]) * 1024 / 1e6
-        return math.nan
+        return peak_megabytes(self._node.pid)
 
     def _ping(self) -> bool:
         ping = [sys.executable, "-m", "raft", "ping"]
@@ -183,7 +196,7 @@ class Clients:
     def hold_lock(self, host: Host) -> bool:
         """Hold a lock with the default TTL until the end. Return False if it was lost."""
         with suppress(LockLostError):
-            with Shared(host.client).lock(host.name):
+            with Shared(host.lock_client).lock(host.name):
                 self.holders.append(host.name)
                 self.ended.wait()
             return True
@@ -219,13 +232,19 @@ class Cluster:
         stack.callback(self.processes.stop)
         print(f"logs and stores of {checkout}: {self.processes.folder}", flush=True)
         members = ",".join(f"{name}={free_address()}" for name in NAMES)
-        self.hosts = hosts = [Host(self.processes, name, members, options) for name in NAMES]
+        ports, secret = {name: free_address() for name in NAMES}, self.processes.folder / "secret"
+        secret.touch(0o600)
+        secret.write_text(secrets.token_hex(32))
+        self.hosts = hosts = [Host(self.processes, name, members, ports, options) for name in NAMES]
         self.clients = clients = Clients()
         for host in hosts:
             stack.enter_context(host.client)
+            stack.callback(host.lock_client.close)
             wait_for(host.is_active, f"the node of {host.name}")
-        self._is_dataclass = options.state in ("dataclass", "migrations")
+        self._is_dataclass = options.state in DATACLASS_STATES
         grow = DataclassSeats.add_megabyte.encode() if self._is_dataclass else ADD_MEGABYTE
+        if options.state == "orders":
+            grow = DataclassSeats.add_megabyte_of_orders.encode()
         for _ in range(options.megabytes):
             hosts[0].client.call(grow, TIMEOUT)
         wait_for(lambda: all(i.request("GET", "free") == (200, "") for i in hosts), "gunicorn")
@@ -315,10 +334,11 @@ def main() -> int:
     )
     parser.add_argument(
         "--state",
-        choices=("json", "records", "dataclass", "migrations"),
+        choices=("json", "records", *DATACLASS_STATES),
         default="json",
         help="default: %(default)s",
     )
+    parser.add_argument("--all-addresses", action="store_true", help="for each client")
     parser.add_argument(
         "--checkout", type=checkout_folder, help="another version to compare with; . is a control"
     )

@@ -4,12 +4,14 @@ import json
 import os
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from decimal import Decimal
 
 from raft import Log, SnapshotReader
 from raft.shared import SharedMachine
 from raft.state import StateMachine, command, migration, query
 
 ADD_MEGABYTE = b"add a megabyte"
+DATACLASS_STATES = "dataclass", "orders", "migrations"
 
 
 class Seats:
@@ -54,10 +56,31 @@ class Hold:
 
 
 @dataclass
+class Order:
+    """A record of about 200 bytes as plain JSON, with its key."""
+
+    number: int
+    email: str
+    seats: list[str]
+    price: Decimal
+    is_paid: bool
+    placed: datetime
+    note: str | None = None
+
+
+@dataclass
 class DataclassSeats(StateMachine):
-    """The same as a dataclass, with small records."""
+    """The same as a dataclass."""
 
     holds: dict[str, Hold] = field(default_factory=dict)
+    orders: dict[int, Order] = field(default_factory=dict)
+
+    @command
+    def add_megabyte_of_orders(self) -> None:
+        for number in range(len(self.orders), len(self.orders) + 5000):
+            email, seats = f"visitor.{number}@example.org", [f"seat {number:07}", "parking"]
+            price, placed = Decimal(number) / 100, self.now + timedelta(seconds=number)
+            self.orders[number] = Order(number, email, seats, price, number % 4 > 0, placed)
 
     @command
     def add_megabyte(self) -> None:
@@ -89,7 +112,7 @@ def with_migrations(count: int) -> type[DataclassSeats]:
 
 def is_dataclass_state() -> bool:
     """Return True if this process of the benchmark is to use `DataclassSeats`."""
-    return os.environ.get("STATE") in ("dataclass", "migrations")
+    return os.environ.get("STATE") in DATACLASS_STATES
 
 
 def machine() -> SharedMachine:
