@@ -83,8 +83,11 @@ class Tills:
         monkeypatch.setattr(
             follower,
             "reason_not_to_campaign",
-            lambda core: usual(core) if core.local_id == self.candidate.id else "not its turn",
+            lambda core: usual(core) if self._may_campaign(core.local_id) else "not its turn",
         )
+
+    def _may_campaign(self, server_id):
+        return self.candidate is None or server_id == self.candidate.id
 
     def add(self):
         host = self.cluster.add()
@@ -221,7 +224,7 @@ def test_a_deployment_does_not_spread_a_wrong_state_on_disk(monkeypatch, machine
 
     def story():
         first.fsm.data["total"] += 100
-        world.candidate = others[-1]
+        world.candidate = None  # whichever host has the longest log
         for host in others:
             world.stop(host)
             world.install("new", host)
@@ -379,6 +382,8 @@ def test_no_command_is_acknowledged_until_a_majority_has_the_state_of_a_replay(m
             _, error = first.call(lambda node: node.apply(b"x").exception(), 2 * PATIENCE)
             assert isinstance(error, NotAppliedError)
             assert "the state of the replay" in str(error)
+            end = first.node.last_index()
+            world.wait_for(lambda: second.node.last_index() >= end, "a log that can win")
             first.crash()
 
         world.candidate = second
