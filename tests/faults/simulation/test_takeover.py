@@ -252,6 +252,8 @@ def test_a_state_on_disk_with_a_query_follows_the_leader_and_survives_a_rollback
         assert world.states() == {(4, 4), (4, 0)}
         world.install("old", canary)
         world.sell()
+        end = world.candidate.node.applied_index()
+        world.wait_for(lambda: canary.node.applied_index() >= end, "the canary to catch up")
         assert world.states() == {(5, 5)}
 
     world.run(story)
