@@ -7,6 +7,7 @@
 | `float`                      | a float or an integer      | all but NaN                        |
 | `str`                        | the same                   | empty, or a name (`check_name`)    |
 | `Text`                       | a string                   | all; it is made safe to log        |
+| `ReleaseName`                | a string                   | empty, or the name of a release    |
 | an enum                      | the member's value         | those that the class accepts       |
 | `X | None`                   | that of X, or null         |                                    |
 | `tuple[X, ...]`              | an array                   |                                    |
@@ -21,6 +22,7 @@ can refuse further values by raising `ValueError` in `__post_init__`.
 
 import dataclasses
 import math
+import re
 from collections.abc import Callable, Mapping
 from enum import Enum
 from operator import attrgetter, call, index, ne, pos
@@ -28,7 +30,14 @@ from types import NoneType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 from raft.errors import ProtocolError
-from raft.types import Text, check_name, sanitize_for_log, sendable_text
+from raft.types import (
+    RELEASE_PATTERN,
+    ReleaseName,
+    Text,
+    check_name,
+    sanitize_for_log,
+    sendable_text,
+)
 
 
 class Format(NamedTuple):
@@ -80,12 +89,19 @@ def _read_name(value: object) -> object:
     return value
 
 
+def _read_release_name(value: object) -> object:
+    if value != "" and not re.fullmatch(RELEASE_PATTERN, read_str(value)):
+        raise ValueError("a value is not the name of a release")
+    return value
+
+
 _SCALARS: dict[object, Format] = {
     int: Format(index, _read_uint),
     bytes: Format(bytes, read_bytes),
     bool: Format(bool, _read_bool),
     float: Format(pos, _read_float),  # an integer stays one
     str: Format(str, _read_name),
+    ReleaseName: Format(str, _read_release_name),
     Text: Format(sendable_text, lambda value: sanitize_for_log(read_str(value))),
 }
 # These packers change no valid value, so an array of such values needs no call for each item.

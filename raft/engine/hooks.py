@@ -93,7 +93,7 @@ class NodeHooks:
 
     def may_succeed_without_fsm(self, leader: ServerReport) -> bool:
         """Return True if both this server and `leader` stand by, and this one has come further."""
-        return self._core.release_report().is_further_than(leader.release)
+        return NO_INDEX < leader.release.needs < self._core.release_report().needs
 
     # ---- snapshots from the leader ----
 

@@ -32,7 +32,7 @@ from raft.engine.fsm.frozen_clock import FrozenClock
 from raft.engine.fsm.timers import LeaderTimers
 from raft.engine.releases.deployments import Deployments
 from raft.engine.releases.effect_log import EffectLog
-from raft.engine.releases.labels import RESTORE_FAILED, ReleaseReport, relabel
+from raft.engine.releases.labels import RESTORE_FAILED, relabel
 from raft.engine.services import Services
 from raft.engine.versions.upgrades import Upgrades
 from raft.errors import NotAppliedError, RaftError, RestoreInProgressError
@@ -235,10 +235,8 @@ class LeaderHooks:
         """Append the entries of releases, timers and result checks that are due."""
         # This server may have joined after the cluster left releases. A peer that has stopped at
         # one of their entries still needs a snapshot from `Deployments`.
-        if not (release := self._core.features.release).is_used:
-            reports = (each.release for each in self._leader.peers.reports().values())
-            if any(each and ReleaseReport.decode(each).needs for each in reports):
-                release.is_used = True
+        if any(each.release.needs for each in self._leader.peers.reports().values()):
+            self._core.features.release.is_used = True
         self.deployments.on_tick()
         self.timers.on_tick(is_refused=self.gate.blocks_timers())
         self.results.on_tick(now, is_refused=self.gate.blocks_timers())
@@ -277,12 +275,12 @@ class LeaderHooks:
         """Return why a server that has the log cannot serve, and its error if that is known."""
         if lacking := self.upgrades.missing_on_peer(peer.program):
             return f"applies nothing, because its program lacks {lacking}", ""
-        has_failed = ReleaseReport.decode(peer.release).restore == RESTORE_FAILED
+        has_failed = peer.release.restore == RESTORE_FAILED
         return ("cannot restore the state", _RESTORE_ADVICE) if has_failed else None
 
     def is_restoring(self, peer: ServerReport) -> bool:
         """Return True if a peer has yet to restore a snapshot that it has acknowledged."""
-        return bool(ReleaseReport.decode(peer.release).restore)
+        return bool(peer.release.restore)
 
     # ---- user restores ----
 

@@ -4,7 +4,6 @@ from functools import partial
 
 from raft.consensus.leader import Leader
 from raft.consensus.role import Role
-from raft.engine.releases.labels import ReleaseReport
 from raft.engine.services import Services
 from raft.errors import NotAppliedError, NotLeaderError
 from raft.messages import (
@@ -85,7 +84,7 @@ def _receive_relay(core: Services, role: Role, rpc: RPC, request: RelayRequest) 
 
 
 def _answer_stop(core: Services, role: Role, request: StopRequest) -> StopResponse:
-    sender, report, is_granted = request.header.id, ReleaseReport.decode(request.release), False
+    sender, report, is_granted = request.header.id, request.release, False
     if isinstance(role, Leader) and core.membership.latest.server(sender) is not None:
         is_delayed = role.hooks.results.delays_stop(sender)
         is_granted = role.hooks.deployments.may_stop(sender, report) and not is_delayed
@@ -93,7 +92,7 @@ def _answer_stop(core: Services, role: Role, request: StopRequest) -> StopRespon
 
 
 def _answer_readiness(core: Services, role: Role, request: ReadinessRequest) -> ReadinessResponse:
-    sender, report = request.header.id, ReleaseReport.decode(request.release)
+    sender, report = request.header.id, request.release
     respond = partial(ReadinessResponse, core.header, core.state.term)
     if not isinstance(role, Leader):
         return respond(reason=f"{core.local_id} does not lead")

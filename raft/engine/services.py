@@ -27,7 +27,7 @@ from raft.messages import RPC, RPCHeader, ServerReport
 from raft.status.apply_marker import ApplyMarker
 from raft.status.expiry import Expiry
 from raft.status.findings import Finding
-from raft.status.release_state import ReleaseState
+from raft.status.release_state import ReleaseReport, ReleaseState
 from raft.types import Peer, ServerID
 
 
@@ -104,9 +104,9 @@ class Services(Core):
         leadership = self.leadership
         return {} if leadership is None else leadership.peers.reports()
 
-    def peer_releases(self) -> dict[ServerID, labels.ReleaseReport]:
+    def peer_releases(self) -> dict[ServerID, ReleaseReport]:
         """Return the state of the release in each of the `peer_reports`."""
-        return {i: labels.ReleaseReport.decode(r.release) for i, r in self.peer_reports().items()}
+        return {i: r.release for i, r in self.peer_reports().items()}
 
     # ---- this server's report ----
 
@@ -119,8 +119,8 @@ class Services(Core):
             priority=0 if is_unhealthy else self.config.priority,
             is_unhealthy=is_unhealthy,
             results=self.fsm.checks.encoded_report() if has_results else b"",
-            release=self.release_report().encode(),
-            sql=b"" if self.features.sql is None else self.sql_report().encode(),
+            release=self.release_report(),
+            sql=SQLReport() if self.features.sql is None else self.sql_report(),
         )
         if report != self.report:
             self.report = report
@@ -130,11 +130,11 @@ class Services(Core):
             client = self.leader_client
             client.program = client.program._replace(release=self.features.release.own)
 
-    def release_report(self) -> labels.ReleaseReport:
+    def release_report(self) -> ReleaseReport:
         """Return the state of this server's release. Thread-safe."""
         release, restores, standby = self.features.release, self.fsm.restores, self.fsm.standby()
         if not (release.own or release.label or standby):
-            return labels.ReleaseReport(restore=self._restore_state())
+            return ReleaseReport(restore=self._restore_state())
         state = {"": ReleaseState.PENDING, labels.SEALED: ReleaseState.SEALED}.get(
             release.label, ReleaseState.ACTIVE
         )
@@ -150,7 +150,7 @@ class Services(Core):
         is_saving = self._needs_majority_state() and self.snapshotter.is_busy()
         if standby and restores.requested is None and not is_saving:
             needs = max(standby.index, self.state.published().last_snapshot.index)
-        return labels.ReleaseReport(
+        return ReleaseReport(
             release.own,
             state,
             needs,
@@ -201,8 +201,9 @@ class Services(Core):
         if standby is None or not standby.label:
             return ""
         if leader_id:
-            leader = labels.ReleaseReport.decode(self.state.leader_report.release)
-            is_missing = leader_id == self.local_id or not leader.can_apply()
+            is_missing = (
+                leader_id == self.local_id or not self.state.leader_report.release.can_apply()
+            )
         else:
             is_missing = self.state.leaderless_seconds() > 2 * self.config.election_timeout
         return f"no server that runs the cluster's code is in service: {standby}" * is_missing

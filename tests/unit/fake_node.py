@@ -12,10 +12,11 @@ from raft.config import Config
 from raft.consensus.disk_loss.own_vote import intended_voters
 from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.encoding import sql_control
-from raft.engine.releases.labels import ReleaseReport, ReleaseTracker
+from raft.engine.releases.labels import ReleaseTracker
 from raft.engine.services import Services
 from raft.engine.versions.tracker import Versions
 from raft.messages import RPCHeader, ServerReport
+from raft.status.release_state import ReleaseReport
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import entries, header, servers
 from raft.types import NO_ENTRY, EntryID, Log, Peer

@@ -25,11 +25,10 @@ from raft.engine.autopilot.successors import (
     slowness_rank,
 )
 from raft.engine.fsm.timers import LeaderTimers
-from raft.engine.releases.labels import ReleaseReport
 from raft.engine.releases.takeover import take_over_as_leader
 from raft.engine.services import Services
 from raft.errors import DiskFullError, LeadershipTransferInProgressError, RaftError
-from raft.status.release_state import ReleaseState
+from raft.status.release_state import ReleaseReport, ReleaseState
 from raft.types import Peer, ServerID
 
 # The leader transfers leadership if its entry timestamps differ from the wall clock by this many

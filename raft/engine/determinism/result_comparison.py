@@ -28,7 +28,6 @@ from raft.engine.determinism.state_hash import (
     without_order,
 )
 from raft.engine.releases.code_name import covers_code
-from raft.engine.releases.labels import ReleaseReport
 from raft.engine.services import Services
 from raft.engine.versions.tracker import advertised_versions
 from raft.errors import RaftError
@@ -153,7 +152,7 @@ class ResultComparison:
         )
         found = set()
         for server_id, said in ({core.local_id: core.report} | core.peer_reports()).items():
-            report = ReleaseReport.decode(said.release)
+            report = said.release
             is_alike = (report.name, report.state, advertised_versions(said.program).own) == own
             if is_alike and (not only_voters or core.membership.latest.has_vote(server_id)):
                 found.add(server_id)

@@ -67,7 +67,7 @@ def ask_to_stop(core: Services, began: float) -> None:
         if not core.state.published().configuration.has_vote(core.local_id):
             return
         try:
-            if core.leader_client.may_stop(core.release_report().encode()):
+            if core.leader_client.may_stop(core.release_report()):
                 return
             answered_at = runtime.monotonic()
         except RaftError, OSError:

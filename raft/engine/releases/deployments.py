@@ -44,7 +44,6 @@ from raft.engine.releases.labels import (
     FORK_SUFFIX,
     SEALED,
     FailedSwitch,
-    ReleaseReport,
     describe_release,
     find_seal,
     find_sealed_release,
@@ -57,7 +56,7 @@ from raft.engine.versions.tracker import make_release_entry
 from raft.errors import LeadershipTransferInProgressError, NotAppliedError
 from raft.messages import ForwardRequest, RelayRequest
 from raft.status.findings import Finding, Kind
-from raft.status.release_state import ReleaseState
+from raft.status.release_state import ReleaseReport, ReleaseState
 from raft.types import Peer, ServerID
 from raft.util.durations import format_duration
 
@@ -119,7 +118,7 @@ class Deployments:
         self._switch_at = math.inf  # when to seal for a majority's release, or to open the first
         self._hand_over_at = math.inf  # when to stop waiting for the slower hosts of a switch
         self._sealed = ""  # the sealed release, once it is known
-        self._predecessor = ReleaseReport.decode(core.state.leader_report.release)
+        self._predecessor = core.state.leader_report.release
         core.release_finding = None
 
     # ---- for the leader's other work ----
@@ -282,7 +281,7 @@ class Deployments:
 
     def _reports(self, *, only_voters: bool = True) -> Reports:
         said = self._peers.reachable_reports(only_voters=only_voters)
-        reports = {i: ReleaseReport.decode(each.release) for i, each in said.items()}
+        reports = {i: each.release for i, each in said.items()}
         own = self._core.release_report()
         if self._ticked_at < self._leaving_until:
             own = own._replace(is_stopping=True)

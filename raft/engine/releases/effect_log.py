@@ -11,11 +11,11 @@ from raft.consensus.inbox_messages import Apply, LeaderCallback
 from raft.consensus.replication.peers import Peers
 from raft.consensus.transfer import LeadershipTransfers
 from raft.engine.releases.effects import Effects
-from raft.engine.releases.labels import SEALED, ReleaseReport
+from raft.engine.releases.labels import SEALED
 from raft.engine.services import Services
 from raft.messages import ProgramInfo
 from raft.runtime import Throttle
-from raft.status.release_state import ReleaseState
+from raft.status.release_state import ReleaseReport, ReleaseState
 from raft.types import NO_INDEX, LogType, ServerID
 
 _EFFECTS_PER_ENTRY = 1024  # while nobody waits
@@ -64,8 +64,7 @@ class EffectLog:
         """Find the guests, and append the entry or start the transfer that is due."""
         if not self._release.is_used:
             return
-        said = self._peers.reachable_reports().items()
-        reports = {i: ReleaseReport.decode(each.release) for i, each in said}
+        reports = {i: each.release for i, each in self._peers.reachable_reports().items()}
         self._guests = {i: None for i, each in reports.items() if self._is_guest(each)}
         self.append_if_due()
         if self._effects.is_awaited and not self._is_busy():

@@ -25,21 +25,18 @@ Safety rests on these local checks alone. `deployments.py` decides when to open 
 """
 
 import math
-import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import BufferedReader
 from typing import NamedTuple
 
-from raft.config import RELEASE_PATTERN
 from raft.consensus.storage.raft_log import RaftLog
 from raft.engine.fsm.streams import RestoreReader
 from raft.errors import NotAppliedError, RaftError, TooOldError
 from raft.messages import SnapshotReader
 from raft.sessions import SESSION_TABLE_MAGIC
 from raft.status.findings import Finding, Kind
-from raft.status.release_state import ReleaseState
 from raft.types import NO_INDEX, NO_TERM, Log, LogType, SnapshotMeta
 
 SEALED = "-"
@@ -64,10 +61,6 @@ STALE_OBJECT = (
     " is too large to restore again and again. If your program must read the object, remove its"
     " `query` method."
 )
-_REPORT = re.compile(
-    rf"({RELEASE_PATTERN}|) ([a-z]*) (\d{{1,20}}) (\d{{1,20}}) ([01])"
-    rf" ({RELEASE_PATTERN}|) ([01])(?: restore=([a-z]+))?(?: refresh=([a-z]+))?".encode()
-)
 
 
 class OtherReleaseError(TooOldError):
@@ -90,51 +83,6 @@ class OutvotedError(OtherReleaseError):
     def __init__(self, index: int = NO_INDEX) -> None:
         super().__init__("its state differs from that of a majority")
         self.index = index
-
-
-class ReleaseReport(NamedTuple):
-    """The form of `ServerReport.release`. `state` is as in `Raft.stats`, or "" without releases."""
-
-    name: str = ""
-    state: str = ""
-    needs: int = NO_INDEX  # the server can use a snapshot that includes this entry
-    progress: int = 0  # the applied index of sealed state, or the bytes that a restore has read
-    is_stopping: bool = False
-    sealed: str = ""  # the release whose sealed state the server has, if it knows that
-    is_neutral: bool = False
-    restore: str = ""  # why the server lacks its state, unless it only stands by; needs no release
-    refresh: str = ""  # how urgently a server that stands by wants the leader to take a snapshot
-
-    def encode(self) -> bytes:
-        """Return the report as `decode` reads it."""
-        text = (
-            f"{self.name} {self.state} {self.needs} {self.progress} {self.is_stopping:d}"
-            f" {self.sealed} {self.is_neutral:d}"
-        )
-        if self.restore:
-            text += f" restore={self.restore}"
-        if self.refresh:
-            text += f" refresh={self.refresh}"
-        return text.encode() if self.state or self.restore else b""
-
-    @classmethod
-    def decode(cls, data: bytes) -> ReleaseReport:
-        """Parse a report, and ignore any fields that later versions have added."""
-        if not (found := _REPORT.match(data)):
-            return cls()
-        name, state, needs, progress, stopping, sealed, neutral, *words = map(
-            bytes.decode, found.groups(b"")
-        )
-        is_stopping, is_neutral = stopping == "1", neutral == "1"
-        return cls(name, state, int(needs), int(progress), is_stopping, sealed, is_neutral, *words)
-
-    def is_further_than(self, other: bytes) -> bool:
-        """Return True if the sender of `other` stands by at an earlier entry than this server."""
-        return NO_INDEX < self.decode(other).needs < self.needs
-
-    def can_apply(self) -> bool:
-        """Return True unless the server has stopped applying the log."""
-        return self.state not in (ReleaseState.STANDBY, ReleaseState.FAILED, ReleaseState.OUTVOTED)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,9 @@ import math
 from collections.abc import Iterable
 
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
-from raft.engine.releases.labels import REFRESH_AWAITED, REFRESH_WANTED, ReleaseReport
+from raft.engine.releases.labels import REFRESH_AWAITED, REFRESH_WANTED
 from raft.engine.services import Services
+from raft.status.release_state import ReleaseReport
 
 # The shortest pause after a snapshot: in seconds, and as a multiple of the time that it took.
 _PAUSES = {REFRESH_WANTED: (1.0, 20), REFRESH_AWAITED: (0.05, 5)}

@@ -16,9 +16,9 @@ from raft.consensus.state import NodeState
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
 from raft.engine.releases.code_name import is_derived_name
-from raft.engine.releases.labels import COMPARE_NAMES, STALE_OBJECT, ReleaseReport, ReleaseTracker
+from raft.engine.releases.labels import COMPARE_NAMES, STALE_OBJECT, ReleaseTracker
 from raft.errors import RaftError
-from raft.status.release_state import ReleaseState
+from raft.status.release_state import ReleaseReport, ReleaseState
 from raft.types import NO_INDEX
 
 _POLL_FRACTION, _NONVOTER_POLL_FRACTION = 0.1, 0.5  # of `heartbeat_timeout`
@@ -61,7 +61,7 @@ class StandbyCheck:
         if report.state == ReleaseState.GUEST and self.objection == "":
             return None
         with suppress(RaftError, OSError):
-            response = self._leader.ask_readiness(report.encode())
+            response = self._leader.ask_readiness(report)
             if not response.is_undecided:
                 self.objection = "" if response.index else response.reason
             if response.index:
@@ -98,5 +98,4 @@ def may_get_effects(state: NodeState, leader: LeaderClient) -> bool:
     if not state.leader()[1]:
         return True  # the next one may, and until then any follower waits
     applying = ReleaseState.ACTIVE, ReleaseState.SEALED, ReleaseState.PENDING
-    is_applying = ReleaseReport.decode(state.leader_report.release).state in applying
-    return is_applying and not leader.is_local_leader()
+    return state.leader_report.release.state in applying and not leader.is_local_leader()

@@ -14,12 +14,11 @@ from collections.abc import Callable, Iterator
 from raft.consensus.disk_loss.own_vote import intended_voters
 from raft.consensus.replication.peers import Peers
 from raft.encoding.sql_control import PAUSING_RULES, Action, SQLControl, SQLReport
-from raft.engine.releases import labels
 from raft.engine.services import Services
 from raft.messages import ServerReport
 from raft.runtime import Throttle
 from raft.status.findings import Finding, Kind
-from raft.status.release_state import ReleaseState
+from raft.status.release_state import ReleaseReport, ReleaseState
 from raft.types import NO_INDEX, Peer, ServerID
 
 _GRACE_TIMEOUTS = 5  # election timeouts for which a server that would count alike is awaited
@@ -46,7 +45,7 @@ class SQLAborts:
     def on_tick(self, rules: int) -> None:
         """Append the entry that is due under the `rules` at the end of the log."""
         core, own, said = self._core, self._core.sql_report(), self._latest_reports()
-        reports = {p.id: SQLReport.decode(said[p.id].sql) for p in core.peers() if p.id in said}
+        reports = {p.id: said[p.id].sql for p in core.peers() if p.id in said}
         reports[core.local_id], self.finding = own, None
         # A stored log may end in a stuck command under earlier rules, which keeps a leader with a
         # release from raising them. Those rules detect no missed abort, so all voters take part.
@@ -92,12 +91,12 @@ class SQLAborts:
                 continue  # only this leader could have sent it the command
             if (latest := said.get(peer.id)) is None:
                 yield peer, SQLReport()
-            elif self._runs_new_commands(labels.ReleaseReport.decode(latest.release)):
-                report = SQLReport.decode(latest.sql)
+            elif self._runs_new_commands(latest.release):
+                report = latest.sql
                 if report.stuck != index and not report.needs and report.rules >= PAUSING_RULES:
                     yield peer, report
 
-    def _runs_new_commands(self, report: labels.ReleaseReport) -> bool:
+    def _runs_new_commands(self, report: ReleaseReport) -> bool:
         """Return False for a server that stands by, or that waits for this leader's effects."""
         label = self._core.features.release.label
         is_guest = report.state == ReleaseState.GUEST and label not in ("", report.name)

@@ -27,7 +27,6 @@ from raft.encoding.sql_control import (
     SQLReport,
 )
 from raft.engine.diagnostics.sql_checks import compare_sql_reports
-from raft.engine.releases import labels
 from raft.engine.services import Services
 from raft.engine.versions.consent import Consent
 from raft.engine.versions.sql_aborts import SQLAborts
@@ -57,10 +56,6 @@ class _Rehearsal:
     failed: frozenset[ServerID] = frozenset()  # the voters at which it failed or differed
     problem: str = ""
     retry_at: float | None = None  # None until the attempt has ended without success
-
-
-def _can_rehearse(said: ServerReport | None) -> bool:
-    return said is not None and labels.ReleaseReport.decode(said.release).can_apply()
 
 
 class SQLCoordinator:
@@ -155,14 +150,14 @@ class SQLCoordinator:
         """Append the entries that are due."""
         self._next_check_at = self._core.runtime.monotonic() + _POLL_INTERVAL
         voters = self._consent.voter_reports()
-        reports = {i: SQLReport.decode(each.sql if each else b"") for i, each in voters.items()}
+        reports = {i: each.sql if each else SQLReport() for i, each in voters.items()}
         if self._core.local_id in reports:
             reports[self._core.local_id] = self._core.sql_report()
         if self._is_new_cluster:
             if not self._can_start(voters):
                 return
             if self._is_empty():
-                reports = {i: each for i, each in reports.items() if _can_rehearse(voters[i])}
+                reports = {i: reports[i] for i, v in voters.items() if v and v.release.can_apply()}
         if self._active().rules == SEEDED_RULES - 1 and not self.is_holding():
             # Every peer supports these, and tokens must not stay predictable while one is down.
             self._activate(Versions(rules=SEEDED_RULES))

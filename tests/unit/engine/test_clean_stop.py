@@ -4,9 +4,10 @@ import pytest
 
 from raft.consensus.inbox_messages import ReportChanged
 from raft.engine.releases.clean_stop import ask_to_stop, save_state
-from raft.engine.releases.labels import SEALED, ReleaseReport
+from raft.engine.releases.labels import SEALED
 from raft.errors import PeerUnreachableError, SnapshotError
 from raft.futures import SnapshotFuture
+from raft.status.release_state import ReleaseReport
 from raft.testing.script import servers
 from tests.unit.fake_node import Fake, FakeCore
 

@@ -6,19 +6,20 @@ import pytest
 
 from raft.encoding import sql_control
 from raft.engine.diagnostics.explain import is_ready, update_advertised_health
-from raft.engine.releases.labels import OtherReleaseError, ReleaseReport, UnreadableStateError
+from raft.engine.releases.labels import OtherReleaseError, UnreadableStateError
 from raft.engine.versions.sql_entries import MissedAbortError
 from raft.engine.versions.tracker import Versions
 from raft.errors import TooOldError
 from raft.messages import ServerReport
 from raft.status.findings import Finding, Kind
+from raft.status.release_state import ReleaseReport
 from raft.testing.script import ScriptedNode, header
 from tests.unit.engine.cores import explain, leader_with
 from tests.unit.fake_node import Fake
 
 STANDBY = {"fsm.restores.failure": OtherReleaseError("other code"), "standby_check.objection": ""}
 STANDBY["standby_check.is_current"] = True
-CARETAKER = ServerReport(release=ReleaseReport("new", "standby").encode())
+CARETAKER = ServerReport(release=ReleaseReport("new", "standby"))
 FULL_DISK = Fake(
     is_full=True, is_healthy=lambda: True, is_stalled=lambda: False, average_write_seconds=0
 )
@@ -184,9 +185,7 @@ def test_the_finding_of_each_component_reaches_the_operator(path):
 def test_a_server_reports_its_part_in_a_switch(facts, report):
     core = follower(facts | {"features.release.own": "new"})
     core.advertise_health(is_unhealthy=False)
-    assert ReleaseReport.decode(core.report.release)._replace(restore="") == ReleaseReport(
-        "new", *report
-    )
+    assert core.report.release._replace(restore="") == ReleaseReport("new", *report)
 
 
 @pytest.mark.parametrize("release", ["", "new"])
@@ -206,4 +205,4 @@ def test_a_server_reports_whether_it_has_restored_its_snapshot(release, failure,
     facts = {"fsm.restores.failure": failure, "fsm.restores.requested": requested}
     core = follower(facts | {"features.release.own": release})
     core.advertise_health(is_unhealthy=False)
-    assert ReleaseReport.decode(core.report.release).restore == state
+    assert core.report.release.restore == state

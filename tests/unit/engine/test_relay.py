@@ -5,7 +5,6 @@ import pytest
 from raft.encoding.results import Raised, dump_answer
 from raft.engine.forwarding import relay
 from raft.engine.overload.tickets import Tickets
-from raft.engine.releases.labels import ReleaseReport
 from raft.engine.releases.standby_check import StandbyCheck
 from raft.errors import (
     AnswerLostError,
@@ -20,6 +19,7 @@ from raft.errors import (
 from raft.futures import REMOTE, Future
 from raft.messages import ForwardRequest, ForwardResponse, ReadinessResponse, RPCHeader
 from raft.sessions import Refused
+from raft.status.release_state import ReleaseReport
 from raft.testing.script import Asked, header
 from raft.types import Server
 from tests.unit.engine.forwarding import ForwardedCallsHarness

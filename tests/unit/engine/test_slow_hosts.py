@@ -6,8 +6,8 @@ import pytest
 
 from raft.engine.diagnostics.explain import find_problems
 from raft.engine.diagnostics.slow_hosts import DelayMeter
-from raft.engine.releases.labels import ReleaseReport
 from raft.status.findings import Kind, problem_texts
+from raft.status.release_state import ReleaseReport
 from tests.unit.engine.cores import leader_with
 from tests.unit.engine.host_delays import LOSSY, QUICK, SLOW_DISK, THROTTLED, delays_of, report_of
 
@@ -62,7 +62,7 @@ def test_a_slow_host_is_a_forecast_and_only_a_leader_is_advised_to_transfer():
 
 
 def test_a_slow_leader_is_not_advised_to_transfer_while_all_others_stand_by():
-    core, standby = leader_of(THROTTLED, QUICK, QUICK), ReleaseReport("new", "standby").encode()
+    core, standby = leader_of(THROTTLED, QUICK, QUICK), ReleaseReport("new", "standby")
     for name, stats in core.leadership.stats.items():
         core.leadership.stats[name] = stats._replace(report=stats.report._replace(release=standby))
 

@@ -44,7 +44,7 @@ class Machine(Versioned, PersistentFSM):
 
 def upgraded(name, own=0, **fields):
     report = SQLReport(rules=1, applied=10**6)._replace(**fields)
-    return program(name, 0, own, rules=report.rules).reporting(sql=report.encode())
+    return program(name, 0, own, rules=report.rules).reporting(sql=report)
 
 
 def in_command(name, **fields):

@@ -6,7 +6,6 @@ from raft import VersionedFSM
 from raft.consensus.inbox_messages import ChangeConfiguration
 from raft.consensus.leader import Leader
 from raft.consensus.state import HardState
-from raft.engine.releases.labels import ReleaseReport
 from raft.engine.versions.tracker import Versions, parse_version_entry
 from raft.errors import PeerUnreachableError
 from raft.futures import IndexFuture
@@ -21,6 +20,7 @@ from raft.messages import (
 from raft.runtime import Deadline
 from raft.sessions import OPERATION_PREFIX
 from raft.shared import SharedMachine
+from raft.status.release_state import ReleaseReport
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, entries, servers
 
@@ -120,4 +120,4 @@ class Led:
 
 
 def running(name, release, state, disk=""):
-    return program(name, disk=disk).reporting(release=ReleaseReport(release, state).encode())
+    return program(name, disk=disk).reporting(release=ReleaseReport(release, state))

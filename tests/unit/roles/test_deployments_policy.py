@@ -7,8 +7,9 @@ import pytest
 from raft.client import _MAX_RETRY_DELAY
 from raft.consensus.replication.heartbeat import HeartbeatStats
 from raft.engine.releases.deployments import Deployments
-from raft.engine.releases.labels import ENTRY_PREFIX, FENCE, SEALED, ReleaseReport
+from raft.engine.releases.labels import ENTRY_PREFIX, FENCE, SEALED
 from raft.messages import ForwardRequest, ProgramInfo, RelayRequest, RPCHeader
+from raft.status.release_state import ReleaseReport
 from raft.testing.script import servers
 from raft.types import EntryID
 from tests.unit.fake_node import FIVE, THREE, Fake, FakeCore, FakeTransfers
@@ -67,7 +68,7 @@ class Cluster(FakeCore):
             elif report == UNHEARD:
                 self.others.said[peer] = None
             else:
-                self.others.say(peer, release=report.encode())
+                self.others.say(peer, release=report)
 
     def tick(self, after=0, **reports):
         """Return the entries that the next tick appends."""

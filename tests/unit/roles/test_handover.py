@@ -3,7 +3,7 @@
 import pytest
 
 from raft.engine.autopilot.handover import CaretakerHandover, HealthHandover
-from raft.engine.releases.labels import ReleaseReport
+from raft.status.release_state import ReleaseReport
 from tests.unit.fake_node import Fake, FakeCore, FakeTransfers
 
 
@@ -26,8 +26,8 @@ def test_a_caretaker_asks_a_server_that_applies_or_else_one_that_has_come_furthe
     core, transfers = FakeCore(), FakeTransfers()
     core.fsm.restores.failure, core.own_release = OSError(), standby(own)
     core.state.commit_index = 0
-    core.others.say("n2", release=second.encode())
-    core.others.say("n3", release=third.encode())
+    core.others.say("n2", release=second)
+    core.others.say("n3", release=third)
     caretaker = CaretakerHandover(core, core.others, transfers)
     for now in (0.0, 0.5):
         caretaker.on_tick(now)

@@ -4,14 +4,21 @@ from dataclasses import replace
 
 import pytest
 
-from raft.codec import encode_message
-from raft.engine.releases.labels import ReleaseReport
-from raft.messages import AppendEntriesRequest, AppendEntriesResponse, ServerReport
+from raft.codec import decode_message, encode_message
+from raft.errors import ProtocolError
+from raft.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    RPCHeader,
+    ServerReport,
+    StopRequest,
+)
+from raft.status.release_state import ReleaseReport
 from raft.testing.script import ScriptedNode, entries, header
 from tests.unit.roles.fixtures import TERM, LeaderHarness
 
 HEARTBEAT = AppendEntriesRequest(header("n2"), 1, report=ServerReport())
-STANDBY = ServerReport(release=ReleaseReport("new", "standby").encode())
+STANDBY = ServerReport(release=ReleaseReport("new", "standby"))
 
 
 def append(node):
@@ -101,3 +108,12 @@ def test_a_late_report_does_not_replace_that_of_a_later_request():
         harness.runtime.run()
 
     assert harness.core.peer_reports()["n2"].priority == 2
+
+
+@pytest.mark.parametrize("field", ["name", "sealed"])
+@pytest.mark.parametrize("name", ["two words", "-", "x" * 129])
+def test_a_report_with_a_name_that_no_log_entry_could_hold_is_refused(field, name):
+    request = StopRequest(RPCHeader("n2"), release=ReleaseReport(**{field: name}))
+
+    with pytest.raises(ProtocolError, match="not the name of a release"):
+        decode_message(*encode_message(request))

@@ -3,8 +3,8 @@
 import pytest
 
 from raft.encoding.sql_control import Action, SQLReport
-from raft.engine.releases import labels
 from raft.engine.versions.sql_aborts import SQLAborts
+from raft.status.release_state import ReleaseReport
 from tests.unit.fake_node import Fake, FakeCore
 
 COMMAND, GRACE = 9, 5
@@ -22,8 +22,8 @@ class Paused(FakeCore):
         self.control = Fake(
             abort_request=0, forced_abort=0, is_over_budget=True, budget_in_use=lambda: 100
         )
-        self.others.say("n2", sql=PAUSED.encode())
-        self.others.say("n3", sql=third.encode())
+        self.others.say("n2", sql=PAUSED)
+        self.others.say("n3", sql=third)
         self.others.down = {"n3"} if is_down else set()
         self.aborts = SQLAborts(self, self.control, self.others, lambda *entry: self.emit(entry))
 
@@ -91,8 +91,8 @@ def test_a_server_that_applies_nothing_is_not_awaited(fields, state):
     led = Paused(UNLIKE)
     led.others.say(
         "n3",
-        sql=UNLIKE._replace(**fields).encode(),
-        release=labels.ReleaseReport("new", state).encode(),
+        sql=UNLIKE._replace(**fields),
+        release=ReleaseReport("new", state),
     )
     assert led.decide(0) == [ABORT]
 
@@ -116,7 +116,7 @@ class TestOlderRules:
     def test_a_command_is_aborted_once_all_voters_are_stuck(self, rules):
         led = Paused(RUNNING)
         assert led.decide(rules=rules) == []
-        led.others.say("n3", sql=PAUSED.encode())
+        led.others.say("n3", sql=PAUSED)
         assert led.decide(rules=rules) == [ABORT]
 
     @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ class TestOlderRules:
         led = Paused(RUNNING)
         led.control.abort_request = COMMAND
         assert led.decide(rules=rules) == [PAUSE]
-        led.others.say("n3", sql=third.encode())
+        led.others.say("n3", sql=third)
         assert led.decide(rules=rules) == [PAUSE, decision]
 
 

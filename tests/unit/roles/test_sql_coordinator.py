@@ -6,12 +6,14 @@ from dataclasses import replace
 import pytest
 
 from raft import LogType
+from raft.codec import decode_message, encode_message
 from raft.consensus.follower import Follower
 from raft.consensus.inbox_messages import Apply, NewerTermSeen, TransferLeadership
 from raft.encoding.sql_control import FAILED, Action, SQLReport
 from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
 from raft.errors import LeadershipTransferInProgressError, NotLeaderError
 from raft.futures import Future, IndexFuture
+from raft.messages import AppendEntriesRequest, RPCHeader, ServerReport
 from raft.runtime import Deadline
 from raft.sessions import ExactlyOnce
 from raft.testing.script import ScriptedNode, entries
@@ -236,6 +238,7 @@ def test_a_large_version_of_the_application_is_not_taken_for_rules(own):
 
 
 def test_a_report_survives_the_wire():
-    report = SQLReport(1, 3_040_001, 2**63 - 1, 5, 3, 2**32 - 1, 2)
+    report = ServerReport(sql=SQLReport(1, 3_040_001, 2**63 - 1, 5, 3, 2**32 - 1, 2))
+    request = AppendEntriesRequest(RPCHeader("n1"), 1, report=report)
 
-    assert SQLReport.decode(report.encode() + b"later fields") == report
+    assert decode_message(*encode_message(request)) == request

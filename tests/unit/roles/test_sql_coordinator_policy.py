@@ -6,11 +6,11 @@ import pytest
 
 from raft.consensus.inbox_messages import Apply
 from raft.encoding.sql_control import FAILED, Action, SQLReport, parse_control_entry
-from raft.engine.releases import labels
 from raft.engine.versions import sql_coordinator
 from raft.engine.versions.tracker import Versions, make_version_entry, parse_version_entry
 from raft.messages import ProgramInfo, ServerReport
 from raft.status.findings import Finding, Kind
+from raft.status.release_state import ReleaseReport
 from tests.unit.fake_node import Fake, FakeCore
 
 ALL, PASSED = ("n1", "n2", "n3"), 6
@@ -20,6 +20,9 @@ REHEARSE, MIGRATE = (Action.REHEARSE, 1), Versions(own=1)
 @pytest.fixture(autouse=True)
 def equal_settings(monkeypatch):
     monkeypatch.setattr(sql_coordinator, "compare_sql_reports", lambda *_: ())
+
+
+NO_RELEASE = ReleaseReport()
 
 
 class Database(FakeCore):
@@ -56,12 +59,12 @@ class Database(FakeCore):
     def voter_reports(self):
         return dict.fromkeys(ALL) | {"n1": self.report} | self.others.reachable_reports()
 
-    def hear(self, *names, release=b"", **fields):
+    def hear(self, *names, release=NO_RELEASE, **fields):
         report = SQLReport(rules=3, applied=99)._replace(**fields)
         if "n1" in names:
             self.sql = report
         for name in set(names) - {"n1"}:
-            self.others.say(name, sql=report.encode(), program=self.report.program, release=release)
+            self.others.say(name, sql=report, program=self.report.program, release=release)
 
     def rehearse(self, *names, verdict=PASSED):
         self.hear(*names, rehearsed=self.raft_log.last_index(), verdict=verdict)
@@ -194,7 +197,7 @@ def test_a_database_whose_replay_creates_tables_is_not_migrated_like_a_new_one()
 
 def test_the_first_migration_does_not_wait_for_a_server_that_stands_by():
     led = Database(is_new=True)
-    led.hear("n3", release=labels.ReleaseReport("new", "standby").encode())
+    led.hear("n3", release=ReleaseReport("new", "standby"))
     led.tick()
     led.rehearse("n1", "n2")
     assert led.tick() == [MIGRATE]
