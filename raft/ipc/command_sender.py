@@ -6,6 +6,9 @@ the command waits for a background thread, which also makes all later attempts.
 Commands without a deadline go into a *chain*, whose order the node keeps
 (`engine/forwarding/chain.py`). A chain belongs to one connection and one session, and ends with its
 first failure. The next one begins once all its commands are answered, with those to be sent again.
+
+One thread at a time owns a command. The background thread owns it from the moment at which it can
+send it until it has done so. While it owns any, callers leave their ordered commands to it too.
 """
 
 import math
@@ -89,6 +92,8 @@ class CommandSender:
         self.host = host
         self._pending: dict[Future[Any], _Apply] = {}
         self._waiting: set[_Apply] = set()  # for the background thread
+        # True while that thread sends a command, which leaves `_waiting` first. Read it second.
+        self._is_resending = False
         self._chain: _Path | None = None  # None once it has ended
         self._in_chain: set[_Apply] = set()  # sent in the latest chain, and not answered
         self._quiet_since: float | None = None  # None again whenever an ordered command ends
@@ -147,7 +152,7 @@ class CommandSender:
                 return False
             return self._submit(command, _Path(link, client._own_sequence_numbers()), deadline)
         chain = self._chain
-        if chain is None or chain.link is not link or self._waiting:
+        if chain is None or chain.link is not link or self._waiting or self._is_resending:
             return False
         return self._submit(command, chain, deadline)
 
@@ -243,7 +248,7 @@ class CommandSender:
         if command.deadline.at is not None:
             command.gives_up_at = min(command.gives_up_at, command.deadline.at)
         self._waiting.add(command)
-        self._withdraw(command)
+        self._wakeup.open()
         if command.client._is_closed:  # the background thread may have exited
             self._fail(command, TransportShutdownError("the client was closed"))
 
@@ -256,7 +261,8 @@ class CommandSender:
         if command.future.done():
             self._forget(command, has_completed_it=False)
         elif (final := command.prepare_retry(error)) is None:
-            self._queue(command)
+            self._queue(command)  # first, so that the next chain cannot begin without it
+            self._withdraw(command)  # only this lets the background thread send it
         else:
             self._fail(command, final)
 
@@ -360,11 +366,13 @@ class CommandSender:
         chain = self._chain
         has_ended = chain is None or chain.link is not link or chain.numbers is not numbers
         if has_ended and any(each.due == math.inf for each in waiting):
-            chain = self._chain = None
+            self._chain = None
             if not self._in_chain:
-                chain = self._chain = _Path(link, numbers, next(self._chain_numbers))
+                self._chain = _Path(link, numbers, next(self._chain_numbers))
         # Look again, because the last commands of the previous chain may have returned meanwhile.
-        for command in sorted(self._waiting.copy(), key=attrgetter("position")):
+        waiting = sorted(self._waiting.copy(), key=attrgetter("position"))
+        chain = self._chain  # read second, because a command that returns has ended its chain
+        for command in waiting:
             if command.future.done():
                 self._waiting.discard(command)
             elif command.due < math.inf and (needs_session or command.operation_id):
@@ -375,6 +383,7 @@ class CommandSender:
     def _resend(self, command: _Apply, path: _Path) -> bool:
         is_endless = command.deadline.at is None
         deadline = Deadline(THREADS, _HANG_TIMEOUT) if is_endless else command.deadline
+        self._is_resending = True
         try:
             return self._submit(command, path, deadline)
         except EnqueueTimeoutError as error:
@@ -383,6 +392,8 @@ class CommandSender:
             else:
                 self._fail(command, error)
             return True
+        finally:
+            self._is_resending = False
 
     def _give_up(self, error: Exception, *, is_final: bool) -> None:
         """Fail the waiting commands whose time is up. The ordered ones fail together."""
