@@ -178,11 +178,12 @@ class ResultChecks:
         self._start, self._applied, self.is_restored = start, meta.index, True
         self.answer = self.compared = None
 
-    def end_at_verdict(self, logs: Sequence[Log]) -> Sequence[Log]:
-        """Cut a batch after a verdict, which may be the last entry that this state gets."""
-        if self.answer is None or self.answer.is_judged:
-            return logs
-        return logs[: next((i for i, log in enumerate(logs, 1) if log.extensions == VERDICT), None)]
+    def batch_end(self, logs: Sequence[Log]) -> int:
+        """Return the first of these entries at which the state may be hashed, or else the last."""
+        ends = [i.index for i in logs if i.type is _BARRIER and self._must_handle(i)]
+        if logs[0].index <= self.record.highest:
+            ends.append(self.record.highest)  # a replay is judged at its end
+        return min([*ends, logs[-1].index])
 
     def _clear(self, index: int, *, keeps_findings: bool = False) -> None:
         self._start, self._is_replaying = index, False
@@ -192,7 +193,7 @@ class ResultChecks:
     def on_applied(
         self, logs: Sequence[Log], marks: list[int], is_awaited: Sequence[object]
     ) -> None:
-        """Record a batch before its results are delivered. It must end at any of `BARRIERS`.
+        """Record a batch before its results are delivered. It must not pass `batch_end`.
 
         `is_awaited` says for each entry whether this server acknowledges it, and may be empty.
         """
@@ -212,7 +213,9 @@ class ResultChecks:
             record.flush()
         elif logs:  # after a crash, a replay records these again
             record.add(logs, marks, bytes(len(logs)))
-        is_news = last.type is _BARRIER and self._on_barrier(last)
+        is_news = last.type is _BARRIER and self._must_handle(last)
+        if is_news:
+            self._on_barrier(last)
         self._applied = last.index
         if is_news:
             self.on_news()
@@ -289,10 +292,11 @@ class ResultChecks:
             return log.index - 1, 0, 0
         return slot_index, earlier_mark, acknowledged
 
-    def _on_barrier(self, log: Log) -> bool:
-        """Handle a barrier. Return False if it is not about results, or is being replayed."""
-        if log.extensions not in BARRIERS or log.index <= self.record.findings.decided:
-            return False
+    def _must_handle(self, barrier: Log) -> bool:
+        """Return False if a barrier is not about results, or is being replayed."""
+        return barrier.extensions in BARRIERS and barrier.index > self.record.findings.decided
+
+    def _on_barrier(self, log: Log) -> None:
         with suppress(ProtocolError, TypeError, struct.error):  # from a later release
             if log.extensions == ACCEPT:
                 self._accept(log.index)
@@ -300,7 +304,6 @@ class ResultChecks:
                 self._conclude(log.index, *loads(log.data))
             elif log.index > self.startup_index:
                 self._check(log, *loads(log.data))
-        return True
 
     def _check(self, log: Log, checked: int, start: int, marks: bytes, purpose: str = "") -> None:
         index, theirs, is_comparison = log.index, _unpack(marks), purpose == _FOR_COMPARISON

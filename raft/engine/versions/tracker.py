@@ -263,15 +263,17 @@ class VersionTracker:
         An entry that needs a version check or controls a `SQLiteFSM` forms a batch of its own.
         Raises `TooOldError` if the first entry requires a feature that this server lacks.
         """
-        if self.release.is_forked and logs[-1].index >= self.release.takes_over_upto:
+        release = self.release
+        if release.is_forked and logs[-1].index >= release.takes_over_upto:
             logs = logs[:1]
-            self.release.check_own_fork(logs[0])
+            release.check_own_fork(logs[0])
         if self.effects is not None:
             return self._next_provable_batch(self.effects, logs)
-        if self.release.takes_over_upto and self.release.is_other(self.release.label):
+        label = release.label
+        if label != release.own and release.takes_over_upto and release.is_other(label):
             logs = logs[:1]
             if is_application_command(logs[0]) and logs[0].index > self.applied_on_disk():
-                self.release.check_command(logs[0].index)
+                release.check_command(logs[0].index)
         return self._split_batch(logs)
 
     def _next_provable_batch(self, effects: Effects, logs: Sequence[Log]) -> Sequence[Log]:

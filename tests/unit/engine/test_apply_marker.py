@@ -40,7 +40,9 @@ def run(folder, kind=Shop, *, crash_in=0, upto=5):
     fsm, marker = kind(folder / "raft.applying", crash_in), ApplyMarker(folder)
     marker.open()
     logs = [command(i) for i in range(1, upto + 1)]
-    Applier(fsm, InmemSnapshotStore(), None, marker=marker).apply(logs)
+    applier = Applier(fsm, InmemSnapshotStore(), None, marker=marker)
+    while logs:
+        del logs[: len(applier.apply(applier.next_batch(logs)))]
     marker.close()
     if fsm.left:
         fsm.path.write_bytes(fsm.left)

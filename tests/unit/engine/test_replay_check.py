@@ -44,7 +44,9 @@ def run_until_crash(fsm, path, batches):
     machine = Applier(fsm, snapshots, None, checks=checks, callers=callers)
     replay.before_first_use(0)
     for batch in batches:
-        machine.apply([Log(index, 1, LogType.COMMAND, b"tea") for index in batch])
+        logs = [Log(index, 1, LogType.COMMAND, b"tea") for index in batch]
+        while logs:
+            del logs[: len(machine.apply(machine.next_batch(logs)))]
     record.close()
     return str(replay.describe() or "")
 
