@@ -18,14 +18,14 @@ class Node:
 
     def __init__(self):
         self.runtime, self.polls, self.listed, self.runs = ManualRuntime(), [], 0, 0
-        self.position = SimpleNamespace(index=1)
+        self.index = 1
         self.features = SimpleNamespace(status=SimpleNamespace())
         self.watches = Watches(self.runtime, self)
         self.source = Source(self.start_poll, self.runtime, lambda: None, lambda: None)
 
     def query(self, question):
         self.runs += 1
-        return self.position.index
+        return self.index
 
     def start_poll(self, poll, future):
         self.listed += len(load_value(poll.removeprefix(POLL_PREFIX))[1])
@@ -55,7 +55,7 @@ class Node:
     def open(self, count, first=0):
         watches = [Watch(self.source, b"%d" % (first + i)) for i in range(count)]
         for watch in watches:
-            assert self.call(watch.get) == self.position.index
+            assert self.call(watch.get) == self.index
         return watches
 
 
@@ -74,7 +74,7 @@ def test_opening_watches_one_by_one_lists_a_linear_number_of_questions():
 
 def test_confirming_many_watches_one_by_one_does_not_list_all_for_each(node):
     watches = node.open(200)
-    node.listed, node.position.index = 0, 2
+    node.listed, node.index = 0, 2
 
     assert {node.call(lambda each=each: each.wait_for(bool)) for each in watches} == {2}
     assert node.listed < 200 * 200 / 5
@@ -82,7 +82,7 @@ def test_confirming_many_watches_one_by_one_does_not_list_all_for_each(node):
 
 def test_a_change_reaches_the_open_watches_while_others_are_opened(node):
     first, *_others = node.open(100)
-    node.position.index, until, opened = 2, node.runtime.now + CONFIRM_INTERVAL / 4, []
+    node.index, until, opened = 2, node.runtime.now + CONFIRM_INTERVAL / 4, []
 
     while node.runtime.now < until:
         opened += node.open(1, first=100 + len(opened))
@@ -92,7 +92,7 @@ def test_a_change_reaches_the_open_watches_while_others_are_opened(node):
 
 def test_a_change_reaches_the_watches_after_the_last_is_opened(node):
     watches = node.open(100)
-    node.position.index = 2
+    node.index = 2
 
     for _ in range(round(CONFIRM_INTERVAL / 4 / STEP)):
         node.step()

@@ -17,7 +17,7 @@ class Node:
 
     def __init__(self):
         self.now, self.busy, self.runs = 0.0, 0.0, Counter()
-        self.position, self.stall = SimpleNamespace(index=1), 0.0
+        self.index, self.stall = 1, 0.0
         self.features = SimpleNamespace(status=SimpleNamespace())
         self.watches = watches.Watches(SimpleNamespace(monotonic=lambda: self.now), self)
 
@@ -25,7 +25,7 @@ class Node:
         seconds, self.stall = float(question.split()[1]) + self.stall, 0.0
         self.now, self.busy = self.now + seconds, self.busy + seconds
         self.runs[question] += 1
-        return self.position.index
+        return self.index
 
     def poll(self, *questions):
         return self.watches.add(POLL_PREFIX + dump_value([True, dict.fromkeys(questions, b"")]))
@@ -38,7 +38,7 @@ class Node:
 
     def write_and_poll(self, *questions):
         self.now += 0.01
-        self.position.index += 1
+        self.index += 1
         return self.answer(self.poll(*questions))
 
 
@@ -76,7 +76,7 @@ def test_a_slow_question_neither_delays_a_quick_one_nor_gives_an_old_result(node
     for _ in range(500):
         began, results = node.now, node.write_and_poll(b"quick 0", b"slow 0.2")
 
-        assert {results[b"quick 0"], *results.values()} == {node.position.index}
+        assert {results[b"quick 0"], *results.values()} == {node.index}
         assert node.now - began < 0.25
 
 

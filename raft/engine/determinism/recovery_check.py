@@ -36,7 +36,7 @@ class RecoveryCheck:
 
     def add(self, results: Sequence[object]) -> None:
         """Check the latest batch. Raise `CantRecoverError` if a completed command has raised."""
-        first = self._machine.position.index + 1 - len(results)
+        first = self._machine.index + 1 - len(results)
         for index, (result, mark) in enumerate(zip(results, self._marks, strict=True), first):
             recorded = self.record.mark(index)
             has_changed = bool(recorded) and differ(mark, recorded)

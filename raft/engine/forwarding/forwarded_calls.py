@@ -34,7 +34,7 @@ from raft.errors import (
 )
 from raft.futures import ApplyFuture
 from raft.sessions import Refused
-from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, EntryID, Log
+from raft.types import NO_INDEX, NO_TERM, Log
 
 NOT_TRIED = "no leader is known"  # the reason of a call until its first attempt
 _LEADER_LOST = "the leader was lost before the command was committed"
@@ -157,11 +157,11 @@ class ForwardedCalls:
         # Calls by the (term, index) that a leader assigned to them. Two leaders may assign the same
         # index to different commands, and only the committed log shows which one took effect.
         self._by_entry: dict[tuple[int, int], ForwardedCall] = {}
-        # The last entry that the FSM thread has reported as applied. The FSM thread delivers the
-        # results up to that entry, then writes this field, then reads `_by_entry`. `record_entry`
-        # writes `_by_entry` and then reads this field. So at least one of the two threads sees the
-        # other's write.
-        self.last_applied = NO_ENTRY
+        # The term and index of the last entry that the FSM thread has applied. That thread delivers
+        # the results up to the entry, then writes this field, then reads `_by_entry`.
+        # `record_entry` writes `_by_entry` and then reads this field. So at least one of the two
+        # threads sees the other's write.
+        self.last_applied = NO_TERM, NO_INDEX
 
     def add(self, call: ForwardedCall) -> None:
         """Register a call before it is sent, so that its result can be delivered."""
@@ -213,13 +213,13 @@ class ForwardedCalls:
         call.future.set_index(index)
         entry = (term, index)
         self._by_entry[entry] = call
-        seen = self.last_applied
-        if seen.index >= index and self._by_entry.pop(entry, None) is not None:
+        applied_term, applied_index = self.last_applied
+        if applied_index >= index and self._by_entry.pop(entry, None) is not None:
             # The FSM passed this index before the leader's response arrived. Either a snapshot
             # covers the entry, or a different entry was committed there.
             self.retry_or_fail(call)
-        elif seen.term > term:
-            self._resend_before_term(seen.term)
+        elif applied_term > term:
+            self._resend_before_term(applied_term)
 
     def resend_if_lost(self, call: ForwardedCall) -> bool:
         """Resend a command that got no response, if its term has ended without it. True if resent.
@@ -227,7 +227,7 @@ class ForwardedCalls:
         The conditions are read in the opposite order to that in which the FSM thread writes them.
         """
         term, restores = call.sent_in
-        is_over = NO_TERM < term < self.last_applied.term and restores == self.restores
+        is_over = NO_TERM < term < self.last_applied[0] and restores == self.restores
         is_lost = is_over and not call.is_relayed and self.is_pending(call)
         return is_lost and self._retry(call, _LEADER_LOST, False)
 
@@ -253,8 +253,8 @@ class ForwardedCalls:
                     may_repeat = call.is_in_doubt or call.operation_id
                     self.complete(call, self.first_index(log) if may_repeat else log.index, result)
         last = logs[-1]
-        is_new_term = last.term > self.last_applied.term
-        self.last_applied = EntryID(last.term, last.index)
+        is_new_term = last.term > self.last_applied[0]
+        self.last_applied = last.term, last.index
         if self._by_entry:
             for log in logs:
                 call = self._by_entry.pop((log.term, log.index), None)
@@ -308,7 +308,7 @@ class ForwardedCalls:
         The local FSM never applies those entries, so their results are unknown.
         """
         self.restores += 1
-        self.last_applied = EntryID(NO_TERM, upto)
+        self.last_applied = NO_TERM, upto
         for entry in [entry for entry in list(self._by_entry) if entry[1] <= upto]:
             call = self._by_entry.pop(entry, None)
             if call is not None:

@@ -258,7 +258,7 @@ class PeerAnswers:
             if size >= BATCH_BYTES or deadline.is_over():
                 break
         # Beyond the commit index, the state is a user's restore that may still be rolled back.
-        index = machine.position.index
+        index = machine.index
         index = index if index <= self._state.commit_index else NO_INDEX
         return AnswersResponse(
             self._leader_client.header, self._state.term, index, answers=tuple(answers)

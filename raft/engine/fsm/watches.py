@@ -107,7 +107,7 @@ class Watches:
                 raise TypeError("a question is not bytes")
         except (ProtocolError, ValueError, TypeError, AttributeError) as error:
             return Raised(ProtocolError(f"the poll of a watch is malformed: {error}"))
-        poll = _Poll({}, [], must_answer, self._machine.position.index, Future())
+        poll = _Poll({}, [], must_answer, self._machine.index, Future())
         for key, digest in known:
             if key not in self._questions and len(self._questions) < MAX_QUESTIONS:
                 self._questions[key] = _Question(key, began)
@@ -130,7 +130,7 @@ class Watches:
         """Return the seconds until `run_slice` is due, or None if nothing is watched."""
         if not (self._polls or self._questions):
             return None
-        has_news = self._polls and self._round_index != self._machine.position.index
+        has_news = self._polls and self._round_index != self._machine.index
         due_at = -math.inf if self._round or has_news else self._due_at
         return max(0.0, max(due_at, self._quick.available_at) - self._now())
 
@@ -156,7 +156,7 @@ class Watches:
     def _run_round(self) -> Iterator[float]:
         """Yield after each step, with its seconds if they are charged separately."""
         now = self._now()
-        index = self._round_index = self._machine.position.index
+        index = self._round_index = self._machine.index
         listed = self._forget_unlisted(now)
         polls, self._due_at = self._polls.copy(), now + _RETENTION + _SWEEP_INTERVAL
         is_confirming = any(poll.must_answer for poll in polls)
@@ -213,7 +213,7 @@ class Watches:
     def _run(self, question: _Question) -> None:
         previous = question.seconds if question.digest else math.inf
         self._status.has_read_clock = False
-        question.ran_at, question.index = self._now(), self._machine.position.index
+        question.ran_at, question.index = self._now(), self._machine.index
         is_index = question.request == APPLIED_INDEX
         result = question.index if is_index else self._machine.query(question.request)
         if isinstance(result, Future):

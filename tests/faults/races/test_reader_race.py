@@ -17,8 +17,8 @@ class Preempted:
         self._machine, self._switch = machine, switch
 
     @property
-    def position(self):
-        before = self._machine.position
+    def index(self):
+        before = self._machine.index
         self._switch()
         return before
 

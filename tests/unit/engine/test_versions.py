@@ -197,7 +197,7 @@ def test_a_snapshot_that_needs_more_does_not_count(writer, entries, reader, lack
     with pytest.raises(TooOldError, match=f"the snapshot needs {lacking}($|[.] Wrap it)"):
         machine.restore(meta)
 
-    assert machine.position.index == 0
+    assert machine.index == 0
 
 
 def test_sessions_behind_the_line_of_versions_are_named_if_the_restore_fails():

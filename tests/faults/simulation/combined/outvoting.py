@@ -152,7 +152,7 @@ class OutvotingTrial(FaultGroup):
             is_own_state = NO_INDEX < stored >= core.state.published().last_snapshot.index
             if is_own_state and not verdict and core.fsm.restores.is_ready():
                 # The leader's snapshot is restored a moment before the main thread publishes it.
-                position = core.fsm._machine.position.index
+                position = core.fsm._machine.index
                 on_disk = {meta.index for meta, _ in server.disk.content.snapshots.values()}
                 if position <= stored or position not in on_disk:
                     fail(f"oracle: {server} uses the state that was outvoted at {stored}")
