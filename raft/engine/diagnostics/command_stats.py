@@ -1,5 +1,6 @@
 """Statistics about the application's own commands, for `Raft.stats` and the web page."""
 
+import math
 import re
 from collections import deque
 from collections.abc import Sequence
@@ -43,14 +44,18 @@ class CommandStats:
 
     def __init__(self, fsm: FSM) -> None:
         self.application = name_application(fsm)  # `raft serve` replaces it with MODULE:NAME
-        self._counts = deque([[0, 0]], _WINDOW_SECONDS + 1)  # [second, commands]
+        self.total = 0  # since the start
+        # The latest seconds in which a batch began, each with the total before it.
+        self._totals = deque[tuple[int, int]](maxlen=_WINDOW_SECONDS + 1)
+        self._next_second = -math.inf
         self._failures: deque[tuple[int, str, str]] = deque(maxlen=_MAX_FAILURES)
 
     def record(self, count: int, now: float) -> None:
         """Note that `count` commands of the application were applied at the monotonic `now`."""
-        if (second := int(now)) != self._counts[-1][0]:
-            self._counts.append([second, 0])
-        self._counts[-1][1] += count
+        if now >= self._next_second:
+            self._totals.append((int(now), self.total))
+            self._next_second = int(now) + 1
+        self.total += count
 
     def record_failures(self, logs: Sequence[Log], results: Sequence[Any]) -> None:
         """Remember the application's commands of a batch that have raised an exception."""
@@ -62,8 +67,12 @@ class CommandStats:
 
     def per_second(self, now: float) -> float:
         """Return the number of commands a second, shortly before the monotonic time `now`."""
-        window = range(int(now) - _WINDOW_SECONDS, int(now)) if self.application else ()
-        return sum(n for second, n in self._counts.copy() if second in window) / _WINDOW_SECONDS
+        total, totals = self.total, self._totals.copy()
+        before, after = (
+            next((each for second, each in totals if second >= start), total)
+            for start in (int(now) - _WINDOW_SECONDS, int(now))
+        )
+        return max(0, after - before) / _WINDOW_SECONDS if self.application else 0.0
 
     def recent_failures(self) -> list[tuple[int, str, str]]:
         """Return the index, error class and name of the latest failed commands, newest first."""

@@ -89,7 +89,7 @@ class Snapshotter:
         self._stopped = False
         self.is_taking = False
         self._marks = snapshots if isinstance(snapshots, WithInterimSnapshots) else None
-        self._captured_commands = 0  # `FsmRunner.applied_commands` before the latest snapshot
+        self._captured_commands = 0  # `CommandStats.total` before the latest snapshot
         self.takes_idle_snapshots = False  # True under a derived name, until the stop
         self.is_sole_voter: Callable[[], bool] = bool
         self.is_development = False
@@ -230,10 +230,10 @@ class Snapshotter:
 
     def _wait_until_idle(self, timeout: float) -> bool:
         """Wait briefly. Return True if no command has come, and the snapshot lacks earlier ones."""
-        before = self._fsm.applied_commands
+        before = self._fsm.commands.total
         is_woken = self._wakeup.wait(min(timeout, _IDLE_SECONDS))
         is_idle = not is_woken and self.takes_idle_snapshots
-        return is_idle and self._captured_commands < before == self._fsm.applied_commands
+        return is_idle and self._captured_commands < before == self._fsm.commands.total
 
     def _is_cheap(self) -> bool:
         if self._marks is None or self._fsm.persistent is not None or self.failure:
@@ -336,7 +336,7 @@ class Snapshotter:
             self._logger.exception("snapshot failed")
 
     def _take(self, *, is_interim: bool) -> SnapshotMeta:
-        self._captured_commands = self._fsm.applied_commands
+        self._captured_commands = self._fsm.commands.total
         self.is_taking = True
         try:
             with measure(self._context.metrics, "raft.snapshot.takeSnapshot"):

@@ -99,7 +99,14 @@ class Window:
         if self._measured_at > now:
             self._measured_at = now
         if commands:
-            self._record_cost(commands, seconds)
+            latest = self.latest_cost = seconds / commands
+            remembered = _REMEMBERED_WINDOWS * min(self._unapplied, self._fitting)
+            weight = min(1.0, commands / remembered)
+            self.cost += weight * (latest - self.cost)
+            if self.has_overhead:
+                self._record_overhead(commands, seconds, weight)
+            else:
+                self._fitting = WINDOW_SECONDS / self.cost if self.cost else math.inf
             if _GROWTH * self._unapplied > limit:  # the window is in use
                 grown = min(self._limit + (_GROWTH - 1) * commands, _GROWTH * self._unapplied)
                 wanted = min(grown, commands * self.seconds / seconds) if seconds else grown
@@ -107,18 +114,7 @@ class Window:
         self._limit = limit
         return seconds
 
-    def _record_cost(self, commands: int, seconds: float) -> None:
-        latest = self.latest_cost = seconds / commands
-        weight = min(1.0, commands / (_REMEMBERED_WINDOWS * min(self._unapplied, self._fitting)))
-        self.cost += weight * (latest - self.cost)
-        work, net_cost = self.seconds, self.cost
-        if self.has_overhead:
-            self._record_overhead(commands, seconds)
-            self._net_cost += weight * ((seconds - self.overhead) / commands - self._net_cost)
-            work, net_cost = self.seconds - 2 * self.overhead, self._net_cost  # in two batches
-        self._fitting = work / net_cost if net_cost else math.inf
-
-    def _record_overhead(self, commands: int, seconds: float) -> None:
+    def _record_overhead(self, commands: int, seconds: float, weight: float) -> None:
         """Compare the batch with the latest one that had a single command."""
         if commands == 1:  # it may be slow itself, so the overhead rises only gradually
             self._single, self._shortest = seconds, 2 * self._shortest + _BATCH_SECONDS / 2
@@ -131,3 +127,6 @@ class Window:
         self.batch_seconds = max(_BATCH_SECONDS, _BATCH_OVERHEADS * self._shortest)
         if commands > MIN_SIZE:
             self.latest_cost -= self.overhead / commands
+        self._net_cost += weight * ((seconds - self.overhead) / commands - self._net_cost)
+        work = self.seconds - 2 * self.overhead  # in two batches
+        self._fitting = work / self._net_cost if self._net_cost else math.inf
