@@ -21,6 +21,7 @@ from raft.errors import (
     UnsupportedProtocolError,
     WrongServerError,
 )
+from raft.messages import AnswersRequest, AnswersResponse
 from raft.runtime import THREADS
 from raft.testing.transport_contract import InBackground, raised_by
 from raft.transport.connection import ERROR_FRAME, MAX_FRAME, Connection, Greeting
@@ -215,6 +216,21 @@ def test_a_message_comes_out_as_it_went_in():
         ours.send_message(REQUEST, WAIT_TIMEOUT)
 
         assert decode_message(*theirs.receive(WAIT_TIMEOUT)) == REQUEST
+
+
+def test_a_busy_server_exchanges_large_queries_and_answers_with_a_peer():
+    items = ((b"0", bytes(100_000)),)
+    request = AnswersRequest(REQUEST.header, queries=items)
+    response = AnswersResponse(REQUEST.header, 1, 1, answers=items)
+
+    with connected() as (ours, theirs):
+        sending = InBackground(
+            lambda: [ours.send_message(each, WAIT_TIMEOUT) for each in (request, response)]
+        )
+
+        assert theirs.receive_request(WAIT_TIMEOUT) == request
+        assert theirs.receive_response(AnswersResponse, WAIT_TIMEOUT) == response
+        sending.outcome()
 
 
 def test_receiving_can_go_on_after_a_timeout_in_the_middle_of_a_frame():
