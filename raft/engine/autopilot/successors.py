@@ -15,6 +15,7 @@ _SPEED_STEP = 0.01  # seconds; smaller differences between the voters' answers a
 # election timeout. A voter reports none below a second, so it may be nearly as far behind as a
 # leader with just over a second.
 MIN_BACKLOG_SECONDS = 2.0
+_MAX_BACKLOG_SECONDS = 1e9  # a report may have any number, and infinity cannot be rounded
 
 
 def is_ready_to_lead(peer: Peer, config: Config) -> bool:
@@ -70,7 +71,7 @@ def best_successors(core: Services, peers: Peers) -> set[ServerID]:
 
     def rank(peer: Peer) -> tuple[float, int, float]:
         stats = heartbeats[peer.id]
-        replay = math.ceil(stats.report.replay_seconds)
+        replay = math.ceil(min(max(0.0, stats.report.replay_seconds), _MAX_BACKLOG_SECONDS))
         if not is_ready_to_lead(peer, core.config):
             return replay, 0, math.inf
         return replay, -stats.report.priority, slowness_rank(peer, stats)

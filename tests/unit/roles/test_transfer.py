@@ -1,5 +1,6 @@
 """Test leadership transfer (thesis 3.10) with scripted peers."""
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -368,6 +369,16 @@ def test_a_transfer_goes_ahead_if_the_target_is_about_as_far_as_the_leader(own, 
     settle(harness)
 
     assert [call.server_id for call in timeout_now(harness)] == ["n2"]
+
+
+@pytest.mark.parametrize("seconds", [math.inf, -math.inf])
+def test_an_impossible_backlog_in_a_report_does_not_halt_the_leader(seconds):
+    harness = with_backlogs(own=0.0, others=seconds)
+
+    harness.transfer()
+    settle(harness)
+
+    assert len(timeout_now(harness)) == 1
 
 
 def test_the_leaders_own_choice_of_a_successor_is_never_refused_for_a_backlog():

@@ -9,7 +9,7 @@ BUGS = (
         "handover ignores a replay",
         "a restarted voter was made leader, and held all commands until it had replayed its log",
         "successors.best_successors",
-        "math.ceil(stats.report.replay_seconds)",
+        "stats.report.replay_seconds",
         "0",
         caught_by=f"{_TESTS}test_a_handover_passes_over_a_voter_that_replays",
     ),
