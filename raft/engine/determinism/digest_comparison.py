@@ -99,7 +99,7 @@ def compare_replicas(core: Services, submit: Submit, timeout: float | None) -> R
     # The servers report only their answer to the latest check, which may be a later one.
     while (answer := checks.answer) is not None:
         found = compare_digests(core, answer)
-        awaited = set(found.silent) - answer.states.keys() - find_idle(core)
+        awaited = {i for i in found.silent if i not in answer.states} - find_idle(core)
         if patience.is_over():
             alive = [p.id for p in core.peers() if (p.last_contact or 0.0) < _DOWN_TIMEOUT]
             awaited &= {core.local_id, *alive} if core.leadership is not None else set()
