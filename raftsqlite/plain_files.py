@@ -16,7 +16,7 @@ from raftsqlite.dumps import START_BYTES, RefusalError, advise_shell, is_dump, l
 from raftsqlite.fsm import checks, schema
 from raftsqlite.fsm.handles import BUSY_TIMEOUT, Handle
 from raftsqlite.fsm.schema import quote
-from raftsqlite.fsm.space import copy_compactly, copy_state
+from raftsqlite.fsm.space import DamagedSourceError, copy_compactly, copy_state
 
 _PROGRESS_STEPS = 10_000  # SQLite's steps between reports, and between checks for a signal
 _UNKNOWN = re.compile(r"(no such|unknown) (function|collation|module|tokenizer)")
@@ -86,7 +86,7 @@ def make_state(
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         if code == sqlite3.SQLITE_INTERRUPT:  # SQLite has swallowed the exception of a signal
             raise KeyboardInterrupt from None
-        if str(error).startswith("it is damaged"):  # `copy_compactly` sets no code
+        if isinstance(error, DamagedSourceError):
             code = sqlite3.SQLITE_CORRUPT
         advice = _ADVICE.get(code, _DEFAULT_ADVICE)
         if _UNKNOWN.search(str(error)):  # the shell would skip that object, or all its rows

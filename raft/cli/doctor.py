@@ -24,7 +24,7 @@ from raft.cli.admin import (
 )
 from raft.cli.cluster_output import format_findings, view_as_json, wrap
 from raft.client import RaftClient
-from raft.encoding.health import MAX_CLOCK_SKEW, SLOW_HOST
+from raft.encoding.health import MAX_CLOCK_SKEW
 from raft.errors import AnswerLostError, RaftError
 from raft.service.cluster_view import ClusterView, Report, fetch_report
 from raft.service.operations import diagnose_socket, wait_for
@@ -98,8 +98,7 @@ def _summarize(view: ClusterView, findings: list[MergedFinding]) -> Iterator[str
     if view.leader:
         yield f"{view.leader} leads in term {view.own.stats['term']}."
         if all(each.is_forecast for each in findings) and view.takes_writes is not False:
-            has_slow_host = any(SLOW_HOST in each.summary for each in findings)
-            if view.of_leader is not None and not has_slow_host:
+            if view.of_leader is not None and not view.health.get("slow"):
                 yield "Nothing is wrong, as far as is known here."
             if len(view.members.voters()) < _MIN_FAULT_TOLERANT_VOTERS:
                 yield "But if one server fails, no command works. Three servers are safe."

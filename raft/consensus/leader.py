@@ -214,9 +214,7 @@ class Leader(Role):
         Requests that are already in the log fail with an unknown outcome. Requests that were not
         started fail with an error that is safe to retry.
         """
-        lost: RaftError = self.step_down_error or LeadershipLostError(
-            f"leadership lost while committing log{self.restores.stall_advice()}"
-        )
+        lost: RaftError = self.step_down_error or self.restores.leadership_lost_error()
         if self.core.inbox.closed:
             lost = ShutdownOutcomeUnknownError(
                 "the node was shut down before the entry was committed"

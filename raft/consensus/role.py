@@ -283,7 +283,9 @@ class Role:
         elif remedy is CorruptionRemedy.FETCH:
             core.set_storage_error(error)
         else:
-            raise RaftInternalError(f"{error}, and no other voter has it: restore a backup")
+            raise RaftInternalError(
+                f"{error}, and no other voter has it: restore a backup"
+            ) from error
 
     def on_reload(self, message: ConfigReloaded) -> None:
         """React to reloaded settings. Subclasses extend this method."""

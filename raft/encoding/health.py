@@ -17,9 +17,6 @@ MAX_LAG_ENTRIES = 1000
 MAX_CLOCK_SKEW = 5.0
 """Clocks are reported if they differ by more seconds than this."""
 
-SLOW_HOST = "is much slower than the other servers"
-"""The words by which tools recognize the forecast about a slow host."""
-
 _MAX_STATUS_BYTES = 16 * 1024  # a peer refuses a response of four times that size
 
 
@@ -31,6 +28,8 @@ class Health(TypedDict, total=False):
     silent: list[ServerID]
     successors: list[ServerID]  # the voters that could take over as the leader
     diverged: list[ServerID]
+    slow: list[ServerID]  # the hosts that are much slower than the others
+    fsm_version: int  # of the application's state machine, as this server's state uses it
     findings: list[dict[str, Any]]
     leader_findings: list[dict[str, Any]]  # from its heartbeats, in case it cannot be asked
     servers: dict[ServerID, dict[str, Any]]  # "version", "uptime", "clock_offset" and "is_ready"

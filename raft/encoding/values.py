@@ -23,6 +23,10 @@ _SCALAR_TYPES = frozenset({type(None), bool, int, float, str, bytes})
 _MAX_REQUEST_BYTES = MAX_COMMAND_BYTES + REQUEST_OVERHEAD_BYTES
 
 
+class KeyTypeError(ValueError):
+    """The cause of the error of `load_value` for a map key or set member that it refuses."""
+
+
 def dump_value(value: object, max_bytes: int = UNLIMITED) -> bytes:
     """Encode an application value as CBOR. Raise `ValueError` if it is not plain data.
 
@@ -198,7 +202,7 @@ def _check_keys(data: bytes) -> None:
         left, step = containers.pop()
         kind, value, at = _read_item_header(data, at)
         if step and left % step == 0 and kind in (_ARRAY, _MAP, _TAG):
-            raise ValueError("a key is not a string, bytes or a number")
+            raise KeyTypeError("a key is not a string, bytes or a number")
         containers.append((left - (kind != _TAG), step))  # a tag and its content count as one item
         if kind in (_BYTES, _TEXT):
             at += value

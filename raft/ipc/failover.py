@@ -34,6 +34,7 @@ from raft.errors import (
 )
 from raft.futures import Future
 from raft.ipc.credentials import CredentialFiles
+from raft.ipc.obstacles import DialError, classify
 from raft.ipc.protocol import (
     CLOSING_NOTICE,
     LARGE_PAYLOAD_BYTES,
@@ -254,7 +255,8 @@ class _Search:
         if len(errors) == 1 or all(isinstance(each, UnsupportedProtocolError) for each in errors):
             return errors[0]
         causes = zip(addresses, map(describe_error, errors), strict=True)
-        return RaftError("; ".join(f"{address}: {cause}" for address, cause in causes))
+        text = "; ".join(f"{address}: {cause}" for address, cause in causes)
+        return DialError(text, max(map(classify, errors)))
 
     # ---- attempts ----
 

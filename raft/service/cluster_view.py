@@ -202,8 +202,8 @@ class ClusterView:
         troubled = sorted((i for i in rest if i.problem), key=lambda i: counts[i.problem])
         shown += troubled[:MAX_LISTED]
         counts -= Counter(each.problem for each in troubled[:MAX_LISTED])
-        standby = f"({ReleaseState.STANDBY})"
-        idle = sum(i.problem == "" and (i.release or "").endswith(standby) for i in rest)
+        standby = {i for i, each in self.releases.items() if each["state"] == ReleaseState.STANDBY}
+        idle = sum(i.problem == "" and i.id in standby for i in rest)
         counts = counts - Counter({"": idle}) + Counter({"standing by": idle})
         labels = {None: "unknown", "": "healthy"}
         parts = ", ".join(f"{count} {labels.get(i, i)}" for i, count in counts.items())

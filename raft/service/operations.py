@@ -10,13 +10,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from raft.client import _CREDENTIALS_ADVICE, RaftClient
-from raft.errors import InvalidConfigurationError, NotAppliedError, OutcomeUnknownError, RaftError
-from raft.ipc.protocol import TOO_MANY_CLIENTS
+from raft.client import RaftClient
+from raft.errors import (
+    EnqueueTimeoutError,
+    InvalidConfigurationError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftError,
+)
+from raft.ipc.discovery import ENDPOINT_ADVICE
+from raft.ipc.obstacles import Obstacle, classify
 from raft.runtime import THREADS
 from raft.status.apply_marker import read_unfinished
 from raft.status.findings import Finding, Kind
-from raft.transport.connection import UPGRADE_ADVICE
 from raft.types import Configuration, Peer, one_line
 from raft.util.variables import read_variable
 
@@ -31,16 +37,18 @@ def advise_on_socket(error: Exception) -> str:
 
 def diagnose_socket(error: Exception) -> Finding:
     """Return the finding about a node that this process cannot use."""
-    text = str(error)
-    if any(each in text for each in (TOO_MANY_CLIENTS, _CREDENTIALS_ADVICE, UPGRADE_ADVICE)):
+    text, obstacle, for_embedded_nodes = str(error), classify(error), ""
+    if isinstance(error, EnqueueTimeoutError):
+        obstacle = Obstacle(error._obstacle)
+        if error._without_advice:  # the client's own advice fits only a node that is not running
+            text, for_embedded_nodes = error._without_advice, f". {ENDPOINT_ADVICE}"
+    if obstacle >= Obstacle.FAILED_HANDSHAKE and not for_embedded_nodes:
         return Finding(Kind.NO_CLIENTS, f"{text}.")
-    # The client's own advice fits only a node that is not running.
-    text, _, for_embedded_nodes = text.partition(". Start a node with `raft serve`")
-    if "Permission denied" in text:
+    if obstacle is Obstacle.NO_PERMISSION:
         return Finding(
             Kind.NO_CLIENTS, f"{text}.", steps=["Run this command as the user that runs the node."]
         )
-    if "refused" in text or "No such file" in text:
+    if obstacle is Obstacle.NOT_RUNNING:
         folder = _find_folder()
         if folder and (unfinished := read_unfinished(Path(folder))):
             cause = unfinished.describe(Path(folder))

@@ -21,7 +21,7 @@ from raft.errors import (
     ResultTimeoutError,
 )
 from raft.runtime import THREADS, Deadline
-from raft.state.methods import DEPLOYMENT_ADVICE, Operation
+from raft.state.methods import Operation, has_not_run
 from raft.state.other_release import GapError, OtherRelease
 from raft.state.reader import Surprise
 from raft.state.schema import Schema
@@ -178,8 +178,8 @@ class Admission:
         try:
             return Sent(method(request, timeout=timeout, **options), node, left)
         except TypeError as error:
-            shortened, has_not_run = admitted, str(error).endswith(DEPLOYMENT_ADVICE)
-            if has_not_run and node is not None and not options.get("operation_id"):
+            shortened = admitted
+            if has_not_run(error) and node is not None and not options.get("operation_id"):
                 with suppress(RaftError, TimeoutError):
                     shortened = self.check_again(node, admitted, left)
             if shortened == admitted:

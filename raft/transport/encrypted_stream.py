@@ -102,7 +102,8 @@ class EncryptedStream(SocketStream):
                 return
             raw = self._receive_raw(deadline)
             if not raw:
-                raise self._connection_lost_error("closed during the TLS handshake")
+                lost = self._connection_lost_error("closed during the TLS handshake")
+                raise lost from ssl.SSLEOFError()
             opening += raw[: _MAX_OPENING_BYTES - len(opening)]
             self._incoming.write(raw)
 

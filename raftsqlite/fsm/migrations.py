@@ -17,6 +17,7 @@ import hashlib
 import inspect
 import os
 import re
+import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -127,7 +128,8 @@ def run_migrations(
             if is_due and broken is not None and (error := find_broken_foreign_key(cursor, broken)):
                 earlier = " or an earlier one" * (number > 1 and writer.rules > 0)
                 text = f"{writer.version}{earlier} failed with {error!r}"
-                raise MigrationError(text + _NO_ACTIONS * ("missing" in text)) from error
+                lacks_row = isinstance(error, sqlite3.IntegrityError)
+                raise MigrationError(text + _NO_ACTIONS * lacks_row) from error
             row = schema.FINGERPRINTS + writer.version
             schema.write_value(cursor, row, fingerprint(migration))
         report_effect(effect.digest())

@@ -59,14 +59,18 @@ def copy_state(source: sqlite3.Connection, path: Path, stubs: tuple[str, ...] = 
         copy_state(source, path, (*stubs, function))
 
 
+class DamagedSourceError(sqlite3.DatabaseError):
+    """A database has damage for which SQLite itself has raised no error."""
+
+
 def copy_compactly(source: sqlite3.Connection, path: Path) -> None:
     """Durably copy a database to the new file `path`, in WAL mode and with auto-vacuum.
 
-    No command can tell the copy from the source. Raises `sqlite3.DatabaseError` for damage.
+    No command can tell the copy from the source. Raises `DamagedSourceError` for damage.
     A `source` with a CHECK must be writable, or SQLite 3.40 renumbers the rows of that table.
     """
     if damage := find_damaged_page(source.cursor()):
-        raise sqlite3.DatabaseError(f"it is damaged ({damage})")
+        raise DamagedSourceError(f"it is damaged ({damage})")
     os.close(open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL))
     auto_vacuum = f"PRAGMA auto_vacuum={schema.AUTO_VACUUM}"
     if source.execute("PRAGMA auto_vacuum").fetchall() == [(0,)]:
@@ -94,7 +98,7 @@ def _restore_schema(source: sqlite3.Connection, copy: sqlite3.Cursor, objects: l
     query = "SELECT type, name, rootpage FROM sqlite_master"
     pages = {(kind, name): page for kind, name, page in copy.execute(query)}
     if pages.keys() != {row[1:3] for row in objects}:
-        raise sqlite3.DatabaseError("it is damaged (its schema was edited)")
+        raise DamagedSourceError("it is damaged (its schema was edited)")
     copy.execute("PRAGMA writable_schema=ON")
     copy.execute("DELETE FROM sqlite_master")
     copy.executemany(

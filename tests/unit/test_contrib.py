@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
     [
         (errors.NotLeaderError("x", "n1", "10.0.0.1:7000"), 503, "This attempt had no effect"),
         (errors.EnqueueTimeoutError("x"), 503, "This attempt had no effect"),
-        (errors.SnapshotError("the FSM was not restored yet"), 503, "try again"),
+        (errors.pending_restore_error(), 503, "try again"),
         (errors.SnapshotError("the FSM could not be restored"), 500, "went wrong"),
         (errors.ResultTimeoutError("x"), 504, "may or may not have succeeded"),
         (errors.ShutdownOutcomeUnknownError("x"), 504, "may or may not have succeeded"),

@@ -40,6 +40,7 @@ from raft.consensus.validation import MAX_INDEX
 from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS, TrialRestore
 from raft.engine.fsm.streams import CountingReader
 from raft.errors import (
+    LeadershipLostError,
     NoThreadError,
     RaftError,
     RestoreInProgressError,
@@ -140,22 +141,25 @@ class UserRestores:
         oldest = now - MAX_STALL_TIMEOUTS * self._core.config.election_timeout
         return {i: now if i in alive and at > oldest else at for i, at in contacts.items()}
 
-    def stall_advice(self) -> str:
-        """Return what to add to the error if leadership ends during a restore, or else ""."""
+    def leadership_lost_error(self) -> LeadershipLostError:
+        """Return the error for the uncommitted entries, with advice if a restore has stalled."""
+        text = "leadership lost while committing log"
         if seconds := self._own_stall():
             cause = f"This server stalled for {seconds:.1f} s while it loaded a backup"
         elif self.awaits_commit():
             seconds = self._core.runtime.monotonic() - self._stored_at
             cause = "No majority has confirmed the backup. The servers are unreachable or stalled"
         else:
-            return ""
+            return LeadershipLostError(text)
         timeout = math.ceil(2 * max(seconds, self._core.config.election_timeout))
-        return (
-            f". {cause}, as when `restore` holds the interpreter lock. Check the state. If it was"
-            f" not restored, run `raft config set-all heartbeat_timeout={timeout}"
+        error = LeadershipLostError(
+            f"{text}. {cause}, as when `restore` holds the interpreter lock. Check the state. If it"
+            f" was not restored, run `raft config set-all heartbeat_timeout={timeout}"
             f" election_timeout={timeout}` (or `reload_config` on each server), restore again, and"
             " then set them back"
         )
+        error._has_advice = True
+        return error
 
     def rejection(self) -> RestoreInProgressError | None:
         """Return the error for new entries while a restore is replacing the log, or else None."""

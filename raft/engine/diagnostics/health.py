@@ -13,6 +13,7 @@ from raft.encoding.health import Health, ServerStatus
 from raft.engine.determinism.digest_comparison import compare_digests
 from raft.engine.diagnostics.explain import is_ready
 from raft.engine.diagnostics.peer_reports import Link, PeerReports
+from raft.engine.diagnostics.slow_hosts import slow_hosts
 from raft.engine.services import Services
 from raft.status.findings import Finding, Kind
 from raft.types import ServerID
@@ -24,6 +25,7 @@ def assess_health(core: Services, findings: Sequence[Finding] = ()) -> Health:
     found, reports = [each.reported_by(core.local_id) for each in findings], PeerReports(core)
     health = Health(
         findings=[each.to_fields() for each in found],
+        fsm_version=core.features.in_use().own,
         servers=_describe_servers(core, reports),
     )
     if (leadership := core.leadership) is not None:
@@ -76,6 +78,7 @@ def _assess_cluster(core: Services, leadership: Leader, reports: PeerReports) ->
         failure_tolerance=0 if obstacle else max(0, min(spare_votes, len(successors))),
         silent=reports.silent,
         successors=successors,
+        slow=[server for each in slow_hosts(core, reports) for server in each.affected()],
         diverged=sorted({*disputing, *compare_digests(core, core.fsm.checks.compared).different}),
     )
 

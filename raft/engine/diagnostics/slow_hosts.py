@@ -8,7 +8,7 @@ a forecast, because a small host may be intended. It moves neither leadership no
 import math
 from collections.abc import Callable, Iterator
 
-from raft.encoding.health import SLOW_HOST, HostDelays
+from raft.encoding.health import HostDelays
 from raft.engine.diagnostics.peer_reports import PeerReports
 from raft.engine.services import Services
 from raft.status.findings import Finding, Kind
@@ -96,8 +96,8 @@ def slow_hosts(core: Services, reports: PeerReports) -> Iterator[Finding]:
             if not others or delay < max(least, _SLOW_FACTOR * others[len(others) // 2]):
                 continue
             summary = (
-                f"Forecast: {server_id} {SLOW_HOST}, probably because of its {cause}: {effect}"
-                f" {1000 * delay:.0f} ms or more on average."
+                f"Forecast: {server_id} is much slower than the other servers, probably because of"
+                f" its {cause}: {effect} {1000 * delay:.0f} ms or more on average."
             )
             steps = [advice]
             if server_id == core.local_id and _has_successor(core):

@@ -17,7 +17,6 @@ from math import inf
 from typing import Any, NamedTuple, cast
 
 from raft.client import RaftClient
-from raft.encoding.exceptions import NOT_RESTORED_YET
 from raft.encoding.values import dump_request
 from raft.errors import (
     EnqueueTimeoutError,
@@ -302,7 +301,7 @@ class SharedConnection:
                     lambda: self.node.query(query, self.timeout, is_consistent=is_consistent)
                 )
             except (RestoreInProgressError, SnapshotError) as error:
-                has_failed = isinstance(error, SnapshotError) and str(error) != NOT_RESTORED_YET
+                has_failed = isinstance(error, SnapshotError) and not error._is_pending
                 if has_failed or deadline.is_over():
                     raise
                 time.sleep(_POLL_RETRY_DELAY)

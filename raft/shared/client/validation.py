@@ -11,7 +11,7 @@ from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 
-from raft.encoding.values import dump_request, load_value
+from raft.encoding.values import KeyTypeError, dump_request, load_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.shared.client.conversions import (
@@ -97,7 +97,7 @@ def pack(value: Value, *, warn: bool = True) -> bytes:
         if not is_simple:
             load_value(data)
     except ValueError as error:
-        if "timezone" in str(error):
+        if "timezone" in str(error):  # cbor2 has no class or code for this
             raise ValueError(
                 "cannot store a naive datetime, which is ambiguous across hosts: add a time zone,"
                 " as in datetime.now(UTC)"
@@ -106,7 +106,8 @@ def pack(value: Value, *, warn: bool = True) -> bytes:
     except RaftError as error:
         reason = f"cannot store this {type(value).__name__}, because it could not be read back"
         rule = "Dict keys and set members must be strings, bytes, floats or 64-bit integers"
-        hints = rule if "a key is not" in str(error) else "", find_conversion(containers)
+        has_bad_key = isinstance(error.__cause__, KeyTypeError)
+        hints = rule if has_bad_key else "", find_conversion(containers)
         raise ValueError(". ".join([f"{reason}: {error}", *filter(None, hints)])) from None
     if containers and warn and (advice := find_conversion(containers)):
         warn_of_conversion(advice)

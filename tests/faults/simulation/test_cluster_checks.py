@@ -5,7 +5,7 @@ import io
 import pytest
 
 from raft.codec import encode_configuration
-from raft.errors import RaftInternalError
+from raft.errors import LogCorruptError, RaftInternalError
 from raft.testing.contracts import entries
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster
 from raft.testing.simulation.machine import NO_MARK, MarkedFSM, pack_state
@@ -120,7 +120,9 @@ def test_a_node_that_fails_ends_the_run(monkeypatch):
 
 def test_a_node_that_must_be_rebuilt_is_lost_and_does_not_start_again():
     def story(cluster, leader):
-        leader.node._lifecycle._on_thread_crash("main", RaftInternalError("no other voter has it"))
+        error = RaftInternalError("no other voter has it")
+        error.__cause__ = LogCorruptError("entry 2 is corrupt", 2)
+        leader.node._lifecycle._on_thread_crash("main", error)
         cluster.wait_for(lambda: leader.lost, 60, "the loss")
         leader.revive()
         return leader.lost, leader.node

@@ -21,7 +21,12 @@ from raft.cli.main import _parser, main
 from raft.cli.watch import StatusSample, format_table
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
-from raft.errors import CatchUpInProgressError, EnqueueTimeoutError, SnapshotError
+from raft.errors import (
+    CatchUpInProgressError,
+    EnqueueTimeoutError,
+    SnapshotError,
+    UnsupportedProtocolError,
+)
 from raft.service.operations import advise_on_socket
 from raft.status.findings import Finding, Kind
 from raft.testing.cluster import Cluster, wait_for
@@ -644,22 +649,31 @@ def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("reason", "advice"),
     [
-        ("[Errno 111] Connection refused", "Start the node"),
-        ("[Errno 2] No such file or directory", "Start the node"),
-        ("[Errno 13] Permission denied", "Run this command as the user that runs the node"),
-        ("no progress on the connection in time", "The node may be overloaded or stuck"),
+        (ConnectionRefusedError(111, "Connection refused"), "Start the node"),
+        (FileNotFoundError(2, "No such file or directory"), "Start the node"),
+        (
+            PermissionError(13, "Permission denied"),
+            "Run this command as the user that runs the node",
+        ),
+        (
+            TimeoutError("no progress on the connection in time"),
+            "The node may be overloaded or stuck",
+        ),
     ],
 )
-def test_only_a_service_that_does_not_run_is_to_be_started(reason: str, advice: str) -> None:
-    said = advise_on_socket(EnqueueTimeoutError(f"no node serves x: {reason}"))
+def test_only_a_service_that_does_not_run_is_to_be_started(reason: OSError, advice: str) -> None:
+    with RaftClient("/nowhere/x") as client:
+        said = advise_on_socket(client._no_node_error(reason))
 
-    assert said.startswith(f"no node serves x: {reason}. {advice}")
+    assert said.startswith(f"no node serves unix:///nowhere/x: {reason}. {advice}")
 
 
 def test_a_node_of_another_version_is_not_called_overloaded() -> None:
-    error = EnqueueTimeoutError(f"no common protocol version. {UPGRADE_ADVICE}")
+    cause = UnsupportedProtocolError(f"no common protocol version. {UPGRADE_ADVICE}")
+    with RaftClient("/nowhere/x") as client:
+        error = client._no_node_error(cause)
 
-    assert advise_on_socket(error) == str(error)
+    assert advise_on_socket(error) == f"no node serves unix:///nowhere/x: {cause}"
 
 
 @pytest.mark.parametrize(

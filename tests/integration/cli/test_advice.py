@@ -61,7 +61,6 @@ SOURCES = """
 NEVER_PRINTED = Counter(
     {
         "time_write: doctor": 1,  # doctor ignores this error
-        "diagnose_socket: serve": 1,  # the client's advice, which is cut off
         "_warn_of_size: compare": 1,  # only the log has this warning
     }
 )

@@ -6,7 +6,7 @@ from examples.ports import free_address
 from raft import EnqueueTimeoutError, RaftClient
 from raft.endpoint import Endpoint
 from raft.service.operations import advise_on_socket
-from raft.testing.cluster import SCALE, Cluster
+from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.unit.transport.certificates import Authority
 
 
@@ -44,3 +44,18 @@ def test_wrong_credentials_are_not_taken_for_a_stopped_node(tmp_path_factory, of
     assert "SECRET_FILE" in advice
     assert "raft serve" not in advice
     assert "overloaded" not in advice
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_closed_ports_are_taken_for_stopped_nodes(count):
+    addresses = [f"tcp://{free_address()}" for _ in range(count)]
+    with RaftClient(addresses, secret=b"s" * 32) as client:
+        # On a busy machine, the time may run out before the refusal has arrived.
+        wait_for(lambda: "Start the node's service" in advice_of(client), 30 * SCALE)
+        assert not client.is_ready(0.05)
+
+
+def advice_of(client):
+    with pytest.raises(EnqueueTimeoutError) as caught:
+        client.query(b"", 0.05)
+    return advise_on_socket(caught.value)

@@ -20,6 +20,7 @@ from raft.errors import (
     OperationIDError,
     RestoreInProgressError,
     SnapshotError,
+    pending_restore_error,
 )
 from raft.shared import (
     RunFailedError,
@@ -431,11 +432,11 @@ def test_a_read_is_retried_if_it_meets_a_restore_in_the_state_machine(cluster, m
     node = cluster.leader().node
     flags, query = Shared(node).dict("flags"), node.query
     flags.set("banner", True)
-    errors = ["the FSM was not restored yet", "the FSM could not be restored"]
+    errors = [pending_restore_error(), SnapshotError("the FSM could not be restored")]
 
     def refuse_or_query(*args, **named):
         if errors:
-            raise SnapshotError(errors.pop())
+            raise errors.pop()
         return query(*args, **named)
 
     monkeypatch.setattr(node, "query", refuse_or_query)
