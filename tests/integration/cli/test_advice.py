@@ -62,6 +62,7 @@ NEVER_PRINTED = Counter(
     {
         "time_write: doctor": 1,  # doctor ignores this error
         "_warn_of_size: compare": 1,  # only the log has this warning
+        "delays_stop: compare": 1,  # the same
     }
 )
 FOLLOWED = Counter()
