@@ -3,7 +3,7 @@
 The main thread normally holds the lock, and releases it only while it waits for messages. Another
 of the node's threads can then take the lock and handle its own message inline, as the main thread
 would. This avoids two thread switches, which would take longer than the work itself (see
-docs/architecture.md).
+docs/architecture.md). `DiskWriter` has a second such lock, whose main thread is the disk thread.
 """
 
 from raft.runtime import Runtime

@@ -11,6 +11,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
+from raft.consensus.role_lock import RoleLock
 from raft.errors import RaftInternalError, StorageFailedError
 from raft.interfaces import MaintainedStore, ReopenableStore, ReservingStore, StableStore
 from raft.logs import Logger
@@ -68,21 +69,17 @@ class DiskWriter:
         self._logger = logger
         self._reopenable = unique_stores(s for s in stores if isinstance(s, ReopenableStore))
         self._thread: object = None  # the disk thread
-        self._lock = runtime.lock()  # guards the attributes below
-        self._changed = runtime.condition(self._lock)
-        self._writes: deque[Write] = deque()
+        self._writes: deque[Write] = deque()  # only the disk thread removes writes and jobs
         self._background: deque[Callable[[], bool]] = deque()
+        self._stopped = False
+        self._inline_ended = runtime.gate()  # for a caller of `write_inline` that has to wait
+        # The right to write, which the disk thread lends while it is idle, as the main thread does
+        # with its role. Only its holder may change the attributes below.
+        self._turn = RoleLock(runtime)
         # When the disk operation in progress began, or None if there is none.
         self._operation_started_at: float | None = None
-        self._busy = False  # True while a thread is writing or running maintenance
-        # The number of threads that are waiting for their turn in `write_inline`.
-        self._inline_waiters = 0
-        # Set by the disk thread, which alone watches the time, so that maintenance goes next.
-        self._is_maintenance_due = False
         self._maintenance = StoreMaintenance(runtime, stores, logger)
-        self._stopped = False
-        # The error of the last failed write, until a test write (`probe`) succeeds. Only the thread
-        # that set `_busy` may change this attribute and `_writes_to_retry`.
+        # The error of the last failed write, until a test write (`probe`) succeeds.
         self._failure: Exception | None = None
         # Failed writes whose submitter gave no `on_done` callback, and so never learned of the
         # failure. `probe` retries them, in order, before the disk counts as healthy again.
@@ -105,58 +102,39 @@ class DiskWriter:
         return self._enqueue(Write(name, action, on_done))
 
     def _enqueue(self, write: Write) -> Write:
-        with self._lock:
-            self._writes.append(write)
-            self._changed.notify()
+        self._writes.append(write)
+        self._turn.wake()
         return write
 
     def write_inline(self, name: str, action: Callable[[], None]) -> Write:
-        """Run a write on the calling thread, after all writes that were submitted earlier.
+        """Run a write after all writes that were submitted earlier, and block until it ends.
 
-        Blocks until the write ends, and reports a failure in the `error` of the result. This saves
-        two thread switches for a caller that would otherwise just wait for the disk thread.
+        A failure is reported in the `error` of the result. If the disk thread is idle, the write
+        runs on the calling thread, which saves two thread switches. Only one thread may call this
+        at a time. `stop` ends the wait for the disk thread, but the write may still complete.
         """
         write = Write(name, action, lambda _: None)
-        with self._lock:
-            while (self._busy or self._writes or self._is_maintenance_due) and not self._stopped:
-                if self._runtime.current() is self._thread:
-                    raise RaftInternalError(f"inline write {name!r} would deadlock the disk thread")
-                self._inline_waiters += 1
-                self._changed.wait()
-                self._inline_waiters -= 1
-            if self._stopped:
-                # Wake the disk thread, which cannot exit while a thread is waiting here.
-                self._changed.notify_all()
-                write.error = StorageFailedError("write skipped because the node is shut down")
-                return write
-            self._busy = True
-        self._perform(write)
-        self._release(write)
+        if self._turn.try_acquire():
+            try:
+                if not (self._writes or self._stopped):
+                    self._perform(write)
+                    return write
+            finally:
+                self._turn.release()
+        if self._runtime.current() is self._thread:
+            raise RaftInternalError(f"inline write {name!r} would deadlock the disk thread")
+        if not self._stopped:
+            write = self.submit(name, action, lambda _: self._inline_ended.open())
+        while not (write.done or self._stopped):
+            self._inline_ended.wait()
+        if not write.done:
+            write.error = StorageFailedError("write skipped because the node is shut down")
         return write
-
-    def _release(self, write: Write | None = None) -> None:
-        """Release the disk to the next writer, and schedule maintenance if `write` is given."""
-        with self._lock:
-            self._busy = False
-            rescheduled = write is not None and self._maintenance.schedule(write.error)
-            if rescheduled or self._inline_waiters or self._has_work():
-                self._changed.notify_all()
-
-    def _has_work(self) -> bool:
-        """Return True if the disk thread has work to do. The caller must hold the lock.
-
-        Background jobs and shutdown do not count as work while a thread is waiting in
-        `write_inline`, so that this thread gets the disk first.
-        """
-        if self._writes or self._is_maintenance_due:
-            return True
-        return (self._stopped or bool(self._background)) and not self._inline_waiters
 
     def submit_background(self, step: Callable[[], bool]) -> None:
         """Queue a background job. `step` is called between writes until it returns False."""
-        with self._lock:
-            self._background.append(step)
-            self._changed.notify()
+        self._background.append(step)
+        self._turn.wake()
 
     def is_healthy(self) -> bool:
         """Return True if the disk is healthy enough for this node to vote, campaign and lead."""
@@ -207,39 +185,28 @@ class DiskWriter:
 
     def stop(self) -> None:
         """Tell the disk thread to exit after the queued writes. Background jobs are dropped."""
-        with self._lock:
-            self._stopped = True
-            self._changed.notify_all()
+        self._stopped = True
+        self._turn.wake()
+        self._inline_ended.open()
 
     def run(self) -> None:
         """Run the disk thread's main loop until `stop` is called."""
-        self._thread = self._runtime.current()
-        while True:
-            write: Write | None = None
-            with self._lock:
-                while True:
-                    remaining = self._maintenance.remaining()
-                    self._is_maintenance_due = remaining == 0.0
-                    if not self._busy and self._has_work():
-                        break
-                    self._changed.wait(remaining or None)
-                # Maintenance goes first, or a steady stream of writes would starve it.
-                maintenance_due = self._is_maintenance_due and not self._stopped
-                self._is_maintenance_due = False
-                if self._writes and not maintenance_due:
-                    write = self._writes.popleft()
-                elif self._stopped:
-                    return
-                self._busy = True
-            if write is not None:
-                self._perform(write)
-            # Background jobs also get a step whenever maintenance is due, so that writes cannot
-            # starve them.
+        self._thread, turn = self._runtime.current(), self._turn
+        # Read `_stopped` first, so that no write that was queued before `stop` is missed.
+        while not self._stopped or self._writes:
+            remaining = self._maintenance.due_at - self._runtime.monotonic()
+            # Maintenance goes first, or a steady stream of writes would starve it. A background job
+            # then also gets a step, for the same reason.
+            if self._writes and (remaining > 0.0 or self._stopped):
+                self._perform(self._writes.popleft())
             elif self._background:
                 self._do_background_step()
-            else:
+            elif remaining <= 0.0:
                 self._maintain()
-            self._release(write)
+            else:
+                turn.release_and_wait(remaining if remaining < math.inf else None)
+                while not turn.try_reacquire():
+                    turn.wait(None)
 
     def _perform(self, write: Write) -> None:
         failed: Exception | None = None
@@ -266,9 +233,12 @@ class DiskWriter:
             self._writes_to_retry.append(write.action)
         if failed is not None:
             self._logger.error("write failed name=%s", write.name, exc_info=failed)
+        if write.error is not None or self._maintenance.due_at == math.inf:
+            self._maintenance.schedule(_MAINTENANCE_DELAY if write.error is None else 0.0)
+            self._turn.wake()
 
     def _do_background_step(self) -> None:
-        step = self._background[0]  # safe without the lock: only this thread removes jobs
+        step = self._background.popleft()
         self._operation_started_at = began = self._runtime.monotonic()
         try:
             more = step()
@@ -278,11 +248,8 @@ class DiskWriter:
             more = False
             self._logger.exception("background write failed")
         self._finish_operation("background", began)
-        with self._lock:
-            if more:
-                self._background.rotate(-1)
-            else:
-                self._background.popleft()
+        if more:
+            self._background.append(step)
         self._maintain()
 
     def _maintain(self) -> None:
@@ -315,25 +282,14 @@ class StoreMaintenance:
         self._logger = logger
         self._maintained_stores = unique_stores(s for s in stores if isinstance(s, MaintainedStore))
         self._reserving_stores = unique_stores(s for s in stores if isinstance(s, ReservingStore))
-        # When maintenance is next due, or None if no work has come up since it last ran.
-        self._due_at: float | None = None
+        self.due_at = math.inf  # infinite if no work has come up since maintenance last ran
         # Whether the disk is too full for new commands. The writes that Raft itself needs still
         # succeed, because they use reserved space.
         self.is_full = False
 
-    def schedule(self, error: BaseException | None = None) -> bool:
-        """Schedule maintenance after a write, and return True if the schedule changed.
-
-        If the write has failed with `error`, maintenance is due immediately.
-        """
-        if self._due_at is not None and error is None:
-            return False
-        self._due_at = self._runtime.monotonic() + (_MAINTENANCE_DELAY if error is None else 0.0)
-        return True
-
-    def remaining(self) -> float | None:
-        """Return the seconds until maintenance is due, or None if it is not scheduled."""
-        return None if self._due_at is None else max(0.0, self._due_at - self._runtime.monotonic())
+    def schedule(self, delay: float) -> None:
+        """Make maintenance due in `delay` seconds."""
+        self.due_at = self._runtime.monotonic() + delay
 
     def perform(self, *, maintains: bool) -> None:
         """Run maintenance on the stores, and check whether their disk is full.
@@ -341,11 +297,11 @@ class StoreMaintenance:
         With `maintains=False`, only check the free space. Use that after a failed write, when the
         store must not be written to.
         """
-        self._due_at = None
+        self.due_at = math.inf
         for store in self._maintained_stores if maintains else ():
             try:
                 if store.maintain() is True:
-                    self.schedule()
+                    self.schedule(_MAINTENANCE_DELAY)
             # A third-party store may raise anything. A lasting fault will also fail the next write.
             except Exception:
                 self._logger.exception("store maintenance failed")

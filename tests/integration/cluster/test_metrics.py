@@ -9,6 +9,7 @@ import pytest
 from raft import Configuration, EnqueueTimeoutError, InmemSink, NotLeaderError, Raft, Server
 from raft.consensus import inbox
 from raft.consensus.role_lock import RoleLock
+from raft.consensus.storage import writer
 from raft.engine.diagnostics.gauges import Gauges
 from raft.engine.lifecycle import threads
 from raft.metrics import METRICS, Kind
@@ -240,8 +241,9 @@ def test_a_sink_is_called_under_no_lock_of_the_nodes(monkeypatch):
     monkeypatch.setattr(
         THREADS, "condition", lambda lock=None: threading.Condition(lock or KnownLock())
     )
-    # Not a lock that anybody waits for: who has it stands in for the main thread.
-    monkeypatch.setattr(inbox, "RoleLock", lambda _: RoleLock(ThreadRuntime()))
+    # Not a lock that anybody waits for: who has it stands in for the main or the disk thread.
+    for module in (inbox, writer):
+        monkeypatch.setattr(module, "RoleLock", lambda _: RoleLock(ThreadRuntime()))
     sink = LookingSink()
 
     with Cluster(

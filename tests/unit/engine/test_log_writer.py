@@ -368,9 +368,10 @@ def test_stopping_does_the_writes_that_wait_and_drops_the_background(runtime, di
 # ---- inline writes ----
 
 
-def test_an_inline_write_runs_on_the_calling_thread_after_earlier_writes(runtime, disk, notes):
+def test_an_inline_write_runs_on_the_calling_thread_if_the_disk_is_idle(runtime, disk, notes):
     writers = []
     disk.submit("a", noting(notes, "a"))
+    runtime.run()
 
     def write():
         writers.append(runtime.current())
@@ -440,20 +441,17 @@ def test_an_inline_write_is_skipped_after_the_disk_has_stopped(runtime, disk, no
 
 
 def test_stopping_releases_threads_that_wait_to_write_inline(runtime, disk, notes):
-    """And the disk thread ends after them."""
+    """Even while an earlier write hangs, and without reporting a success."""
     door = runtime.event()
     disk.submit("a", door.wait)
     runtime.run()
-    caller = runtime.spawn("caller", lambda: disk.write_inline("b", noting(notes, "inline")))
+    runtime.spawn("caller", lambda: notes.append(disk.write_inline("b", lambda: None).error))
     runtime.run()
 
     disk.stop()
     runtime.run()
-    door.set()
-    runtime.run()
 
-    assert not caller.is_alive()
-    assert notes == []
+    assert [type(each) for each in notes] == [StorageFailedError]
 
 
 def test_the_disk_thread_cannot_write_inline(runtime, disk):

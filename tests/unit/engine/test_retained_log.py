@@ -104,7 +104,7 @@ def test_the_file_shrinks_while_nothing_is_written(tmp_path):
 
         assert store.stats()["free_bytes"] == 16 << 20
         assert (tmp_path / "raft.db").stat().st_size < 20 << 20
-        assert disk._maintenance.remaining() is None
+        assert disk._maintenance.due_at == float("inf")
         disk.stop()
         runtime.run()
 

@@ -22,9 +22,9 @@ BUGS = (
     bug(
         "inline writes keep the disk thread from its work",
         "the end of an inline write does not wake the disk thread, which found the disk busy",
-        "DiskWriter._release",
-        "rescheduled or self._inline_waiters or self._has_work()",
-        "rescheduled",
+        "RoleLock.release",
+        "if not self._main_is_idle:",
+        "if False:",
         caught_by="tests/unit/engine/test_log_writer.py::test_maintenance_follows_inline_writes",
     ),
     bug(
