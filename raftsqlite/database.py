@@ -10,7 +10,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Self
 
 from raft.errors import StoreClosedError, StoreError, StoreReadOnlyError
 from raft.logs import get_logger
@@ -46,19 +46,6 @@ _BACKUP_STEP_PAGES = 256  # pages that a backup copies per step
 _BACKUP_STEP_DELAY = 0.001
 
 
-class _Writing:
-    """The context of `Database.writing`. A generator would make each write noticeably slower."""
-
-    def __init__(self, database: Database, error_prefix: str) -> None:
-        self._database, self._error_prefix = database, error_prefix
-
-    def __enter__(self) -> sqlite3.Connection:
-        return self._database.begin_write(self._error_prefix)
-
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        self._database.end_write(self._error_prefix, error)
-
-
 class Database:
     """The open database file of a store, locked against other openers. Thread-safe.
 
@@ -85,6 +72,7 @@ class Database:
         self._backups_changed = threading.Condition(self._lock)
         self._is_closed = False
         self._failure: BaseException | None = None  # the write error that blocks further writes
+        self._error_prefix = ""  # of the running write
         self._active_backups = 0  # backups in progress; closing the connection waits for them
         self._abort_backups = False
 
@@ -147,17 +135,18 @@ class Database:
         with translate_errors("cannot read the store", self.path):
             yield self._usable_connection()
 
-    def writing(self, error_prefix: str) -> _Writing:
+    def writing(self, error_prefix: str) -> Self:
         """Return a context that gives the connection for writing. The caller must hold `lock`.
 
         If the block raises, the transaction is rolled back. If the state of the disk is then
-        unknown, later writes are rejected until `reopen`.
+        unknown, later writes are rejected until `reopen`. The database is its own context, because
+        a generator would make each write noticeably slower.
         """
-        return _Writing(self, error_prefix)
+        self._error_prefix = error_prefix
+        return self
 
-    def begin_write(self, error_prefix: str) -> sqlite3.Connection:
-        """Return the connection, or raise if it may not be written to. See `writing`."""
-        connection = self._usable_connection()
+    def __enter__(self) -> sqlite3.Connection:
+        connection, error_prefix = self._usable_connection(), self._error_prefix
         if self.is_read_only:
             raise StoreReadOnlyError(f"{error_prefix}: {self.path} was opened for reading only")
         if self._failure is not None:
@@ -166,15 +155,15 @@ class Database:
                 " writes are rejected until reopen() is called"
             )
         self._file_check.check_if_due()
-        self._failure = _INTERRUPTED  # until `end_write` knows better
+        self._failure = _INTERRUPTED  # until `__exit__` knows better
         return connection
 
-    def end_write(self, error_prefix: str, error: BaseException | None) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         """Record how a write has ended. Roll a failed one back, and raise its translated error."""
         if error is None:
             self._failure = None
             return
-        with translate_errors(error_prefix, self.path):
+        with translate_errors(self._error_prefix, self.path):
             if (connection := self._usable_connection()).in_transaction:
                 connection.execute("ROLLBACK")
             self._failure = error if is_outcome_unknown(error) else None

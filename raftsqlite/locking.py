@@ -11,6 +11,8 @@ import errno
 import os
 import sqlite3
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from raft.errors import DiskFullError, StoreError, StoreLockedError
 from raft.logs import get_logger
@@ -244,29 +246,20 @@ def is_outcome_unknown(error: BaseException) -> bool:
     return isinstance(error, MemoryError) or not isinstance(error, Exception)
 
 
-class translate_errors:  # noqa: N801 - used like a function, as `contextlib.suppress` is
+@contextmanager
+def translate_errors(error_prefix: str, path: str) -> Iterator[None]:
     """Translate `sqlite3` exceptions in the block into `StoreError` or one of its subclasses.
 
-    An integer that is too large for SQLite raises `ValueError`. This is a class because it wraps
-    every write, and `contextmanager` costs several times as much.
+    An integer that is too large for SQLite raises `ValueError`.
     """
-
-    def __init__(self, error_prefix: str, path: str) -> None:
-        self._prefix, self._path = error_prefix, path
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        if error is None:
-            return
-        prefix, path = self._prefix, self._path
-        if isinstance(error, sqlite3.Error):
-            raise _translate(error, prefix, path) from error
-        if isinstance(error, UnicodeDecodeError):  # SQLite's message quotes the corrupt schema
-            raise StoreError(f"{prefix}: the schema in {path}{_CORRUPTION_ADVICE}") from error
-        if isinstance(error, OverflowError):
-            raise ValueError(f"{prefix}: a number does not fit into 63 bits") from error
+    try:
+        yield
+    except sqlite3.Error as error:
+        raise _translate(error, error_prefix, path) from error
+    except UnicodeDecodeError as error:  # SQLite's message quotes the corrupt schema
+        raise StoreError(f"{error_prefix}: the schema in {path}{_CORRUPTION_ADVICE}") from error
+    except OverflowError as error:
+        raise ValueError(f"{error_prefix}: a number does not fit into 63 bits") from error
 
 
 _CORRUPTION_ADVICE = f" is damaged or is not a database: {REBUILD_ADVICE}"
