@@ -1,6 +1,7 @@
 """Per-peer replication state: log progress (§5.3) and in-flight requests (thesis 10.2.1)."""
 
 from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple
 
 from raft.consensus.replication.heartbeat import ReplicationContext
@@ -89,7 +90,7 @@ class InflightWindow:
 
     Only one thread sends at a time. `is_sending` is True from when a thread claims the next request
     until it has sent it. Other threads do not wait for their turn, but skip sending. The sending
-    thread must therefore check for new entries before it stops.
+    thread must therefore check for new entries after it has cleared the flag, which needs no lock.
     """
 
     def __init__(self, pipeline: AppendPipeline, size: int, now: float) -> None:
@@ -100,7 +101,9 @@ class InflightWindow:
         self._min_size = size  # so many requests may always be in flight
         self.round_trip = 0.0  # as of the latest response; heartbeats measure it without disk time
         # Cached because `isinstance` is slow for protocols.
-        self._prompt_pipeline = pipeline if isinstance(pipeline, PromptPipeline) else None
+        self.can_send_without_blocking: Callable[[int], bool] = (
+            pipeline.has_room if isinstance(pipeline, PromptPipeline) else lambda _size: False
+        )
         self.acknowledged_bytes = (
             pipeline.acknowledged if isinstance(pipeline, WithProgress) else int
         )
@@ -128,13 +131,6 @@ class InflightWindow:
             return max(0.0, self.inflight[0].sent_at + limit - now)
         except IndexError:
             return limit
-
-    def can_send_without_blocking(self, request: AppendEntriesRequest) -> bool:
-        """Return True if `request` can be sent without blocking.
-
-        Called by the sending thread, without the lock.
-        """
-        return self._prompt_pipeline is not None and self._prompt_pipeline.has_room(request.size())
 
 
 def open_pipeline(context: ReplicationContext, server: Server) -> AppendPipeline:

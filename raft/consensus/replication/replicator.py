@@ -481,15 +481,13 @@ class PeerReplicator:
                 request = _build_request(context, next_index)
             else:
                 request = None
-            if request is not None and (may_block or window.can_send_without_blocking(request)):
+            if request and (may_block or window.can_send_without_blocking(request.size())):
                 self._send(window, request)
                 is_sent = True
         finally:
-            with self._lock:
-                window.is_sending = False
-                if not (is_sent or may_block):
-                    self._send_pending = True
-                    self._changed.notify_all()
+            window.is_sending = False
+            if not (is_sent or may_block):
+                self._wake()
         return is_sent
 
     def _send(self, window: InflightWindow, request: AppendEntriesRequest) -> None:
@@ -528,7 +526,8 @@ class PeerReplicator:
                 if self._mark_broken(window):
                     self._record_failure(error)
                 return
-            self._send_inline()
+            if self._send_pending:
+                self._send_inline()
 
     def _handle_response(self, window: InflightWindow, response: AppendEntriesResponse) -> bool:
         """Handle one pipelined response. Return False if the pipeline must be closed."""
