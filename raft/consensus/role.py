@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, ClassVar
 
 from raft.consensus.append_entries import receive_append_entries
@@ -89,6 +90,16 @@ class Role:
             ReadConfirmed: self.on_read_confirmed,
             ReportChanged: lambda _: core.hooks.update_report(),
         }
+        append, vote = partial(receive_append_entries, core), partial(receive_request_vote, core)
+        # The additions receive the requests of all other types.
+        self._receivers: dict[type[Any], Callable[[RPC, Any], None]] = {
+            AppendEntriesRequest: timed(core.metrics, "raft.rpc.appendEntries", append),
+            RequestVoteRequest: timed(core.metrics, "raft.rpc.requestVote", vote),
+            RequestPreVoteRequest: self.on_pre_vote,
+            InstallSnapshotRequest: snapshots.begin,
+            ReadIndexRequest: self.on_read_index,
+            TimeoutNowRequest: partial(receive_timeout_now, core),
+        }
 
     def run(self) -> None:
         """Handle inbox messages until the role changes or the node stops, then call `leave`."""
@@ -175,20 +186,8 @@ class Role:
         """Validate an RPC from a peer, and pass it to the receiver for its request type."""
         request = rpc.command
         self.check_sender(request)
-        if isinstance(request, AppendEntriesRequest):
-            receive = timed(self.core.metrics, "raft.rpc.appendEntries", receive_append_entries)
-            receive(self.core, rpc, request)
-        elif isinstance(request, RequestVoteRequest):
-            with measure(self.core.metrics, "raft.rpc.requestVote"):
-                receive_request_vote(self.core, rpc, request)
-        elif isinstance(request, RequestPreVoteRequest):
-            self.on_pre_vote(rpc, request)
-        elif isinstance(request, InstallSnapshotRequest):
-            self.snapshots.begin(rpc, request)
-        elif type(request) is ReadIndexRequest:
-            self.on_read_index(rpc, request)
-        elif isinstance(request, TimeoutNowRequest):
-            receive_timeout_now(self.core, rpc, request)
+        if receive := self._receivers.get(type(request)):
+            receive(rpc, request)
         else:
             self.core.hooks.on_request(self, rpc, request)
 
