@@ -58,7 +58,7 @@ class ForwardedCall:
     is_at_fault = False  # True once a leader has named it as the cause of a rejection
     is_settled = False  # True once a state machine has reached its entry
     cancel_reason = ""
-    leadership = 0.0  # `LeaderClient.leadership` when the call began
+    leadership = 0.0  # `NodeState.leader_since` when the call began
     refusal = NOT_TRIED  # why the command has not been sent or accepted yet
     # The only term in which the latest attempt can be appended (0 if any), and the value of
     # `ForwardedCalls.restores` before that attempt.

@@ -34,19 +34,16 @@ class Tickets:
     ) -> None:
         """`on_refused` gets a call that was not appended, and whether it was too late."""
         self._calls, self._wake, self._on_refused = calls, wake, on_refused
-        self._waiting: dict[int, ForwardedCall] = {}
+        self.waiting: dict[int, ForwardedCall] = {}
         self._own_receipts: deque[Receipt] = deque()
         self._oldest_term: float = math.inf  # no ticket is from an earlier term
         self.acknowledged: tuple[int, ...] = ()
-
-    def __bool__(self) -> bool:
-        return bool(self._waiting or self._own_receipts)
 
     def add(self, batch: Sequence[ForwardedCall], response: ForwardResponse) -> None:
         """Record that the calls wait at the leader, which has responded with their tickets."""
         for ticket, call in enumerate(batch, response.first_ticket):
             call.ticket, call.sent_in = ticket, (response.term, call.sent_in[1])
-            self._waiting[ticket] = call
+            self.waiting[ticket] = call
             self._oldest_term = min(self._oldest_term, response.term)
 
     def deliver(self, receipt: Receipt) -> None:
@@ -56,7 +53,7 @@ class Tickets:
 
     def receive(self, receipts: Sequence[Receipt]) -> None:
         """Handle the receipts in a response. The next request acknowledges them."""
-        self.acknowledged = tuple([each.ticket for each in receipts])
+        self.acknowledged = tuple([each.ticket for each in receipts]) if receipts else ()
         for each in receipts:
             self._handle_receipt(*each)
 
@@ -64,11 +61,11 @@ class Tickets:
         """Handle this node's own receipts, and the tickets from before its current `term`."""
         while self._own_receipts:
             self._handle_receipt(*self._own_receipts.popleft())
-        if self._waiting and self._oldest_term < term:
+        if self.waiting and self._oldest_term < term:
             self._resend_lost(term)
 
     def _handle_receipt(self, ticket: int, index: int, is_too_late: bool) -> None:
-        call = self._waiting.pop(ticket, None)
+        call = self.waiting.pop(ticket, None)
         if call is None or call.ticket != ticket:
             return  # it says nothing about a later attempt
         if not index:
@@ -81,15 +78,15 @@ class Tickets:
     def _resend_lost(self, term: int) -> None:
         """Resend the calls that a leader before `term` has dropped. The relay resends its own."""
         calls = self._calls
-        for ticket, call in self._waiting.copy().items():
+        for ticket, call in self.waiting.copy().items():
             sent_in, restores = call.sent_in
             if call.ticket != ticket or call.future.done():
-                del self._waiting[ticket]
+                del self.waiting[ticket]
             elif sent_in < term and restores != calls.restores and not call.is_relayed:
                 calls.retry_or_fail(call)  # a snapshot may cover the command
             else:
                 calls.resend_if_lost(call)
-        terms = [call.sent_in[0] for call in self._waiting.copy().values()]
+        terms = [call.sent_in[0] for call in self.waiting.copy().values()]
         self._oldest_term = min(terms, default=math.inf)
 
 

@@ -337,7 +337,7 @@ def test_a_call_that_the_old_leader_has_appended_without_a_receipt_is_not_sent_a
     node.apply_new_term()
 
     assert (call.future.result(0), node.leader.commands) == ("result", [b"x"])
-    assert not node.forwarder.tickets
+    assert not node.forwarder.tickets.waiting
 
 
 def test_a_call_keeps_waiting_during_a_snapshot_that_does_not_cover_it(node):
