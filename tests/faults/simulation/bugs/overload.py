@@ -79,8 +79,8 @@ BUGS = (
         "client keeps its timeout to itself",
         "0.7.0: the node cannot know that a client's call will be late",
         "ClientBatcher.call",
-        "numbered, timeout, chain)",
-        "numbered, None, chain)",
+        "Deadline(THREADS, timeout)",
+        "Deadline(THREADS, None)",
         caught_by="tests/integration/cluster/test_overload.py::test_a_call_that_would_be_late_has_no_effect",
     ),
     bug(
