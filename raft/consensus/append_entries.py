@@ -112,7 +112,7 @@ def receive_append_entries(core: Core, rpc: RPC, request: AppendEntriesRequest) 
         core.fsm.commit(core.state.commit_index)
     leader_records.clear_commit_floor(core, request, commit)
 
-    core.state.set_last_contact(core.runtime.monotonic())
+    core.state.last_contact = core.runtime.monotonic()
     last = core.raft_log.last_index()
     rpc.respond(
         AppendEntriesResponse(

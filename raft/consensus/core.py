@@ -225,13 +225,15 @@ class Core(NodeContext):
         Any such request counts as contact, even a rejected one. Otherwise a follower whose log does
         not match yet would keep starting elections.
         """
-        if write := self.commit_floor.observe_leader(self.state.term):
+        state = self.state
+        if write := self.commit_floor.observe_leader(state.term):
             self.write("first leader", write)
-        if report is not None or leader.id != self.state.leader_header.id:
-            self.state.leader_report = report or ServerReport()
-        self.state.leader_header = leader
-        self.set_leader(leader.id, leader.address)
-        self.state.set_last_contact(self.runtime.monotonic())
+        if report is not None or leader.id != state.leader_header.id:
+            state.leader_report = report or ServerReport()
+        state.leader_header = leader
+        if state.leader != (leader.address, leader.id):
+            self.set_leader(leader.id, leader.address)
+        state.last_contact = self.runtime.monotonic()
 
     def announce_leadership(self, leads: bool) -> None:
         """Publish whether this node leads on `leader_ch` and `Config.notify_ch`. Never blocks."""
@@ -363,7 +365,7 @@ class Core(NodeContext):
             self.disk.submit(
                 "committed configuration", lambda: save_committed_configuration(self.stable, index)
             )
-        _, leader_id = self.state.leader()
+        _, leader_id = self.state.leader
         if (
             leader_id != self.local_id
             and not self.membership.may_lead(leader_id)
@@ -418,7 +420,7 @@ class Core(NodeContext):
 
     def not_leader_error(self, refused: LogType | None = None) -> NotLeaderError:
         """Return a `NotLeaderError` that names the current leader, if one is known."""
-        address, server_id = self.state.leader()
+        address, server_id = self.state.leader
         problem, advice = self.hooks.explain_refusal(refused)
         if problem:
             return NotLeaderError(problem)

@@ -82,7 +82,7 @@ class Follower(Role):
 
     def _may_replace_leader_early(self) -> bool:
         """Return True if a leader is known, and the pre-vote protects it from a mistake."""
-        return self._has_pre_vote() and bool(self.core.state.leader()[1])
+        return self._has_pre_vote() and bool(self.core.state.leader[1])
 
     def _has_pre_vote(self) -> bool:
         core = self.core
@@ -105,9 +105,9 @@ class Follower(Role):
 
     def handle(self, message: Message) -> None:
         """Handle a message, then schedule a test write if the disk has failed in the meantime."""
-        leader = self.core.state.leader()
+        leader = self.core.state.leader
         super().handle(message)
-        if self.core.state.leader() != leader:
+        if self.core.state.leader != leader:
             self.core.hooks.update_report()  # some findings hold only while no leader is known
         self._update_deadline()
 
@@ -138,7 +138,7 @@ class Follower(Role):
             return
         if contact is not None and self._restoring_leader.should_wait(contact):
             return
-        if (leader := core.state.leader()[1]) and contact is not None:
+        if (leader := core.state.leader[1]) and contact is not None:
             core.state.record_event(f"{leader} was not heard for {now - contact:.1f} s")
         core.set_leader("", "")
         if self._may_campaign():
@@ -155,7 +155,7 @@ class Follower(Role):
         """Do the periodic work that has nothing to do with elections."""
         core = self.core
         core.compaction.free_disk_space()
-        is_compared = core.state.leader()[1] and core.epochs.compared_term == core.state.term
+        is_compared = core.state.leader[1] and core.epochs.compared_term == core.state.term
         if is_compared and core.storage_error is None and core.disk.is_healthy():
             core.epochs.advance_if_due(core.state.term, core.state.commit_index)
         core.hooks.update_report()
@@ -183,7 +183,7 @@ class Follower(Role):
             return
         if core.lease_promise.forbids_vote_for(core.local_id):
             return
-        core.state.record_event(f"{core.state.leader()[1]} hung up, and accepts no connection")
+        core.state.record_event(f"{core.state.leader[1]} hung up, and accepts no connection")
         core.set_leader("", "")
         if self._may_campaign(is_timeout=False):
             core.logger.warning("the leader hung up and accepts no connection, starting election")

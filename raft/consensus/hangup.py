@@ -14,7 +14,7 @@ def receive_hangup(core: Core, transport: WithHangups, peer: ServerID) -> None:
 
     A running leader closes its connections too, for example when it reloads its certificates.
     """
-    contact, (address, leader_id) = core.state.last_contact, core.state.leader()
+    contact, (address, leader_id) = core.state.last_contact, core.state.leader
     if peer != leader_id:
         return
     leader = core.hooks.locate_leader(leader_id, address)

@@ -138,7 +138,7 @@ class SnapshotReceiver:
             )
             self._install(meta, received.newest)
         core.mark_configuration()
-        core.state.set_last_contact(core.runtime.monotonic())
+        core.state.last_contact = core.runtime.monotonic()
         rpc.respond(InstallSnapshotResponse(core.header, core.state.term, success=True))
         return is_new
 
@@ -153,7 +153,7 @@ class SnapshotReceiver:
         leader.
         """
         state = self._core.state
-        return request.term == state.term and request.header.id == state.leader()[1]
+        return request.term == state.term and request.header.id == state.leader[1]
 
     def _is_redundant(self, request: InstallSnapshotRequest) -> bool:
         """Return True if this node already has the state that the offered snapshot contains.

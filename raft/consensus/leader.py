@@ -200,8 +200,8 @@ class Leader(Role):
             core.metrics.set_gauge("raft.takesWrites", 0.0)
         # Reset the last contact time, so that the follower waits a full timeout before it
         # campaigns.
-        core.state.set_last_contact(core.runtime.monotonic())
-        if core.state.leader() == (core.header.address, core.local_id):
+        core.state.last_contact = core.runtime.monotonic()
+        if core.state.leader == (core.header.address, core.local_id):
             core.set_leader("", "")
         core.announce_leadership(False)
         core.raft_log.stop_tail_writes()

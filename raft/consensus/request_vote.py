@@ -63,7 +63,7 @@ def receive_request_vote(core: Core, rpc: RPC, request: RequestVoteRequest) -> N
     if is_granted := refusal is None:
         if core.hard_state.voted_for != request.header.id:  # otherwise the vote is already stored
             core.save_hard_state(HardState.voting_for(request))
-        core.state.set_last_contact(core.runtime.monotonic())
+        core.state.last_contact = core.runtime.monotonic()
         core.logger.info("vote granted candidate=%s", request.header.id)
     else:
         # Any peer can request a vote, so rejections are logged at a limited rate.
@@ -121,7 +121,7 @@ def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> Non
 
     Reject the request unless it comes from the current leader and this node is able to lead.
     """
-    leader_id = core.state.leader()[1] or _departed_leader(core, request)
+    leader_id = core.state.leader[1] or _departed_leader(core, request)
     if not leader_id or request.header.id != leader_id:
         raise RemoteError(
             f"{request.header.id} cannot transfer leadership: {core.local_id} does not recognize"
@@ -231,7 +231,7 @@ def _known_leader_rejection(core: Core, request: _Request) -> Refusal | None:
 
     A request from that leader itself is allowed, because it shows that the leader has stepped down.
     """
-    _, leader_id = core.state.leader()
+    _, leader_id = core.state.leader
     if leader_id and request.header.id != leader_id:
         return Refusal(f"leader {leader_id} is known", Cause.KNOWN_LEADER, leader_id)
     if core.lease_promise.forbids_vote_for(request.header.id):

@@ -253,7 +253,7 @@ class Role:
         core, error = self.core, message.error
         if not core.hooks.report_fsm_failure(error):
             return
-        if isinstance(error, TooOldError) and core.is_alone() and not core.state.leader()[1]:
+        if isinstance(error, TooOldError) and core.is_alone() and not core.state.leader[1]:
             core.threads.on_crash("fsm", error)
 
     def on_tail_write_failed(self, message: TailWriteFailed) -> None:

@@ -42,7 +42,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     sender = request.header.id
     if core.incarnations.is_distrusted(sender):
         raise RemoteConflictError(" ".join(map(str, describe_lost_writes(core))))
-    if request.term == core.state.term and sender == core.state.leader()[1]:
+    if request.term == core.state.term and sender == core.state.leader[1]:
         return  # keep following the current leader, even if its removal has since been committed
     if not is_trusted_sender(core, sender or _voter_id_by_address(core, request.header.address)):
         if isinstance(request, AppendEntriesRequest):

@@ -210,7 +210,7 @@ class NodeState:
         self.commit_index = NO_INDEX
         self.applied_index = NO_INDEX  # the last index that the FSM has finished applying
         self.last_contact: float | None = None  # time of the last leader contact; None if never
-        self._leader: tuple[ServerAddress, ServerID] = ("", "")
+        self.leader: tuple[ServerAddress, ServerID] = ("", "")  # empty while none is known
         self.leader_header = RPCHeader()  # of the leader that this server most recently followed
         self.leader_report = ServerReport()  # of that leader; transport threads also set it
         self.leader_since = runtime.monotonic()  # when the known leader last changed
@@ -237,7 +237,7 @@ class NodeState:
         return now
 
     def _read(self) -> PublishedState:
-        (address, server_id), (configuration, index) = self._leader, self._latest_configuration
+        (address, server_id), (configuration, index) = self.leader, self._latest_configuration
         return PublishedState(
             self.role,
             self.term,
@@ -252,25 +252,21 @@ class NodeState:
             index,
         )
 
-    def leader(self) -> tuple[ServerAddress, ServerID]:
-        """Return the known leader's address and id, empty when there is none."""
-        return self._leader
-
     def last_log_index(self) -> int:
         """Return the index of the last log entry."""
         return self._last_log.index
 
     def leaderless_seconds(self) -> float:
         """Return how many seconds the node has been without a known leader, or 0 if it has one."""
-        return 0.0 if self._leader[1] else self._runtime.monotonic() - self.leader_since
+        return 0.0 if self.leader[1] else self._runtime.monotonic() - self.leader_since
 
     def set_role(self, role: RaftState) -> bool:
         """Set the role, and always forget the known leader. Return True if the role changed."""
         with self._lock:
             changed = self.role is not role
             self.role = role
-            if self._leader != ("", ""):
-                self._leader = ("", "")
+            if self.leader != ("", ""):
+                self.leader = ("", "")
                 self.leader_since = self._runtime.monotonic()
         self._waiters.wake_all()
         return changed
@@ -286,10 +282,10 @@ class NodeState:
 
     def set_leader(self, server_id: ServerID, address: ServerAddress) -> bool:
         """Set the known leader. Return True if it changed."""
-        if self._leader == (address, server_id):
+        if self.leader == (address, server_id):
             return False
         with self._lock:
-            self._leader = (address, server_id)
+            self.leader = (address, server_id)
             self.leader_since = self._runtime.monotonic()
         self._waiters.wake_all()
         return True
@@ -331,10 +327,6 @@ class NodeState:
         """Publish the latest configuration, committed or not."""
         self._latest_configuration = (configuration, index)
 
-    def set_last_contact(self, now: float) -> None:
-        """Record `now` as the time of the last contact with the leader."""
-        self.last_contact = now
-
     def try_record_heartbeat(
         self,
         term: int,
@@ -353,7 +345,7 @@ class NodeState:
         with self._lock:
             if self.role is not RaftState.FOLLOWER or self.term != term:
                 return False
-            if self._leader != (address, leader_id):
+            if self.leader != (address, leader_id):
                 return False
             self.last_contact = now
             if promised_until:
@@ -364,10 +356,10 @@ class NodeState:
         """Block until a leader is known, and return it. Return None on timeout or shutdown."""
 
         def is_unknown() -> bool:
-            return not self._leader[1] and self.role is not RaftState.SHUTDOWN
+            return not self.leader[1] and self.role is not RaftState.SHUTDOWN
 
         deadline = Deadline(self._runtime, timeout)
         while is_unknown() and deadline.remaining() != 0.0:
             self._waiters.wait(is_unknown, deadline)
-        leader = self.leader()
+        leader = self.leader
         return leader if leader[1] else None

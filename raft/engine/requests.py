@@ -109,7 +109,7 @@ def _answer_readiness(core: Services, role: Role, request: ReadinessRequest) -> 
 
 def _receive_settings(core: Services, rpc: RPC, request: SettingsRequest) -> None:
     """Apply a cluster-wide settings change. Only the current leader may send one."""
-    if (sender := request.header.id) != core.state.leader()[1]:
+    if (sender := request.header.id) != core.state.leader[1]:
         raise NotLeaderError(f"{core.local_id} does not recognize {sender} as the leader")
     core.settings.change(dict(request.settings), may_wait=False)
     rpc.respond(SettingsResponse(core.header))

@@ -197,7 +197,7 @@ class Services(Core):
 
     def describe_missing_release(self) -> str:
         """Return the problem if this server stands by, and no other applies commands."""
-        standby, leader_id = self.fsm.standby(), self.state.leader()[1]
+        standby, leader_id = self.fsm.standby(), self.state.leader[1]
         if standby is None or not standby.label:
             return ""
         if leader_id:

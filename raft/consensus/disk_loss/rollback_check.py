@@ -50,7 +50,7 @@ def note_rival_leader(core: Core, request: AppendEntriesRequest) -> None:
     A copy from before a membership change can form a majority of its old configuration. That is
     only reported, because no non-member may stop a cluster that has a leader.
     """
-    if core.state.leader()[1] and reveals_rollback(core, request.records):
+    if core.state.leader[1] and reveals_rollback(core, request.records):
         is_new = describe_rival_leader(core) is None
         core.epochs.rival_leader = request.header.id, core.runtime.monotonic()
         if is_new:

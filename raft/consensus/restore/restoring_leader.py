@@ -32,7 +32,7 @@ class RestoringLeader:
     def should_wait(self, contact: float) -> bool:
         """Return True to go on waiting for a leader last heard at `contact`. Starts a probe."""
         core, now = self._core, self._core.runtime.monotonic()
-        address, leader_id = core.state.leader()
+        address, leader_id = core.state.leader
         if not leader_id or core.state.term not in core.restoring_terms:
             return False
         probed_contact, give_up_at = self._give_up

@@ -30,7 +30,7 @@ def assess_health(core: Services, findings: Sequence[Finding] = ()) -> Health:
     )
     if (leadership := core.leadership) is not None:
         return health | _assess_cluster(core, leadership, reports)
-    if not (leader := core.state.leader()[1]):
+    if not (leader := core.state.leader[1]):
         lost = core.elections.last_lost_round
         health["silent"] = list(lost.unreachable) if lost else []
     elif status := ServerStatus.decode(core.state.leader_report.status):

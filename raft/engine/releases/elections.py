@@ -35,7 +35,7 @@ def reason_to_campaign(core: Services) -> str:
     if not core.fsm.standby():
         return ""
     vote_age = core.runtime.monotonic() - core.elections.vote_stored_at
-    if core.state.leader()[1] or vote_age < core.config.election_timeout:
+    if core.state.leader[1] or vote_age < core.config.election_timeout:
         return ""  # the candidate that got the vote may have won
     is_blocking = core.elections.has_recent_refusal(core.state.leaderless_seconds())
     return "a candidate lacks entries of this standby node" if is_blocking else ""

@@ -95,7 +95,7 @@ class StandbyCheck:
 
 def may_get_effects(state: NodeState, leader: LeaderClient) -> bool:
     """Return False if the leader cannot compute the effects that a guest waits for."""
-    if not state.leader()[1]:
+    if not state.leader[1]:
         return True  # the next one may, and until then any follower waits
     applying = ReleaseState.ACTIVE, ReleaseState.SEALED, ReleaseState.PENDING
     return state.leader_report.release.state in applying and not leader.is_local_leader()

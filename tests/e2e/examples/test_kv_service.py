@@ -150,7 +150,7 @@ def test_a_consistent_read_from_a_follower_is_answered_421_with_the_leaders_addr
 ) -> None:
     service.node.apply(encode_member("n2", "10.0.0.2:80")).result(5)
     core = service.node._core
-    monkeypatch.setattr(type(core.state), "leader", lambda self: ("n2:1", "n2"))
+    monkeypatch.setattr(core.state, "leader", ("n2:1", "n2"))
     monkeypatch.setattr(
         Raft, "read_barrier", lambda self, timeout=None: failed(core.not_leader_error())
     )

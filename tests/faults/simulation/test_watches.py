@@ -52,7 +52,7 @@ def test_a_restore_does_not_overtake_a_queued_query(monkeypatch, seed):
 
     def wait_and_stall(self, seconds):
         has_work = wait(self, seconds)
-        if self.queries.has_pending() and self._state.leader()[1] != self._config.local_id:
+        if self.queries.has_pending() and self._state.leader[1] != self._config.local_id:
             self._runtime.event().wait(stall_seconds)
         return has_work
 

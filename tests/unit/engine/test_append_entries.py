@@ -60,7 +60,7 @@ def test_a_leader_with_a_stale_term_is_rejected():
 
     assert (asked.response.success, asked.response.term) == (False, 3)
     assert (stored_terms(node), node.core.state.commit_index) == ([1, 3], 0)
-    assert (node.core.state.leader(), node.core.state.last_contact) == (("", ""), None)
+    assert (node.core.state.leader, node.core.state.last_contact) == (("", ""), None)
 
 
 def test_a_newer_term_is_adopted_and_durable_before_the_answer():
@@ -84,7 +84,7 @@ def test_a_candidate_yields_to_a_leader_of_its_term_or_a_newer_one(term):
 
     assert asked.response.success
     assert (node.core.state.role, node.core.state.term) == (RaftState.FOLLOWER, term)
-    assert node.core.state.leader() == ("n2:1", "n2")
+    assert node.core.state.leader == ("n2:1", "n2")
 
 
 def test_the_leader_is_known_from_its_first_request_on():
@@ -95,7 +95,7 @@ def test_the_leader_is_known_from_its_first_request_on():
     asked = node.ask(append(2, (9, 2), leader="n3"))
 
     assert not asked.response.success
-    assert node.core.state.leader() == ("n3:1", "n3")
+    assert node.core.state.leader == ("n3:1", "n3")
     assert LeaderObservation("n3:1", "n3") in node.events
     assert node.core.state.last_contact == node.runtime.now
 
@@ -306,7 +306,7 @@ def test_a_leader_that_contradicts_what_is_committed_is_refused(prev, new):
     assert isinstance(asked.error, CommittedConflictError)
     assert "is committed" in str(asked.error)
     assert stored_terms(node) == [1, 1, 1, 1]
-    assert node.core.state.leader() == ("", "")
+    assert node.core.state.leader == ("", "")
 
 
 def test_a_leader_with_a_conflicting_history_is_neither_followed_nor_elected():
@@ -540,7 +540,7 @@ def test_a_heartbeat_that_would_change_something_goes_to_the_main_thread(request
 
     assert not asked.is_answered
     assert node.core.inbox.take(node.runtime.now + 1.0) is asked.rpc
-    assert (node.core.state.term, node.core.state.leader()) == (1, ("n2:1", "n2"))
+    assert (node.core.state.term, node.core.state.leader) == (1, ("n2:1", "n2"))
 
 
 def test_a_heartbeat_never_waits_for_the_disk():

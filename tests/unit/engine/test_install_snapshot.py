@@ -126,7 +126,7 @@ def test_a_snapshot_replaces_state_and_log(make):
     assert (published.commit_index, published.applied_index) == (9, 9)
     assert published.configuration == MEMBERS
     assert HardState.load(node.store) == HardState(5)
-    assert node.core.state.leader() == ("n2:1", "n2")
+    assert node.core.state.leader == ("n2:1", "n2")
     assert node.store.get(CLUSTER_ID_KEY) == b"c1"
 
 
@@ -137,7 +137,7 @@ def test_a_leader_with_a_stale_term_is_rejected(make):
 
     assert (asked.response.success, asked.response.term) == (False, 3)
     assert node.snapshots.list() == []
-    assert node.core.state.leader() == ("", "")
+    assert node.core.state.leader == ("", "")
 
 
 def test_a_candidate_yields_to_a_snapshot_of_its_own_term():

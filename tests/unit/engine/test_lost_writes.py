@@ -383,7 +383,7 @@ def test_a_rejected_leader_is_forgotten_with_the_commit_index_that_it_has_report
 
     assert isinstance(overwrite(running).error, CommittedConflictError)
 
-    assert running.core.state.leader() == ("", "")
+    assert running.core.state.leader == ("", "")
     assert running.core.commit_floor.floor == EntryID(0, 0)
 
 

@@ -389,7 +389,7 @@ def test_timeout_now_makes_a_follower_a_candidate():
         RaftState.CANDIDATE,
         True,
     )
-    assert node.core.state.leader() == ("", "")
+    assert node.core.state.leader == ("", "")
     assert node.events[-2] == LeaderObservation("", "")
 
 

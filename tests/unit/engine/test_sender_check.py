@@ -134,7 +134,7 @@ def test_a_stranger_that_leads_without_a_vote_is_followed_no_more():
 
     assert node.deliver(entries_of("x", commit=3)).response.success
 
-    assert node.core.state.leader() == ("", "")
+    assert node.core.state.leader == ("", "")
 
 
 def test_a_stranger_that_is_believed_cannot_take_a_vote_for_good():
@@ -171,7 +171,7 @@ def test_a_leader_is_followed_no_more_once_its_removal_is_committed():
     assert node.deliver(AppendEntriesRequest(header("n2"), 1, 2, 1, (removal,), 2)).response.success
     assert node.deliver(AppendEntriesRequest(header("n2"), 1, 3, 1, (), 3)).response.success
 
-    assert node.core.state.leader() == ("", "")
+    assert node.core.state.leader == ("", "")
     assert isinstance(node.deliver(AppendEntriesRequest(header("n2"), 1)).error, RemoteError)
 
 

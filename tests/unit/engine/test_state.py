@@ -144,7 +144,7 @@ def test_everything_published_is_one_copy(state):
     state.set_last_log(EntryID(3, 8))
     state.set_leader("n2", "n2:1")
     state.set_configuration(servers("n1"), 1)
-    state.set_last_contact(5.0)
+    state.last_contact = 5.0
 
     before = state.published()
     state.set_term(4)
@@ -161,7 +161,7 @@ def test_a_transition_forgets_the_leader(state, role):
 
     changed = state.set_role(role)
 
-    assert state.leader() == ("", "")
+    assert state.leader == ("", "")
     assert changed is (role is not RaftState.FOLLOWER)
 
 

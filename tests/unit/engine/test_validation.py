@@ -48,7 +48,7 @@ def test_an_invalid_request_is_rejected_and_changes_nothing(name):
 
     assert isinstance(asked.error, RemoteError)
     assert HardState.load(node.store) == HardState(1)
-    assert (node.core.state.leader(), node.store.writes, node.crashes) == (("", ""), [], [])
+    assert (node.core.state.leader, node.store.writes, node.crashes) == (("", ""), [], [])
 
 
 def test_a_term_as_far_ahead_as_can_be_is_adopted_and_elections_go_on():

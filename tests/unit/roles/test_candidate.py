@@ -66,7 +66,7 @@ def test_a_majority_of_votes_wins(configuration, granted, wins):
     node.play(Candidate, answers(node, **granted))
 
     assert node.core.state.role is (RaftState.LEADER if wins else RaftState.CANDIDATE)
-    assert node.core.state.leader() == (("n1:1", "n1") if wins else ("", ""))
+    assert node.core.state.leader == (("n1:1", "n1") if wins else ("", ""))
     assert node.core.state.term == TERM + 1
 
 

@@ -126,7 +126,7 @@ def test_the_leader_is_forgotten_when_it_is_silent():
 
     node.play(Follower, heartbeat(), DEADLINE, DEADLINE)
 
-    assert node.core.state.leader() == ("", "")
+    assert node.core.state.leader == ("", "")
     assert LeaderObservation("", "") in node.events
 
 
@@ -386,7 +386,7 @@ def test_a_shorter_heartbeat_timeout_counts_at_once():
 
 def test_a_shorter_timeout_is_counted_from_the_last_contact_and_is_no_stall():
     node = ScriptedNode(config={"heartbeat_timeout": 0.5, "election_timeout": 0.5})
-    node.core.state.set_last_contact(node.runtime.now)
+    node.core.state.last_contact = node.runtime.now
 
     def reload():
         node.core.config.heartbeat_timeout = 0.05

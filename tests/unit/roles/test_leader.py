@@ -370,7 +370,7 @@ def test_stepping_down_is_announced_and_stops_replication():
 
     harness.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
     assert harness.core.leader_ch.get(block=False) is False
-    assert harness.state.leader() == ("", "")
+    assert harness.state.leader == ("", "")
     count = len(harness.transport.calls)
     harness.runtime.advance(5.0)
 
@@ -580,9 +580,7 @@ def test_followers_and_candidates_adopt_a_newer_term(role, pre_vote, kind):
     node.play(role, asked)
 
     assert (node.core.state.role, node.core.state.term) == (RaftState.FOLLOWER, TERM + 1)
-    assert node.core.state.leader() == (
-        ("n2:1", "n2") if kind is AppendEntriesRequest else ("", "")
-    )
+    assert node.core.state.leader == (("n2:1", "n2") if kind is AppendEntriesRequest else ("", ""))
 
 
 def test_a_follower_that_campaigned_for_no_reason_costs_an_election_and_no_more():

@@ -64,7 +64,7 @@ def test_a_sole_voter_waits_ten_election_timeouts_for_absent_servers_and_says_so
 def test_a_node_that_has_had_a_leader_skips_the_startup_probe():
     """That one has removed itself, and may have shut down."""
     node = alone({"n2": OFF})
-    node.core.state.set_last_contact(node.runtime.now)
+    node.core.state.last_contact = node.runtime.now
 
     node.start(Candidate)
 

@@ -106,7 +106,7 @@ BUGS = (
         "NodeState.try_record_heartbeat",
         "            if self.role is not RaftState.FOLLOWER or self.term != term:\n"
         "                return False\n"
-        "            if self._leader != (address, leader_id):\n"
+        "            if self.leader != (address, leader_id):\n"
         "                return False\n",
         "            if self.role is not RaftState.FOLLOWER:\n                return False\n",
         caught_by="tests/unit/engine/test_append_entries.py::test_a_heartbeat_that_would_change_something_goes_to_the_main_thread",

@@ -87,7 +87,7 @@ class RogueServerFaults(FaultGroup):
         Return False for the node's current leader, which may have removed itself during its term.
         """
         members = node._core.membership
-        if node._core.state.leader()[1] == sender:
+        if node._core.state.leader[1] == sender:
             return False
         others = [
             s.node._core.membership for s in self._cluster.live_servers() if s.node is not None
