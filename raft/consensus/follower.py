@@ -105,11 +105,12 @@ class Follower(Role):
 
     def handle(self, message: Message) -> None:
         """Handle a message, then schedule a test write if the disk has failed in the meantime."""
-        leader = self.core.state.leader
+        core, leader = self.core, self.core.state.leader
         super().handle(message)
-        if self.core.state.leader != leader:
-            self.core.hooks.update_report()  # some findings hold only while no leader is known
-        self._update_deadline()
+        if core.state.leader != leader:
+            core.hooks.update_report()  # some findings hold only while no leader is known
+        if core.storage_error is not None or not core.disk.is_healthy():
+            self._update_deadline()
 
     def on_deadline(self) -> None:
         """Retest an unhealthy disk, and start an election if the leader is silent for too long."""
