@@ -47,6 +47,7 @@ class ByteBudget:
     ) -> None:
         """`unwritten_bytes` returns the size of the log entries that are not on disk yet."""
         self._limit = limit
+        self.no_wait = Deadline(runtime, 0.0)  # for callers of `acquire` that must not block
         self._waiters = Waiters(runtime)
         self._used = self._largest_size = 0
         # Size changes not yet added to `_used`.

@@ -47,14 +47,15 @@ class Apply:
     def succeed(self, value: Any = None) -> None:
         """Complete the caller's future with `value`, and release the command's byte budget."""
         self.future.respond(value)
-        self._release()
+        self.release()
 
     def fail(self, error: BaseException) -> None:
         """Fail the caller's future with `error`, and release the command's byte budget."""
         self.future.fail(error)
-        self._release()
+        self.release()
 
-    def _release(self) -> None:
+    def release(self) -> None:
+        """Stop counting the command as pending."""
         budget = self.budget  # read once, because an interrupted caller also fails its command
         if budget is not None:
             budget.release(len(self.data) + len(self.extensions), self)

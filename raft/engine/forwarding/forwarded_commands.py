@@ -8,7 +8,6 @@ from raft.engine.services import Services
 from raft.engine.versions.upgrades import Upgrades
 from raft.futures import IndexFuture
 from raft.messages import ForwardRequest, RelayRequest
-from raft.runtime import Deadline
 from raft.sessions import name_in_log, opens_session
 from raft.types import LogType, ServerID
 
@@ -18,6 +17,9 @@ _MAX_COMMAND_ID_BYTES = 8 * 1024
 # When the leader rejects a batch of forwarded commands, its response lists at most this many of the
 # invalid ones. The rest are reported when the sender retries.
 _MAX_REPORTED_COMMANDS = 100
+# The future of all commands from other members, whose results nobody awaits here.
+_NO_CALLER: IndexFuture[None] = IndexFuture()
+_NO_CALLER.respond(None)
 
 
 class ForwardRejection(NamedTuple):
@@ -55,11 +57,12 @@ def admit_forwarded_commands(
         if fault := fault or upgrades.admit_command(program, call_id, data):
             faults.setdefault(fault, []).append(place)
         total += size
-        applies.append(Apply(LogType.COMMAND, data, call_id, IndexFuture(), core.budget, sender))
+        future = IndexFuture() if sender == core.local_id else _NO_CALLER
+        applies.append(Apply(LogType.COMMAND, data, call_id, future, core.budget, sender))
     if faults:
         reason, places = next(iter(faults.items()))
         return ForwardRejection(reason, tuple(places[:_MAX_REPORTED_COMMANDS]))
-    if not core.budget.acquire(total, Deadline(core.runtime, 0.0), use_reserve=True):
+    if not core.budget.acquire(total, core.budget.no_wait, use_reserve=True):
         return ForwardRejection(f"pending commands on {core.local_id} exceed max_pending_bytes")
     if isinstance(request, RelayRequest):  # this server's state machine must give the results
         for each in applies:
@@ -80,7 +83,7 @@ def complete_forwarded_commands(
     members: dict[ServerID, None] = {}
     for index, apply in committed:
         if apply.origin and apply.origin != core.local_id:
-            apply.succeed()
+            apply.release()
             members[apply.origin] = None
         else:
             own.append((index, apply))

@@ -29,7 +29,6 @@ from raft.engine.services import Services
 from raft.engine.versions.tracker import LIBRARY_PREFIX, is_library_command
 from raft.errors import EnqueueTimeoutError, ProtocolError
 from raft.messages import RPC, ForwardRequest, ForwardResponse, Receipt, Response
-from raft.runtime import Deadline
 from raft.sessions import opens_session
 from raft.types import NO_INDEX, LogType, ServerID
 
@@ -161,7 +160,7 @@ class CommandAdmission:
         first_ticket = core.receipts.issue_tickets(len(request.commands))
         rpc.respond(ForwardResponse(core.header, self._term, first_ticket=first_ticket))
         exempt, now, idle = [], self._now(), self._window.idle_seconds()
-        no_wait, refused_in_order = Deadline(core.runtime, 0.0), list[int]()
+        no_wait, refused_in_order = self._call_bytes.no_wait, list[int]()
         is_full = False  # for the commands without a deadline
         for place, command in enumerate(request.commands):
             ticket, size = first_ticket + place, 0 if is_exempt[place] else sum(map(len, command))

@@ -16,7 +16,7 @@ BUGS = (
         "writes wait for the leader's machine",
         "commands of other servers counted until the leader had applied them",
         "forwarded_commands.complete_forwarded_commands",
-        "apply.succeed()",
+        "apply.release()",
         "own.append((index, apply))",
         caught_by="tests/unit/roles/test_forwarded.py::test_others_write_although_the_leader_s_state_machine_hangs",
     ),
