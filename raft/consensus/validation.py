@@ -7,14 +7,11 @@ term only by as much as a long outage could explain. This keeps the maximum out 
 
 from raft.errors import RemoteError
 from raft.messages import (
-    AdminRequest,
     AppendEntriesRequest,
-    ForwardRequest,
     InstallSnapshotRequest,
-    ReadIndexRequest,
     Request,
-    SettingsRequest,
-    TimeoutNowRequest,
+    RequestPreVoteRequest,
+    RequestVoteRequest,
 )
 from raft.types import NO_INDEX, NO_TERM
 
@@ -24,14 +21,6 @@ MAX_TERM = 2**62
 """The largest term accepted by a server that has no term yet."""
 MAX_INDEX = 2**62
 """The largest index accepted: 146,000 years of writes at a million entries per second."""
-
-_UNCHECKED_REQUEST_TYPES = (
-    TimeoutNowRequest,
-    ForwardRequest,
-    ReadIndexRequest,
-    SettingsRequest,
-    AdminRequest,
-)
 
 
 def check_term(own_term: int, term: int) -> None:
@@ -45,13 +34,14 @@ def check_term(own_term: int, term: int) -> None:
 
 def check_request(own_term: int, request: Request) -> None:
     """Raise `RemoteError` if a request is inconsistent, or has an impossible term or index."""
-    if isinstance(request, _UNCHECKED_REQUEST_TYPES):
-        return
-    check_term(own_term, request.term)
     if isinstance(request, AppendEntriesRequest):
+        check_term(own_term, request.term)
         _check_entries(request)
     elif isinstance(request, InstallSnapshotRequest):
+        check_term(own_term, request.term)
         _check_snapshot(request)
+    elif isinstance(request, (RequestVoteRequest, RequestPreVoteRequest)):
+        check_term(own_term, request.term)
 
 
 def _check_entries(request: AppendEntriesRequest) -> None:
