@@ -577,8 +577,7 @@ class RecentEntries:
 
     def drop_upto(self, last: int) -> None:
         """Remove the entries up to and including index `last` from the cache."""
-        for index in range(self.first, min(last, self.last.index) + 1):
-            self.bytes -= self.logs.pop(index).size()
+        self.shrink(0, last)
         self.first = max(self.first, last + 1)
 
     def reset(self, last: EntryID, first: int) -> None:

@@ -314,8 +314,4 @@ class StoreMaintenance:
 
 def unique_stores[T](stores: Iterable[T]) -> list[T]:
     """Return the stores without duplicates. The log and stable store are often the same object."""
-    distinct: list[T] = []
-    for store in stores:
-        if all(store is not other for other in distinct):
-            distinct.append(store)
-    return distinct
+    return list({id(store): store for store in stores}.values())
