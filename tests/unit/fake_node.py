@@ -46,10 +46,10 @@ class FakeSnapshotter:
     def was_taking(self, _since):
         return self.busy
 
-    def request(self, future=None):
+    def request(self, future=None, *, is_interim=False):
         self.requests.append(future)
 
-    take_now = take_interim = request
+    take_now = request
 
 
 class FakePeers:

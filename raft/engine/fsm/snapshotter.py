@@ -9,6 +9,7 @@ postpone the next one, so `raft backup --before` reaches as far back as without 
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from raft.consensus.context import NodeContext
@@ -45,6 +46,8 @@ _IDLE_SECONDS, _CHEAP_SECONDS = 0.5, 0.1
 _MIN_GROWTH_BYTES = 64 * 1024 * 1024
 # A `PersistentFSM` is rewritten only once the log has grown by this fraction of the last snapshot.
 _STATE_BYTES_PER_LOG_BYTE = 10
+
+type _OnDone = Callable[[BaseException | None], None]
 
 
 class _Request(NamedTuple):
@@ -106,7 +109,7 @@ class Snapshotter:
             for request in drain(self._requests):
                 request.future.fail(ShutdownNotAppliedError("the node is shut down"))
 
-    def take_now(self, on_done: Callable[[BaseException | None], None] = lambda _: None) -> None:
+    def take_now(self, on_done: _OnDone = lambda _: None, *, is_interim: bool = False) -> None:
         """Request a snapshot for the node's own use. Thread-safe.
 
         `on_done` receives the error, or None on success, and must not block.
@@ -115,19 +118,11 @@ class Snapshotter:
         # thread that completes it.
         future = SnapshotFuture()
         future.add_done_callback(lambda done: on_done(done.exception()))
-        self.request(future)
-
-    def take_interim(
-        self, on_done: Callable[[BaseException | None], None] = lambda _: None
-    ) -> None:
-        """Like `take_now`, for an interim snapshot."""
-        future = SnapshotFuture()
-        future.add_done_callback(lambda done: on_done(done.exception()))
-        self.request(future, is_interim=True)
+        self.request(future, is_interim=is_interim)
 
     def keep_outvoted(self, kind: str, verdict: int) -> None:
         """Save the state that a majority has contradicted at entry `verdict`. Thread-safe."""
-        self.take_interim(lambda error: self.kept_states.keep_outvoted(kind, verdict, error))
+        self.take_now(partial(self.kept_states.keep_outvoted, kind, verdict), is_interim=True)
 
     def mark_received(self, snapshot_id: str, index: int) -> None:
         """Make an arriving snapshot interim, unless a regular one is due. Thread-safe."""
@@ -193,9 +188,9 @@ class Snapshotter:
         # during startup count as growth.
         checked_bytes = 0
         while True:
-            request, stopped = self._wait(checked_bytes)
+            request = self._wait(checked_bytes)
             self.kept_states.catch_up()
-            if stopped:
+            if request is None and self._stopped:
                 return
             if request is not None:
                 self._take_requested(*request)
@@ -203,7 +198,8 @@ class Snapshotter:
                 self._take_automatic()
             checked_bytes = self._fsm.applied_bytes
 
-    def _wait(self, checked_bytes: int) -> tuple[_Request | None, bool]:
+    def _wait(self, checked_bytes: int) -> _Request | None:
+        """Return the next request, or None if it is time for a check or for the thread to end."""
         at = self._next_check_time()
         while not self._stopped:
             self.kept_states.catch_up()
@@ -213,20 +209,19 @@ class Snapshotter:
                 except IndexError:
                     continue  # a concurrent shutdown has already failed the request
                 self._current = request.future
-                return request, False
+                return request
             if self._reloaded:
                 self._reloaded = False
                 at = self._next_check_time()
             remaining = at - self._runtime.monotonic()
-            if remaining <= 0 or self._exceeds_growth_threshold(
-                self._fsm.applied_bytes - checked_bytes
-            ):
-                return None, False
+            growth = self._fsm.applied_bytes - checked_bytes
+            if remaining <= 0 or self._exceeds_growth_threshold(growth):
+                break
             if not self.takes_idle_snapshots:
                 self._wakeup.wait(remaining)
             elif self._wait_until_idle(remaining) and self.is_sole_voter() and self._is_cheap():
                 self._take_automatic(is_interim=True)
-        return None, True
+        return None
 
     def _wait_until_idle(self, timeout: float) -> bool:
         """Wait briefly. Return True if no command has come, and the snapshot lacks earlier ones."""

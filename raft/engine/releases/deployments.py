@@ -392,7 +392,7 @@ class Deployments:
         is_due = self._ticked_at > self._snapshot_asked_at + self._stall_limit
         if is_missing and is_due and not core.snapshotter.is_busy():
             self._snapshot_asked_at = self._ticked_at
-            core.snapshotter.take_interim()
+            core.snapshotter.take_now(is_interim=True)
 
     def _adopt_if_due(self, voters: Reports) -> Finding | None:
         """Open the first release once all voters have a name, or those that lack one are gone."""

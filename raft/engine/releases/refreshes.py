@@ -36,7 +36,7 @@ class Refreshes:
         now = core.runtime.monotonic()
         if now >= max(self._began_at, self._ended_at) + max(seconds, factor * duration):
             self._began_at = now
-            core.snapshotter.take_interim(self._on_taken)
+            core.snapshotter.take_now(self._on_taken, is_interim=True)
 
     def _on_taken(self, _: BaseException | None) -> None:
         self._ended_at = self._core.runtime.monotonic()
