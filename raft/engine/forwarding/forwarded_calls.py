@@ -153,7 +153,7 @@ class ForwardedCalls:
         # Returns the index at which an entry's command first took effect.
         self.first_index: Callable[[Log], int] = attrgetter("index")
         self.restores = 0  # how often the FSM has skipped entries
-        self._by_id: dict[bytes, ForwardedCall] = {}
+        self.by_id: dict[bytes, ForwardedCall] = {}
         # Calls by the (term, index) that a leader assigned to them. Two leaders may assign the same
         # index to different commands, and only the committed log shows which one took effect.
         self._by_entry: dict[tuple[int, int], ForwardedCall] = {}
@@ -165,7 +165,7 @@ class ForwardedCalls:
 
     def add(self, call: ForwardedCall) -> None:
         """Register a call before it is sent, so that its result can be delivered."""
-        self._by_id[call.id] = call
+        self.by_id[call.id] = call
 
     def change_id(self, call: ForwardedCall, call_id: bytes) -> None:
         """Change the id of a call.
@@ -174,31 +174,31 @@ class ForwardedCalls:
         unregisters the id. This method checks the future last, so the new id is never left
         registered for a dropped call.
         """
-        old, self._by_id[call_id] = call.id, call
+        old, self.by_id[call_id] = call.id, call
         call.id = call_id
-        self._by_id.pop(old, None)
+        self.by_id.pop(old, None)
         if call.future.done():
-            self._by_id.pop(call_id, None)
+            self.by_id.pop(call_id, None)
 
     def drop(self, call: ForwardedCall) -> None:
         """Unregister a call whose caller has given up or already has the result."""
         call.future.fail(OutcomeUnknownError("the caller stopped waiting for the result"))
-        self._by_id.pop(call.id, None)
+        self.by_id.pop(call.id, None)
 
     def recall(self, futures: Container[object]) -> None:
         """Recall the calls that have these futures: see `ForwardedCall.recall`."""
-        for call in self._by_id.copy().values():
+        for call in self.by_id.copy().values():
             if call.future in futures:
                 call.future.add_done_callback(partial(lambda call, _: self.drop(call), call))
                 call.recall()
 
     def pending(self) -> list[ForwardedCall]:
         """Return the calls whose callers are still waiting."""
-        return list(self._by_id.copy().values())
+        return list(self.by_id.copy().values())
 
     def has_pending(self) -> bool:
         """Return True if any caller is still waiting."""
-        return bool(self._by_id)
+        return bool(self.by_id)
 
     def awaits(self, commit_index: int) -> bool:
         """Return True if a caller waits for an entry up to `commit_index`."""
@@ -206,7 +206,7 @@ class ForwardedCalls:
 
     def is_pending(self, call: ForwardedCall) -> bool:
         """Return True if a caller is still waiting for the call's result."""
-        return call.id in self._by_id
+        return call.id in self.by_id
 
     def record_entry(self, call: ForwardedCall, index: int, term: int) -> None:
         """Record the index and term of the entry in which the leader appended the command."""
@@ -233,20 +233,11 @@ class ForwardedCalls:
 
     # ---- called on the FSM thread ----
 
-    def future_of(self, log: Log) -> ApplyFuture | None:
-        """Return the future of the call that waits for an entry's result, if there is one."""
-        call = self._by_id.get(log.extensions)
-        return None if call is None else call.future
-
-    def find(self, logs: Sequence[Log]) -> Sequence[bool]:
-        """Return whether a call waits for each entry, or () if there is no call."""
-        return [log.extensions in self._by_id for log in logs] if self._by_id else ()
-
     def applied(self, logs: Sequence[Log], results: Sequence[Any]) -> None:
         """Deliver the results of applied commands, and resend commands whose entries were lost."""
-        if self._by_id:
+        if self.by_id:
             for log, result in zip(logs, results, strict=True):
-                call = self._by_id.get(log.extensions)
+                call = self.by_id.get(log.extensions)
                 # Check the id second, because the relay's answer may lead to a new one.
                 if call is not None and not call.is_relayed and call.id == log.extensions:
                     self._by_entry.pop((log.term, log.index), None)
@@ -300,7 +291,7 @@ class ForwardedCalls:
             call.future.fail(result.error)
         else:
             call.future.respond(result)
-        self._by_id.pop(call.id, None)
+        self.by_id.pop(call.id, None)
 
     def restored(self, upto: int) -> None:
         """Retry or fail the calls whose entries a restored snapshot covers.
@@ -317,7 +308,7 @@ class ForwardedCalls:
     def retry_or_fail(self, call: ForwardedCall, why: str = _SKIPPED) -> None:
         """Resend a command that may have taken effect, or fail its call if that is not safe."""
         if self.is_pending(call) and not self._retry(call, why, True):
-            self._by_id.pop(call.id, None)
+            self.by_id.pop(call.id, None)
             call.future.fail(OutcomeUnknownError(why))
 
     def abandon(self) -> None:
@@ -333,9 +324,9 @@ class ForwardedCalls:
         A call fails with `unsent` if its command certainly had no effect, and with `sent`
         otherwise.
         """
-        while self._by_id:
+        while self.by_id:
             try:
-                _, call = self._by_id.popitem()
+                _, call = self.by_id.popitem()
             except KeyError:
                 return
             # Copy the error so that each caller gets its own traceback.

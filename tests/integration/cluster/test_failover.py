@@ -292,7 +292,7 @@ def test_a_client_takes_along_what_its_node_cannot_send_to_the_leader(
             assert is_dialing.wait(WAIT_TIMEOUT)
             queued = pool.submit(client.call, b"queued", WAIT_TIMEOUT)
             query, barrier = pool.submit(client.query, b"four", WAIT_TIMEOUT), client.read_barrier()
-            wait_for(lambda: len(reads) == len(core.forwarder.calls._by_id) == 2, WAIT_TIMEOUT)
+            wait_for(lambda: len(reads) == len(core.forwarder.calls.by_id) == 2, WAIT_TIMEOUT)
             monkeypatch.setattr(ports[0].member.node, "is_ready", lambda: False)
             allow_move()
 
@@ -300,7 +300,7 @@ def test_a_client_takes_along_what_its_node_cannot_send_to_the_leader(
             assert barrier.result(WAIT_TIMEOUT)
 
         assert dialing.result(WAIT_TIMEOUT) == 3
-    wait_for(lambda: not connection.is_open and not core.forwarder.calls._by_id, WAIT_TIMEOUT)
+    wait_for(lambda: not connection.is_open and not core.forwarder.calls.by_id, WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
