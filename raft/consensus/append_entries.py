@@ -38,12 +38,12 @@ def receive_heartbeat(core: Core, rpc: RPC) -> None:
             request.header.address,
             core.runtime.monotonic(),
             promised_until,
+            request.report,
         )
     ):
         last = core.raft_log.last_index()
         epoch = core.epochs.latest() if core.epochs.compared_term == request.term else 0
         record_announcement(core, request)
-        core.state.leader_report = request.report or core.state.leader_report
         rpc.respond(
             AppendEntriesResponse(
                 core.header,

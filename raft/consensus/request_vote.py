@@ -143,9 +143,9 @@ def receive_timeout_now(core: Core, rpc: RPC, request: TimeoutNowRequest) -> Non
         "received leadership transfer request, starting election by=%s", request.header.id
     )
     core.state.record_event(f"{leader_id} hands leadership to {core.local_id}")
-    core.state.leader_report = report  # the former leader may stop before it answers the next
     core.elections.transfer_candidacy = True
-    core.set_leader("", "")
+    core.set_leader("", "")  # first, so that no heartbeat can replace the report
+    core.state.leader_report = report  # the former leader may stop before it answers the next
     core.become(RaftState.CANDIDATE)
     rpc.respond(TimeoutNowResponse(core.header))
 

@@ -212,7 +212,7 @@ class NodeState:
         self.last_contact: float | None = None  # time of the last leader contact; None if never
         self.leader: tuple[ServerAddress, ServerID] = ("", "")  # empty while none is known
         self.leader_header = RPCHeader()  # of the leader that this server most recently followed
-        self.leader_report = ServerReport()  # of that leader; transport threads also set it
+        self.leader_report = ServerReport()  # of that leader; a heartbeat sets it under the lock
         self.leader_since = runtime.monotonic()  # when the known leader last changed
         # For lease reads, this server promises to vote only for its leader for a while. This holds
         # that leader's id and the time at which the promise expires (see `LeasePromise`).
@@ -334,6 +334,7 @@ class NodeState:
         address: ServerAddress,
         now: float,
         promised_until: float = 0.0,
+        report: ServerReport | None = None,
     ) -> bool:
         """Record a heartbeat from the leader without involving the main thread. Thread-safe.
 
@@ -347,7 +348,7 @@ class NodeState:
                 return False
             if self.leader != (address, leader_id):
                 return False
-            self.last_contact = now
+            self.last_contact, self.leader_report = now, report or self.leader_report
             if promised_until:
                 self.lease_promise = (leader_id, max(promised_until, self.lease_promise[1]))
             return True

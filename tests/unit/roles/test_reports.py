@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raft.codec import decode_message, encode_message
+from raft.consensus.append_entries import receive_heartbeat
 from raft.errors import ProtocolError
 from raft.messages import (
     AppendEntriesRequest,
@@ -12,9 +13,10 @@ from raft.messages import (
     RPCHeader,
     ServerReport,
     StopRequest,
+    TimeoutNowRequest,
 )
 from raft.status.release_state import ReleaseReport
-from raft.testing.script import ScriptedNode, entries, header
+from raft.testing.script import Asked, ScriptedNode, entries, header
 from tests.unit.roles.fixtures import TERM, LeaderHarness
 
 HEARTBEAT = AppendEntriesRequest(header("n2"), 1, report=ServerReport())
@@ -70,6 +72,30 @@ def test_a_leader_without_a_report_does_not_inherit_that_of_the_previous_one():
     node.ask(AppendEntriesRequest(header("n3"), 2))
 
     assert node.core.state.leader_report == ServerReport()
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        TimeoutNowRequest(header("n2"), 1, STANDBY),
+        AppendEntriesRequest(header("n3"), 2, report=STANDBY),
+    ],
+    ids=["transfer", "next leader"],
+)
+def test_a_heartbeat_that_the_main_thread_overtakes_does_not_replace_a_later_report(request_):
+    node = ScriptedNode()
+    node.ask(HEARTBEAT)
+    record = node.core.state.try_record_heartbeat
+
+    def record_and_fall_behind(*arguments):
+        is_recorded = record(*arguments)
+        assert node.ask(request_).error is None
+        return is_recorded
+
+    node.core.state.try_record_heartbeat = record_and_fall_behind
+    receive_heartbeat(node.core, Asked(HEARTBEAT).rpc)
+
+    assert node.core.state.leader_report == STANDBY
 
 
 def test_the_leader_has_a_report_before_its_first_heartbeat():
