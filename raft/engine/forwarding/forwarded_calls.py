@@ -196,10 +196,6 @@ class ForwardedCalls:
         """Return the calls whose callers are still waiting."""
         return list(self.by_id.copy().values())
 
-    def has_pending(self) -> bool:
-        """Return True if any caller is still waiting."""
-        return bool(self.by_id)
-
     def awaits(self, commit_index: int) -> bool:
         """Return True if a caller waits for an entry up to `commit_index`."""
         return any(NO_INDEX < call.future.index() <= commit_index for call in self.pending())

@@ -100,7 +100,7 @@ def test_a_command_waits_through_a_restart_of_its_endpoint_and_an_election(start
     site.client.call(b"first", WAIT_TIMEOUT)
     site.lose_majority()
     future = site.client.apply(b"second", within=within)
-    wait_for(site.follower.node._core.forwarder.calls.has_pending, WAIT_TIMEOUT)
+    wait_for(site.follower.node._core.forwarder.calls.pending, WAIT_TIMEOUT)
 
     site.endpoint.close()
     site.serve()

@@ -93,7 +93,7 @@ def test_the_commands_behind_a_withdrawn_one_are_never_sent():
 
     assert node.wire.requests == [[b"a"], [b"b"]]
     assert errors([c, d, e]) == [EnqueueTimeoutError] * 3
-    assert not node.forwarder.calls.has_pending()
+    assert not node.forwarder.calls.pending()
 
 
 @pytest.mark.parametrize("positions", [(), (0,)], ids=["whole request", "first command"])
