@@ -27,8 +27,7 @@ class StoreClaim:
         self.owner = owner
         self._pid = os.getpid()
         self._stores: dict[int, weakref.ref[Any]] = {}
-        if stores:
-            self.add(*stores)
+        self.add(*stores)
 
     def add(self, *stores: object) -> None:
         """Claim these stores, or release all and raise as the constructor does."""
