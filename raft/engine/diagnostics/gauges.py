@@ -47,11 +47,9 @@ class Gauges:
         self._store = core.log_store if isinstance(core.log_store, MeasuredStore) else None
         self._lags: dict[ServerID, int] = {}  # each peer's replication lag in the previous report
         self._was_leader = False  # whether this server was the leader in the previous report
-        # The statistics of each durable function at the time of the previous report.
-        self._functions: dict[str, dict[str, Any]] = {}
-        # Whether gauges have been reported before. The first report omits the event counters of
-        # durable functions, because those events may come from replaying the log.
-        self._has_reported = False
+        # The statistics of each durable function in the previous report. The first report omits
+        # the event counters, because those events may come from replaying the log.
+        self._functions: dict[str, dict[str, Any]] | None = None
 
     def run(self) -> None:
         """Run the loop of the metrics thread."""
@@ -129,10 +127,8 @@ class Gauges:
             emit("raft.certificate.secondsLeft", seconds)
         if (age := core.last_backup.age()) is not None:
             emit("raft.backup.age", 1000 * age)
-        if core.features.shared_fsm is not None:
-            self._report_functions(
-                core.features.shared_fsm.functions(), now.role is RaftState.LEADER
-            )
+        if (shared := core.features.shared_fsm) is not None:
+            self._report_functions(shared.functions(), now.role is RaftState.LEADER)
 
     def _report_functions(self, functions: dict[str, dict[str, Any]], leads: bool) -> None:
         """Emit the metrics of durable functions.
@@ -140,22 +136,21 @@ class Gauges:
         Every server sees every event, so only the leader increments the event counters.
         """
         emit, seconds = self._metrics.set_gauge, self._core.runtime.wall_time_ns() / 1e9
+        previous, counts_events = self._functions or {}, leads and self._functions is not None
         # Include removed functions, because a sink would otherwise keep their last values.
-        for name in self._functions | functions:
+        for name in previous | functions:
             found, label = functions.get(name, {}), ("function", name)
             for state in ("ready", "running", "waiting", "failed"):
                 emit("raft.runs.count", found.get(state, 0), (label, ("state", state)))
             emit("raft.runs.workers", found.get("workers", 0), (label,))
             age = max(0.0, seconds - (found.get("ready_since") or seconds))
             emit("raft.runs.oldestReadyAge", 1000 * age, (label,))
-            before = self._functions.get(name, {}).get("events", {})
-            for event, count in (
-                found.get("events", {}).items() if leads and self._has_reported else ()
-            ):
+            before = previous.get(name, {}).get("events", {})
+            for event, count in found.get("events", {}).items() if counts_events else ():
                 more = count - before.get(event, 0)
                 labels = label, ("event", event)
                 self._metrics.incr_counter("raft.runs.events", more if more >= 0 else count, labels)
-        self._functions, self._has_reported = functions, True
+        self._functions = functions
 
     def _oldest_log_age(self) -> float:
         """Return the age of the oldest entry in milliseconds, or 0 if it is missing or undated."""

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from raft.consensus.bootstrap import FIRST_INDEX
 from raft.consensus.state import PublishedState
 from raft.encoding.refusals import Cause
 from raft.engine.diagnostics.peer_reports import PeerReports
@@ -100,10 +101,8 @@ def duplicate_ids(core: Services, peers: list[Peer]) -> Iterator[Finding]:
     The configuration may list a host name where the server advertises an IP address. The candidate
     is therefore compared with the address that the responding member advertises.
     """
-    asker, advertised = (
-        _recent_outside_candidate(core),
-        {each.id: each.address for each in core.peer_headers()},
-    )
+    asker = _recent_outside_candidate(core)
+    advertised = {each.id: each.address for each in core.peer_headers()}
     for peer in peers:
         if asker is None or peer.id != asker.id or peer.failures:
             continue
@@ -119,9 +118,8 @@ def duplicate_ids(core: Services, peers: list[Peer]) -> Iterator[Finding]:
 
 def servers_never_added(core: Services, now: PublishedState) -> Iterator[Finding]:
     """Yield a finding for each server that `open_node` lists but the cluster never added."""
-    first = 1  # log index of the bootstrap configuration
     for server_id, address in core.seed_addresses.items():
-        if now.configuration_index == first and now.configuration.server(server_id) is None:
+        if now.configuration_index == FIRST_INDEX and now.configuration.server(server_id) is None:
             yield Finding(
                 Kind.MEMBERS,
                 f"MEMBERS names {server_id}, which is not a member: run `raft add {server_id}"
