@@ -125,20 +125,15 @@ class CommitStallDetector:
 
     def _report_stall(self) -> LeadershipLostError:
         core = self._core
-        config = core.config
-        longest = max(
-            config.commit_stall_timeout, _STALL_BACKOFF_TIMEOUTS * config.election_timeout
-        )
-        pause = core.elections.record_stall(
-            _STALL_BACKOFF_TIMEOUTS * config.election_timeout, longest
-        )
+        shortest = _STALL_BACKOFF_TIMEOUTS * core.config.election_timeout
+        longest = max(shortest, core.config.commit_stall_timeout)
+        pause = core.elections.record_stall(shortest, longest)
         count(core.metrics, "raft.transition.commit_stall")
         awaited = self._commitment.next_index_to_commit()
         lacking = [i for i, m in self._commitment.match_indexes().items() if m < awaited]
         reason = (
             f"nothing was committed for {self._stalled_seconds:.1f} s though heartbeats are"
-            " answered: entry"
-            f" {awaited} does not get to {', '.join(lacking)}"
+            f" answered: entry {awaited} does not get to {', '.join(lacking)}"
         )
         core.logger.error(
             "commit stalled, stepping down and pausing so that another server can be elected"

@@ -90,20 +90,12 @@ def next_configuration(
 def _changed_servers(
     current: Configuration, kind: ChangeKind, server_id: ServerID, address: ServerAddress
 ) -> list[Server]:
-    servers = []
-    found = False
-    for server in current.servers:
-        if server.id != server_id:
-            servers.append(server)
-            continue
-        found = True
-        if kind is not ChangeKind.REMOVE_SERVER:
-            servers.append(_changed_server(server, kind, address))
-    if not found and kind is ChangeKind.ADD_VOTER:
-        servers.append(Server(server_id, address, VOTER))
-    if not found and kind is ChangeKind.ADD_NONVOTER:
+    if kind is ChangeKind.REMOVE_SERVER:
+        return [each for each in current.servers if each.id != server_id]
+    servers = list(current.servers)
+    if kind in (ChangeKind.ADD_VOTER, ChangeKind.ADD_NONVOTER) and not current.server(server_id):
         servers.append(Server(server_id, address, NONVOTER))
-    return servers
+    return [_changed_server(i, kind, address) if i.id == server_id else i for i in servers]
 
 
 def _changed_server(server: Server, kind: ChangeKind, address: ServerAddress) -> Server:

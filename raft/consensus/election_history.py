@@ -163,11 +163,10 @@ class ElectionHistory:
     ) -> None:
         """Record and log a lost round. `reasons` explains each rejected or failed vote request."""
         voters = [server.id for server in configuration.voters()]
-        withheld = {peer: reasons.get(peer, Refusal()) for peer in voters if peer not in granted}
-        refusals = {
-            peer: each._replace(reason=_sanitize_reason(each.reason) or "no answer")
-            for peer, each in withheld.items()
-        }
+        refusals = {peer: reasons.get(peer, Refusal()) for peer in voters if peer not in granted}
+        for peer, each in refusals.items():
+            reason = " ".join(each.reason.split())[:_MAX_REASON_LENGTH]
+            refusals[peer] = each._replace(reason=reason or "no answer")
         silent = [peer for peer in refusals if peer in unreachable]
         self.last_lost_round = LostRound(len(voters) - len(refusals), len(voters), refusals, silent)
         should_warn = warn and self._throttle.allow()
@@ -204,7 +203,3 @@ class DisruptiveServers:
     def is_ignored(self, server_id: ServerID) -> bool:
         """Return True if newer terms reported by this server are currently ignored."""
         return self._runtime.monotonic() < self._ignored_until.get(server_id, 0.0)
-
-
-def _sanitize_reason(reason: str) -> str:
-    return " ".join(reason.split())[:_MAX_REASON_LENGTH]

@@ -212,16 +212,12 @@ class MembershipChanges:
         last_contacts = self._peers.last_contacts()
         now = self._core.runtime.monotonic()
         for server_id, entry in list(self._catching_up.items()):
+            contact = max(last_contacts.get(server_id, now), entry.round_started_at)
             if entry.message.deadline.is_over() and entry.is_restoring:
                 self._fail_catch_up(server_id, "did not restore its snapshot in time", "none")
             elif entry.message.deadline.is_over():
                 self._fail_catch_up(server_id, "did not catch up in time")
-            elif (
-                self._core.seconds_since_contact(
-                    max(last_contacts.get(server_id, now), entry.round_started_at)
-                )
-                > timeout
-            ):
+            elif self._core.seconds_since_contact(contact) > timeout:
                 self._fail_catch_up(server_id, "does not answer")
             elif entry.round_ended_at is not None and now >= entry.check_at:
                 self._promote_if_restored(server_id, entry, entry.round_ended_at)
@@ -420,12 +416,8 @@ class MembershipChanges:
             del self._catching_up[server_id]
             # The request's `prev_index` and deadline applied to adding the server as a non-voter.
             # They do not apply to its promotion.
-            promotion = replace(
-                entry.message,
-                prev_index=NO_INDEX,
-                deadline=Deadline(self._core.runtime, None),
-                catch_up=False,
-            )
+            never = Deadline(self._core.runtime, None)
+            promotion = replace(entry.message, prev_index=NO_INDEX, deadline=never, catch_up=False)
             self._promotions.append(promotion)
 
     def _fail_catch_up(self, server_id: ServerID, reason: str, error: str = "") -> None:

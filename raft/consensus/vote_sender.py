@@ -37,7 +37,7 @@ class VoteSender:
         try:
             self.core.threads.spawn(f"vote-{self.server.id}", self._run)
         except NoThreadError as error:
-            self.core.inbox.post(self._without_response(reason=str(error)))
+            self.core.inbox.post(self._without_response(str(error)))
             if self.core.threads.spawn_warning_throttle.allow():
                 self.core.logger.warning(
                     "failed to send vote request peer=%s error=%s", self.server.id, error
@@ -47,28 +47,19 @@ class VoteSender:
         try:
             vote = self._request_vote()
         except RemoteError as error:
-            vote = self._without_response(reason=str(error))
+            vote = self._without_response(str(error))
         except (RaftError, OSError) as error:
             self.core.logger.debug("vote request failed peer=%s error=%s", self.server.id, error)
-            vote = self._without_response(reason=describe_error(error))
+            vote = self._without_response(describe_error(error))
             if isinstance(error, ClusterMismatchError):
                 vote = replace(vote, is_foreign=True)
             else:
                 vote = replace(vote, members_index=None, is_unreachable=is_unreachable(error))
         self.core.inbox.post(vote)
 
-    def _is_pre_vote(self) -> bool:
-        return isinstance(self.request, RequestPreVoteRequest)
-
-    def _without_response(self, *, granted: bool = False, reason: str = "") -> VoteReceived:
-        return VoteReceived(
-            self.round,
-            self.server.id,
-            self._is_pre_vote(),
-            self.request.term,
-            granted,
-            reason=reason,
-        )
+    def _without_response(self, reason: str) -> VoteReceived:
+        is_pre_vote, term = isinstance(self.request, RequestPreVoteRequest), self.request.term
+        return VoteReceived(self.round, self.server.id, is_pre_vote, term, False, reason=reason)
 
     def _request_vote(self) -> VoteReceived:
         transport, server, request = self.core.transport, self.server, self.request
@@ -77,15 +68,14 @@ class VoteSender:
         if isinstance(request, RequestVoteRequest):
             with measure(self.core.metrics, "raft.candidate.electSelf"):
                 response = transport.request_vote(server.id, server.address, request, timeout)
-        elif isinstance(transport, WithPreVote):
+        else:
+            assert isinstance(transport, WithPreVote)  # or nobody would have asked for a pre-vote
             with measure(self.core.metrics, "raft.candidate.preElectSelf"):
                 response = transport.request_pre_vote(server.id, server.address, request, timeout)
-        else:
-            return self._without_response(granted=True)
         return VoteReceived(
             self.round,
             server.id,
-            self._is_pre_vote(),
+            isinstance(request, RequestPreVoteRequest),
             response.term,
             response.granted,
             response.header.incarnation,

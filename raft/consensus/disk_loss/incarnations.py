@@ -88,9 +88,11 @@ def save_incarnation(stable: StableStore, incarnation: str) -> None:
         stable.set(INCARNATION_KEY, incarnation.encode())
 
 
-def forget_incarnations(stable: StableStore) -> None:
-    """Forget the ids of all voters' data directories, after a recovery replaced the membership."""
+def reset_after_recovery(stable: StableStore) -> None:
+    """Forget the voters' incarnations, a rollback and the commit floor of the former cluster."""
     stable.set(INCARNATION_RECORDS_KEY, dumps([]))
+    stable.set(ROLLED_BACK_KEY, b"")
+    _clear_commit_floor(stable)
 
 
 def readmission_mark(server_id: ServerID) -> bytes:
@@ -257,11 +259,8 @@ class Incarnations:
         """
         records = [record for record in self.records if record.incarnation != _DISTRUSTED]
         if leader.incarnation:
-            records.append(
-                IncarnationRecord(
-                    leader.id, leader.incarnation, self._membership.latest_index, epoch
-                )
-            )
+            since = self._membership.latest_index
+            records.append(IncarnationRecord(leader.id, leader.incarnation, since, epoch))
         return tuple(records)
 
     def records_for_rollback_check(self, server_id: ServerID) -> tuple[IncarnationRecord, ...]:
@@ -284,10 +283,9 @@ class Incarnations:
 
     def prepare_record(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
         """Record the id of a voter's data directory. Return a function that writes it to disk."""
-        self._merge_records(
-            [IncarnationRecord(server_id, incarnation, self._membership.latest_index)]
-        )
-        return self._prepare_write(self._latest_records.values())
+        record = IncarnationRecord(server_id, incarnation, self._membership.latest_index)
+        self._merge_records([record])
+        return self._prepare_write()
 
     def _merge_records(self, records: Iterable[IncarnationRecord]) -> None:
         for record in records:
@@ -328,7 +326,7 @@ class Incarnations:
         leader_index = next((i.since for i in records if i.server_id == leader), MAX_UINT64)
         learned = [record for record in records if self._is_newer(record, matched, leader_index)]
         self._merge_records(learned)
-        return self._prepare_write(self._latest_records.values()) if learned else None
+        return self._prepare_write() if learned else None
 
     def prepare_admission(self, matched_index: int) -> Callable[[], None] | None:
         """Adopt a leader's record of this server, if the log now matches up to its index.
@@ -336,7 +334,7 @@ class Incarnations:
         Return a function that writes it to disk, or None if no write is needed.
         """
         must_write = self.proof.confirm(matched_index)
-        return self._prepare_write(self._latest_records.values()) if must_write else None
+        return self._prepare_write() if must_write else None
 
     def prepare_clear(self) -> Callable[[], None]:
         """Drop all records, because this server's disk was rolled back and they are outdated.
@@ -345,7 +343,7 @@ class Incarnations:
         """
         self._latest_records = {}
         self.proof.reset()
-        return self._prepare_write(())
+        return self._prepare_write()
 
     def forget_removed(self, committed: Configuration) -> None:
         """Drop the records of servers that are not in the committed configuration.
@@ -374,7 +372,7 @@ class Incarnations:
             # Do not copy from `_latest_records`: a record must not count before it is durable.
             with self._records_lock:
                 self.records = tuple(map(older, self.records))
-            self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
+            self._disk.submit("incarnations", self._prepare_write())
 
     def clear_distrust(self) -> None:
         """Trust leaders again after a snapshot has replaced the log that they contradicted.
@@ -393,7 +391,7 @@ class Incarnations:
         if gone:
             with self._records_lock:
                 self.records = tuple(record for record in self.records if record not in gone)
-            self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
+            self._disk.submit("incarnations", self._prepare_write())
 
     def _is_newer(self, record: IncarnationRecord, matched: int, leader_index: int) -> bool:
         own = self._latest_records.get(record.server_id)
@@ -432,13 +430,9 @@ class Incarnations:
         """
         self.last_change = log.index, log.extensions
         try:
-            pins = (
-                unpack_incarnation_records(loads(log.extensions, DEFAULT_MAX_ITEMS), "pins")
-                if log.extensions
-                else ()
-            )
+            pins = unpack_incarnation_records(loads(log.extensions, DEFAULT_MAX_ITEMS), "pins")
         except ProtocolError:
-            return  # the extensions were not written by `encode_pins`
+            return  # the extensions are empty, or were not written by `encode_pins`
         records = [pin._replace(since=log.index) for pin in pins]
         self.proof.adopt_pin(records, own)
         if learn := self.prepare_merge(records):
@@ -454,8 +448,8 @@ class Incarnations:
                     return each.id
         return ""
 
-    def _prepare_write(self, planned: Iterable[IncarnationRecord]) -> Callable[[], None]:
-        records = tuple(planned)
+    def _prepare_write(self) -> Callable[[], None]:
+        records = tuple(self._latest_records.values())
         stored = records + self.proof.to_store()
 
         def action() -> None:
@@ -509,11 +503,6 @@ class Incarnations:
                 and self.verdict(server_id, incarnation) is IncarnationVerdict.ANOTHER
             }
         )
-
-
-def clear_rollback_flag(stable: StableStore) -> None:
-    """Clear the stored flag that marks the data directory as rolled back."""
-    stable.set(ROLLED_BACK_KEY, b"")
 
 
 def _epoch_number(epoch: int) -> int:
@@ -595,10 +584,8 @@ class Epochs:
     def _begin_epoch(self, after: int = 0) -> None:
         number = _epoch_number(max(after, self.latest())) + 1
         random_bits = self._context.runtime.random_bytes(_EPOCH_RANDOM_BYTES)
-        epochs = (
-            *self._epochs,
-            number << 8 * _EPOCH_RANDOM_BYTES | int.from_bytes(random_bits, "big"),
-        )[-_EPOCHS_KEPT:]
+        epoch = number << 8 * _EPOCH_RANDOM_BYTES | int.from_bytes(random_bits, "big")
+        epochs = (*self._epochs, epoch)[-_EPOCHS_KEPT:]
         self._stable.set(EPOCHS_KEY, dumps(epochs))
         self._epochs = epochs
 
@@ -613,7 +600,7 @@ class Epochs:
 
     def clear_rollback(self) -> None:
         """Clear the flag that marks the data directory as rolled back."""
-        clear_rollback_flag(self._stable)
+        self._stable.set(ROLLED_BACK_KEY, b"")
         self.is_rolled_back = False
 
 
@@ -622,11 +609,7 @@ def read_commit_floor(stable: StableStore) -> EntryID:
     return read_value(stable, COMMIT_FLOOR_KEY, decode_entry_id, NO_ENTRY)
 
 
-def clear_commit_floor(stable: StableStore) -> None:
-    """Forget the highest commit index that leaders have reported (see `CommitFloor`).
-
-    This is needed, for example, after a manual recovery has redefined what is committed.
-    """
+def _clear_commit_floor(stable: StableStore) -> None:
     stable.set(COMMIT_FLOOR_KEY, encode_entry_id(NO_ENTRY))
     if read_value(stable, FIRST_TERM_KEY, bool, False):
         stable.set(FIRST_TERM_KEY, b"")
@@ -688,7 +671,7 @@ class CommitFloor:
         self.floor = NO_ENTRY
         if self._is_stored:
             self._is_stored = False
-            write("committed as told", lambda: clear_commit_floor(self._stable))
+            write("committed as told", lambda: _clear_commit_floor(self._stable))
 
     def observe_request(self, request: AppendEntriesRequest) -> Callable[[], None] | None:
         """Remember the commit index in a leader's request, if it is the highest so far.

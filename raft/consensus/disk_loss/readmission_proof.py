@@ -26,9 +26,7 @@ class ReadmissionProof:
 
     def __init__(self) -> None:
         self.record: IncarnationRecord | None = None
-        self.offered: IncarnationRecord | None = (
-            None  # a leader's record that the log has yet to reach
-        )
+        self.offered: IncarnationRecord | None = None  # by a leader; the log has yet to reach it
         self._is_stored = False
         # See `compare`. Any thread may read these.
         self.is_refused = self.was_refused = self.was_recorded = False

@@ -14,7 +14,7 @@ from raft.interfaces import WithPreVote
 from raft.runtime import Deadline
 from raft.types import Server
 
-_PROBE_ELECTION_TIMEOUTS = 10  # how long to wait for the other servers, in election timeouts
+_PROBE_TIMEOUTS = 10  # how long to wait for the other servers, in election timeouts
 # The round number of startup queries, which look like pre-votes but belong to no election.
 NO_ROUND = 0
 
@@ -27,9 +27,7 @@ class StartupProbe:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._deadline = Deadline(
-            core.runtime, _PROBE_ELECTION_TIMEOUTS * core.config.election_timeout
-        )
+        self._deadline = Deadline(core.runtime, _PROBE_TIMEOUTS * core.config.election_timeout)
         # True until the node first leads or follows.
         has_just_started = core.state.last_contact is None
         if core.is_alone() and has_just_started and isinstance(core.transport, WithPreVote):
@@ -58,16 +56,11 @@ class StartupProbe:
 
     def handle_response(self, response: VoteReceived) -> bool:
         """Handle a response. Return True if it settles whether this server may become leader."""
-        core = self._core
-        if (
-            response.server_id not in core.elections.unprobed_servers
-            or response.members_index is None
-        ):
+        core, unprobed = self._core, self._core.elections.unprobed_servers
+        if response.server_id not in unprobed or response.members_index is None:
             return False
         if response.members_index > core.membership.latest_index:
             mark_rolled_back(core, f"{response.server_id} has a newer cluster configuration")
             return True
-        core.elections.unprobed_servers = tuple(
-            i for i in core.elections.unprobed_servers if i != response.server_id
-        )
+        core.elections.unprobed_servers = tuple(i for i in unprobed if i != response.server_id)
         return not core.elections.unprobed_servers

@@ -161,9 +161,8 @@ class Peers:
         return has_vote and server_id not in core.incarnations.replaced_voters()
 
     def _is_disruptive(self, server_id: ServerID) -> bool:
-        return self._core.elections.disruptive_servers.is_ignored(
-            server_id
-        ) and not self._is_trusted_voter(server_id)
+        is_ignored = self._core.elections.disruptive_servers.is_ignored(server_id)
+        return is_ignored and not self._is_trusted_voter(server_id)
 
     def accepts_term_from(self, server_id: ServerID) -> bool:
         """Return True if a newer term from this server should depose the leader.

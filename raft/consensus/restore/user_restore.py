@@ -233,10 +233,7 @@ class UserRestores:
         snapshots = self._core.snapshots
         try:
             for snapshot in snapshots.list():
-                if snapshot.unsettled and (snapshot.index, snapshot.term) == (
-                    meta.index,
-                    meta.term,
-                ):
+                if snapshot.unsettled and snapshot.last == meta.last:
                     snapshots.remove(snapshot.id)
         except Exception as exc:  # noqa: BLE001 - a store is foreign code
             return StorageFailedError(
@@ -256,12 +253,9 @@ class UserRestores:
             return False
         if meta is None:
             error = message.error
-            self._fail_restore(
-                current,
-                error
-                if isinstance(error, RaftError)
-                else SnapshotError(f"the supplied snapshot could not be stored: {error!r}"),
-            )
+            if not isinstance(error, RaftError):
+                error = SnapshotError(f"the supplied snapshot could not be stored: {error!r}")
+            self._fail_restore(current, error)
             return True
         if refusal := self._check_still_valid(meta, current.label) or self._abort_pending():
             core.pending_restore.discard(meta)
@@ -293,9 +287,10 @@ class UserRestores:
             )
         except SnapshotError as error:
             refusal = self._remove_failed_snapshot(restore.meta, error)
-        self._core.inbox.post(
-            LeaderCallback(self._term, partial(self._begin_test_load, restore, refusal))
-        )
+        self._post(partial(self._begin_test_load, restore, refusal))
+
+    def _post(self, step: Callable[[], None]) -> None:
+        self._core.inbox.post(LeaderCallback(self._term, step))
 
     def _begin_test_load(self, current: _Restore, refusal: RaftError | None) -> None:
         """Load the stored snapshot into the leader's FSM, to check that it is usable."""
@@ -352,19 +347,17 @@ class UserRestores:
             error = self._remove_failed_snapshot(restore.meta, error)
         else:
             self._core.snapshotter.kept_states.keep_replaced(restore.replaced)
-        self._core.inbox.post(
-            LeaderCallback(self._term, partial(self._finish_test_load, restore, error))
-        )
+        self._post(partial(self._finish_test_load, restore, error))
 
-    def _finish_test_load(self, restore: _Restore, error: RaftError | None) -> None:
+    def _finish_test_load(self, current: _Restore, error: RaftError | None) -> None:
         """Discard the log in favor of the user's snapshot, if the leader's FSM could load it.
 
         If loading failed with `error`, fail the restore instead. Until this point the log is
         unchanged, and the snapshot has not been sent to any peer. A bad backup therefore only
         causes an error for the caller, and no server loses its state.
         """
-        current, core = self._current, self._core
-        if current is None or restore is not current or current.trial is None:
+        core = self._core
+        if current is not self._current or current.trial is None:
             return
         meta, trial, current.trial = current.meta, current.trial, None
         last = meta.last
@@ -398,14 +391,11 @@ class UserRestores:
         if write.error is not None:
             self._core.inbox.post(TailWriteFailed(write.error))
         else:
-            self._core.inbox.post(
-                LeaderCallback(self._term, partial(self._append_commit_entry, restore))
-            )
+            self._post(partial(self._append_commit_entry, restore))
 
-    def _append_commit_entry(self, restore: _Restore) -> None:
+    def _append_commit_entry(self, current: _Restore) -> None:
         """Append the no-op that commits the restore and completes the caller's future."""
-        current = self._current
-        if current is None or restore is not current:
+        if current is not self._current:
             return
         self._current = None
         if self._core.metrics is not None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 
 from raft.config import Config
 from raft.consensus.context import NodeContext
@@ -108,13 +109,9 @@ class Compaction:
                 marks.index_before_last_mib(_LAGGING_SIZE_FACTOR * retained_mib),
             )
             upto = min(upto, max(floor, min(behind)))
-        if upto >= self._raft_log.first_index() > 0:
-            first = self._raft_log.first_index()
-            self._disk.submit_background(
-                timed_steps(
-                    self._metrics, "raft.compactLogs", lambda: self._raft_log.compact_step(upto)
-                )
-            )
+        if upto >= (first := self._raft_log.first_index()) > 0:
+            step = partial(self._raft_log.compact_step, upto)
+            self._disk.submit_background(timed_steps(self._metrics, "raft.compactLogs", step))
             self._logger.info("compacting log first=%d last=%d", first, upto)
 
     def free_disk_space(self, peer_indexes: Sequence[int] = ()) -> None:

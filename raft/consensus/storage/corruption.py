@@ -42,10 +42,7 @@ def read_replacing_snapshot(stable: StableStore) -> EntryID:
 
 def read_former_log_end(stable: StableStore) -> EntryID:
     """Return the last entry that the log had before it was corrupted, or `NO_ENTRY` if intact."""
-    none: list[int] = []
-    numbers = read_value(
-        stable, CORRUPTION_KEY, lambda data: [int(part) for part in data.split()], none
-    )
+    numbers = read_value(stable, CORRUPTION_KEY, lambda data: list(map(int, data.split())), [0])
     index, term, *_ = *numbers, NO_INDEX, NO_TERM
     if index == NO_INDEX:
         return NO_ENTRY

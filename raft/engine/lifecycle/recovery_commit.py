@@ -9,11 +9,7 @@ import hashlib
 from typing import NamedTuple
 
 from raft.codec import dumps, encode_configuration, loads
-from raft.consensus.disk_loss.incarnations import (
-    clear_commit_floor,
-    clear_rollback_flag,
-    forget_incarnations,
-)
+from raft.consensus.disk_loss.incarnations import reset_after_recovery
 from raft.consensus.state import (
     CLUSTER_ID_KEY,
     RECOVERY_KEY,
@@ -65,9 +61,7 @@ def finish_recovery(
             f"the store does not list snapshot {snapshot_id} as its newest: check the clock, and"
             " that the store retains new snapshots; the log was not changed"
         )
-    forget_incarnations(stable)
-    clear_rollback_flag(stable)
-    clear_commit_floor(stable)
+    reset_after_recovery(stable)
     save_committed_configuration(stable, NO_INDEX)
     record_replacing_snapshot(stable, newest.last)
     RaftLog(THREADS, logs, memory_bytes=0).drop_all(newest.last)

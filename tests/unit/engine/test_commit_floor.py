@@ -5,7 +5,11 @@ The commit floor is part of disk-loss detection.
 
 import pytest
 
-from raft.consensus.disk_loss.incarnations import COMMIT_FLOOR_KEY, CommitFloor, clear_commit_floor
+from raft.consensus.disk_loss.incarnations import (
+    COMMIT_FLOOR_KEY,
+    CommitFloor,
+    reset_after_recovery,
+)
 from raft.consensus.request_vote import reason_not_to_lead
 from raft.engine.diagnostics.explain import find_problems
 from raft.errors import StorageFailedError
@@ -107,7 +111,7 @@ def test_a_wiped_founder_does_not_lead_alone_before_it_has_an_entry_of_its_leade
 def test_a_recovery_lets_a_wiped_founder_lead_alone():
     node = wiped_founder()
 
-    clear_commit_floor(node.store)
+    reset_after_recovery(node.store)
 
     assert reason_not_to_lead(node.restarted().core) is None
 
@@ -147,7 +151,7 @@ def test_a_recovery_by_hand_forgets_it():
     node = ScriptedNode(configuration=servers())
     told(node, (4, 60), 60)
 
-    clear_commit_floor(node.store)
+    reset_after_recovery(node.store)
 
     again = CommitFloor(node.store, node.core.raft_log)
     again.load()
