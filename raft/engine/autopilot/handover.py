@@ -205,10 +205,8 @@ class HealthHandover:
 
     def _next_attempt_time(self) -> float:
         """Return the earliest time for the next transfer attempt, counted from now."""
-        return (
-            self._core.runtime.monotonic()
-            + self._core.config.election_timeout * _HEALTH_RETRY_TIMEOUTS
-        )
+        core = self._core
+        return core.runtime.monotonic() + core.config.election_timeout * _HEALTH_RETRY_TIMEOUTS
 
     def rejection(self) -> DiskFullError | None:
         """Return the error for client entries while the disk is full, or None if it has space."""
@@ -340,8 +338,5 @@ class PriorityHandover:
         if core.peer_reports()[best.id].replay_seconds:
             return None
         self._preferred_since = now
-        core.elections.priority_transfers[best.id] = (
-            now,
-            min(2.0 * backoff, _MAX_PRIORITY_BACKOFF),
-        )
+        core.elections.priority_transfers[best.id] = now, min(2.0 * backoff, _MAX_PRIORITY_BACKOFF)
         return best

@@ -145,11 +145,8 @@ class ResultComparison:
     def _servers_with_own_code(self, *, only_voters: bool = True) -> set[ServerID]:
         """Return the servers that respond, and that apply commands with the leader's code."""
         core, down = self._core, {peer.id for peer in self._core.peers() if peer.failures}
-        own = (
-            core.release_report().name,
-            ReleaseState.ACTIVE,
-            advertised_versions(core.report.program).own,
-        )
+        version = advertised_versions(core.report.program).own
+        own = core.release_report().name, ReleaseState.ACTIVE, version
         found = set()
         for server_id, said in ({core.local_id: core.report} | core.peer_reports()).items():
             report = said.release
@@ -369,8 +366,8 @@ class ResultComparison:
     def _publish(self, now: float, entry: int, marks: dict[ServerID, int]) -> None:
         core, finding = self._core, None
         if entry:
-            states = {i: each.state for i, each in core.peer_releases().items()}
-            outvoted = sorted(i for i in states if states[i] == ReleaseState.OUTVOTED)
+            releases = core.peer_releases().items()
+            outvoted = sorted(i for i, each in releases if each.state == ReleaseState.OUTVOTED)
             finding = _describe(entry, marks, outvoted, _uses_releases(core))
         if entry != self._published_entry:
             self.log_finding()

@@ -38,7 +38,9 @@ def check_changed_code(core: Services, call: Caller, newest: SnapshotMeta | None
     is_dataclass = isinstance(machine, WithStatus)
     last = CodeRecord.load(core.stable, release.record)
     if is_dataclass and core.raft_log.last_index() > 1 and not status.is_development:
-        last.check_migrations(machine, _protecting_release(core))
+        # A name protects nothing until the cluster adopts one.
+        is_protected = release.own and _has_adopted_releases(core)
+        last.check_migrations(machine, release.own if is_protected else "")
     _check_release(core, call, newest)
     with suppress(RaftError):  # a node must start on a full disk
         if is_dataclass and (now := last.after(machine, release.own)) != last:
@@ -46,12 +48,6 @@ def check_changed_code(core: Services, call: Caller, newest: SnapshotMeta | None
         if core.code is not None and release.own:
             save_parts(core.stable, release.own, core.code.parts)
     status.is_serving = True
-
-
-def _protecting_release(core: Services) -> str:
-    """Return a dataclass's release name, which protects nothing until the cluster adopts one."""
-    own = core.features.release.own
-    return own if own and _has_adopted_releases(core) else ""
 
 
 def _replayed_entries(core: Services) -> Iterator[Log]:
@@ -82,7 +78,9 @@ def _check_release(core: Services, call: Caller, newest: SnapshotMeta | None) ->
 def _check_new_release(core: Services, newest: SnapshotMeta) -> None:
     release, standby = core.features.release, core.fsm.standby()
     label = release.label if standby is None else standby.label
-    writer = _writing_release(core, newest.index, label)
+    writer = label
+    if label == SEALED:  # only the log names that release
+        writer = find_sealed_release(core.raft_log, newest.index) or label
     # The record of 0.4.0 has no name.
     last_name, is_known, _ = release.record.decode().partition(" ")
     if (last_name if is_known else writer) == release.own:
@@ -110,8 +108,3 @@ def _has_taken_over(core: Services) -> bool:
     entries = filter(None, map(parse_release_entry, _replayed_entries(core)))
     label, _ = next(entries, (SEALED, ""))
     return label == core.features.release.own
-
-
-def _writing_release(core: Services, index: int, label: str) -> str:
-    """Return the release that wrote the snapshot at `index`. Only the log names a sealed one."""
-    return (find_sealed_release(core.raft_log, index) or label) if label == SEALED else label

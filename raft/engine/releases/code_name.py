@@ -110,12 +110,8 @@ def _find_roots(layers: list[FSM]) -> _Roots:
 
 
 def _name_files(roots: _Roots) -> CodeName:
-    factories = {
-        each.partition(":")[0] for each in (_factory, read_variable(os.environ, "RAFT_APP"))
-    }
-    modules = tuple(
-        sorted(factories - {"", "__main__"})
-    )  # a recovery script has another `__main__`
+    factories = {i.partition(":")[0] for i in (_factory, read_variable(os.environ, "RAFT_APP"))}
+    modules = tuple(sorted(factories - {"", "__main__"}))  # a script's `__main__` differs
     key = roots, os.environ.get("DJANGO_SETTINGS_MODULE", ""), modules
     result, loaded = _results.get(key, (None, {}))
     if result is None or any(_identity(name) is not each for name, each in loaded.items()):
@@ -134,7 +130,8 @@ def _analyze(
     roots: _Roots, settings: str, factories: tuple[str, ...]
 ) -> tuple[CodeName, list[str]]:
     """Return the hash of the project's code with its parts, and the modules that it covers."""
-    project = Project([name for name, _ in roots])
+    names = [name for name, _ in roots]
+    project = Project(names)
     starts = [(project.find(module) or Module(module), name) for module, name in roots]
     # The first module may be `__main__` or imported, and each host may have a settings module.
     anonymous = {module for module, _ in starts} | {settings and project.find(settings)}
@@ -143,9 +140,7 @@ def _analyze(
         texts = {scope: text for scope in code.modules if (text := code.describe(scope))}
     except RecursionError:
         reason = "the whole state machine, because an expression in its files is nested too deeply"
-        return CodeName("", frozendict(), (reason,), ("Split that expression.",)), [
-            name for name, _ in roots
-        ]
+        return CodeName("", frozendict(), (reason,), ("Split that expression.",)), names
     # Such a host would raise where the others write, so it must not count as the same release.
     parts = {f"the import of {each}": "fails" for each in load_deferred_imports(code, settings)}
     facts = list(parts)
@@ -165,7 +160,7 @@ def _analyze(
         parts[label] = ".".join(version.partition("+")[0].split(".")[:2])  # without the patch level
         facts.append(f"{label} {parts[label]}")
     name = _hash("\n".join(sorted(facts))) if facts else ""
-    names = [name for name, _ in roots] + [code.modules[each].name for each in texts]
+    names += [code.modules[each].name for each in texts]
     unseen = code.unseen | find_inputs(code)
     unseen |= find_outside_writers(code, [module for module, _ in starts])
     advice = tuple(dict.fromkeys(unseen.values()))

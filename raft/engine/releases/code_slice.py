@@ -380,9 +380,8 @@ class Slice:
             case ast.Dict(values=values) | ast.List(values) | ast.Tuple(values):
                 yield from (i for each in values for i in self._find_texts(scope, each, seen))
             case ast.BinOp(left, ast.Add(), right) | ast.IfExp(_, left, right):
-                yield from (
-                    i for each in (left, right) for i in self._find_texts(scope, each, seen)
-                )
+                yield from self._find_texts(scope, left, seen)
+                yield from self._find_texts(scope, right, seen)
                 yield from [""] if isinstance(node, ast.BinOp) else []
             case _:
                 yield ""
@@ -706,11 +705,8 @@ class Slice:
                 return facts
             case ast.AugAssign(target, _, value):
                 is_in_place = not isinstance(value, ast.Constant | ast.JoinedStr)
-                if (
-                    is_in_place
-                    and isinstance(target, ast.Name)
-                    and self._evaluate(target) & _SHARED
-                ):
+                is_in_place &= isinstance(target, ast.Name)
+                if is_in_place and self._evaluate(target) & _SHARED:
                     self._count(self._statement)
                 self._assign(target, _holder_of(self._evaluate(value)))
                 return 0
@@ -828,15 +824,9 @@ class Slice:
 
     def _find_definitions(self, scope: Scope, name: DottedName, opens: bool) -> list[Scope]:
         """Return the functions that a call of `name` may run. For a class, that is `__init__`."""
-        found = [
-            each.body
-            for (owner, last), attributes in (
-                self._resolve(scope, name, opens, set()) if name else ()
-            )
-            if isinstance(owner, Scope) and not attributes
-            for each in owner.binders.get(last, ())
-            if each.body is not None
-        ]
+        resolved = self._resolve(scope, name, opens, set()) if name else ()
+        binders = _binders((variable, ()) for variable, attributes in resolved if not attributes)
+        found = [each.body for each in binders if each.body is not None]
         inits = [
             i.body for each in found if each.is_class for i in each.binders.get("__init__", ())
         ]

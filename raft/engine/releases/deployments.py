@@ -618,11 +618,8 @@ class Deployments:
             if report is None or report.is_stopping or report.state == ReleaseState.OUTVOTED:
                 servers.append(f"{server.id} is unavailable")
             else:
-                verb = (
-                    "cannot restore the state with"
-                    if report.state == ReleaseState.FAILED
-                    else "runs"
-                )
+                has_failed = report.state == ReleaseState.FAILED
+                verb = "cannot restore the state with" if has_failed else "runs"
                 servers.append(f"{server.id} {verb} {describe_release(report.name)}")
         way_back = f", or release {sealed} on one" if sealed else ""
         finding = Finding(

@@ -104,10 +104,6 @@ class FailedSwitch(NamedTuple):
     failures: int = 0  # of all switches since this server started
 
 
-def _is_label_of_0_4_0(record: bytes, label: str) -> bool:
-    return record == _RECORD_OF_0_4_0 and "sqlite" not in label
-
-
 def describe_release(name: str) -> str:
     """Name a server's code, as the object of "runs"."""
     return f"release {name}" if name else "code without a release name"
@@ -265,7 +261,8 @@ class ReleaseTracker:
 
     def is_other(self, label: str) -> bool:
         """Return True if `label` names a release whose code may differ from this server's."""
-        if self.is_neutral or (self.has_only_run_sql and _is_label_of_0_4_0(self.record, label)):
+        is_label_of_0_4_0 = self.record == _RECORD_OF_0_4_0 and "sqlite" not in label
+        if self.is_neutral or (self.has_only_run_sql and is_label_of_0_4_0):
             return False
         return label not in ("", SEALED, self.own)
 
