@@ -42,8 +42,7 @@ class Tally:
 
     quorum: int
     granted: set[ServerID] = field(default_factory=set)
-    # Voters that granted their vote although their data directory was rolled back to an older copy.
-    # Each maps to its incarnation, the random id of that directory.
+    # The incarnation of each voter that has granted its vote although its disk was rolled back.
     rolled_back_voters: dict[ServerID, str] = field(default_factory=dict)
 
     def add(self, server_id: ServerID) -> bool:
@@ -127,7 +126,6 @@ class Candidate(Role):
         )
 
     def on_reload(self, message: ConfigReloaded) -> None:
-        """Restart the current round's timer with the reloaded election timeout."""
         super().on_reload(message)
         self._reset_election_timer()
 

@@ -4,9 +4,8 @@ Heartbeats are small and use their own connection, so they may get through when 
 Causes include an MTU black hole, a proxy that limits message size, and a peer that fails on every
 entry. Such a leader would otherwise keep its lease forever while no request completes.
 
-Progress is a higher commit index, or a voter receiving more bytes up to the next entry. After it
-steps down, the node still votes and follows, but does not campaign for four election timeouts. That
-pause doubles, up to `Config.commit_stall_timeout`, until something commits.
+After it steps down, the node still votes and follows, but does not campaign for four election
+timeouts. That pause doubles, up to `Config.commit_stall_timeout`, until something commits.
 """
 
 from collections.abc import Callable
@@ -20,9 +19,7 @@ from raft.errors import LeadershipLostError
 from raft.metrics import count
 from raft.types import NO_INDEX, ServerID
 
-# A leader that steps down because it cannot commit does not campaign for this many election
-# timeouts. The delay doubles with each consecutive stall.
-_STALL_BACKOFF_TIMEOUTS = 4
+_STALL_BACKOFF_TIMEOUTS = 4  # the first pause, in election timeouts
 
 
 @dataclass(slots=True)

@@ -180,7 +180,6 @@ class Membership:
         return self.latest.has_vote(server_id) or self.committed.has_vote(server_id)
 
     def eligible_leaders(self) -> tuple[ServerID, ...]:
-        """Return the IDs of all servers that are eligible to become leader."""
         voters = (*self.latest.voters(), *self.committed.voters())
         return tuple(dict.fromkeys([server.id for server in voters]))
 

@@ -60,9 +60,7 @@ class ElectionHistory:
         self._runtime, self._config = runtime, context.config
         self._throttle = Throttle(runtime, _WARNING_INTERVAL)
         self.last_lost_round: LostRound | None = None
-        # The number of election rounds that this node has started. Each round is identified by this
-        # count, so that a late response to an earlier round is not counted.
-        self.rounds = 0
+        self.rounds = 0  # numbers the rounds, so that a late response to an earlier one is ignored
         # The servers that a sole voter is still waiting to hear from at startup, before it elects
         # itself (see `consensus/disk_loss/startup_probe.py`).
         self.unprobed_servers: tuple[ServerID, ...] = ()
@@ -149,7 +147,6 @@ class ElectionHistory:
         return pause
 
     def record_commit(self) -> None:
-        """Reset the count of consecutive commit stalls, because an entry was committed."""
         self.commit_stalls = 0
 
     def record_lost_round(
@@ -201,5 +198,4 @@ class DisruptiveServers:
         return seconds
 
     def is_ignored(self, server_id: ServerID) -> bool:
-        """Return True if newer terms reported by this server are currently ignored."""
         return self._runtime.monotonic() < self._ignored_until.get(server_id, 0.0)

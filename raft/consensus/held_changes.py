@@ -273,7 +273,6 @@ class HeldChanges:
         return [each.deadline for each in self._asked()]
 
     def fail_all(self, error: RaftError) -> None:
-        """Fail all held changes with `error`."""
         while self.probes:
             self._fail(self.probes[0], error)
 

@@ -26,40 +26,26 @@ _MAX_PROMISE_SECONDS = 10.0
 
 
 class LeasePromise:
-    """Makes and enforces this server's promises not to elect another leader for a while.
-
-    The leader relies on these promises for lease reads. `NodeState.lease_promise` holds the time at
-    which the current promise expires. Main thread only, except for `offer`.
-    """
+    """Maintains `NodeState.lease_promise`. Main thread only, except for `offer`."""
 
     def __init__(self, context: NodeContext, stable: StableStore, state: NodeState) -> None:
         self._runtime, self._config = context.runtime, context.config
         self._stable = stable
         self._state = state
-        # The next two fields are durations of the promise not to elect another leader, in
-        # milliseconds. Invariant: no promise that is still in force was made for longer than
-        # `_stored_ms`.
+        # Invariant: no promise that is still in force was made for longer than `_stored_ms`.
         self._stored_ms = 0  # the duration recorded in the stable store
         self._duration_ms = 0  # how long each new heartbeat response rules out another leader
-        # Until this time, an earlier promise not to elect another leader may still be in force that
-        # was made for longer than `_duration_ms`.
+        # Until this time, a promise that was made for longer than `_duration_ms` may be in force.
         self._old_promises_expire_at = 0.0
 
     def load(self) -> None:
-        """Refuse to vote for the stored duration after startup.
-
-        This server may have promised not to elect another leader just before it stopped.
-        """
+        """Refuse to vote for the stored duration, because a promise may have preceded the stop."""
         self._stored_ms = read_value(self._stable, PROMISE_KEY, int, 0)
         self._old_promises_expire_at = self._runtime.elapsed() + self._stored_ms / 1000
         self._state.lease_promise = ("", self._old_promises_expire_at)
 
     def update_duration(self) -> Callable[[], None] | None:
-        """Adjust to the current settings how long this server promises not to elect a new leader.
-
-        Return a disk write that the caller must run to complete the change, or None if no write is
-        needed.
-        """
+        """Adjust the duration to the settings. Return the write that completes that, if any."""
         wanted = 0
         if self._config.lease_reads:
             wanted = int(min(self._config.heartbeat_timeout, _MAX_PROMISE_SECONDS) * 1000)

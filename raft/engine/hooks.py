@@ -37,7 +37,6 @@ class NodeHooks:
     # ---- messages and events ----
 
     def for_leader(self, leader: Leader) -> LeaderHooks:
-        """Build the additions of a new leader."""
         return LeaderHooks(self._core, leader)
 
     def update_report(self) -> None:

@@ -232,7 +232,6 @@ class LeaderHooks:
         return reason
 
     def _append_due_entries(self, now: float) -> None:
-        """Append the entries of releases, timers and result checks that are due."""
         # This server may have joined after the cluster left releases. A peer that has stopped at
         # one of their entries still needs a snapshot from `Deployments`.
         if any(each.release.needs for each in self._leader.peers.reports().values()):

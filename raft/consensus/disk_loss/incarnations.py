@@ -41,24 +41,17 @@ INCARNATION_RECORDS_KEY = b"Incarnations"
 # A marker for a leader that contradicted this server's committed entries. It is stored in place of
 # the id of that leader's data directory.
 _DISTRUSTED = "disowned"
-# The number of random bytes in an incarnation (the id of a data directory). It is large enough that
-# two directories of one server never get the same id.
-_INCARNATION_BYTES = 8
-# The minimum number of seconds between two log messages about the same voter's lost data.
-_REPORT_INTERVAL = 60.0
+_INCARNATION_BYTES = 8  # enough that two directories of one server never get the same id
+_REPORT_INTERVAL = 60.0  # seconds between two log messages about the same voter's lost data
 
 EPOCHS_KEY = b"Runs"
 ROLLED_BACK_KEY = b"IsCopy"
 
-# An epoch id (see `Epochs`) is an integer that consists of a sequence number followed by this many
-# random bytes.
-_EPOCH_RANDOM_BYTES = 4
+_EPOCH_RANDOM_BYTES = 4  # they follow the number in an epoch id
 # A server stores this many of its latest epoch ids. If a peer reports an older one, the server
 # assumes that the id is its own.
 _EPOCHS_KEPT = 100
-# While commands are being committed, a server begins a new epoch (see `Epochs`) after this many
-# election timeouts.
-_EPOCH_TIMEOUTS = 600
+_EPOCH_TIMEOUTS = 600  # the election timeouts that an epoch lasts while commands arrive
 
 COMMIT_FLOOR_KEY = b"CommittedAsTold"
 FIRST_TERM_KEY = b"FirstLeaderTerm"
@@ -70,11 +63,7 @@ def new_incarnation(runtime: Runtime) -> str:
 
 
 def load_incarnation(stable: StableStore, runtime: Runtime) -> str:
-    """Return the data directory's stored id (its incarnation), or a new id if it has none.
-
-    A new id is not stored until `save_incarnation` is called. A store written by an older version
-    has no id. It gets a new one, and keeps its data.
-    """
+    """Return the stored incarnation, or a new one, as for a store from before they existed."""
     return read_value(stable, INCARNATION_KEY, bytes.decode, "") or new_incarnation(runtime)
 
 
@@ -136,8 +125,7 @@ class Incarnations:
     receives the log.
 
     Leaders send their records to their peers, so that a server also knows about voters that it has
-    never heard from. An empty incarnation (from another protocol) carries no
-    information, and always counts.
+    never heard from. An empty incarnation, from another protocol, always counts.
 
     A leader that contradicts this server's committed entries is *distrusted*: it is neither counted
     nor followed, whatever its incarnation. That record is never sent to other servers, because this
@@ -217,7 +205,6 @@ class Incarnations:
         return record.since >= self._membership.voting_since(server_id)
 
     def distrusted_servers(self) -> list[ServerID]:
-        """Return the IDs of the servers that are distrusted for contradicting committed entries."""
         return [server_id for server_id in self._latest_records if self.is_distrusted(server_id)]
 
     def _valid_record(self, server_id: ServerID) -> IncarnationRecord | None:
@@ -279,10 +266,10 @@ class Incarnations:
         proof = self.proof.to_present(own, self._membership.latest_index)
         return self.records_for_rollback_check(server_id) + proof
 
-    # ---- updating records: the returned callables write them, on the disk thread ----
+    # ---- updating records: each returns the write for the disk thread, or None if none is due ----
 
     def prepare_record(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
-        """Record the id of a voter's data directory. Return a function that writes it to disk."""
+        """Record a voter's incarnation as of the latest configuration."""
         record = IncarnationRecord(server_id, incarnation, self._membership.latest_index)
         self._merge_records([record])
         return self._prepare_write()
@@ -302,10 +289,7 @@ class Incarnations:
                 del self._report_throttles[report]
 
     def distrust(self, server_id: ServerID) -> Callable[[], None]:
-        """Stop following or counting a leader that has contradicted committed entries.
-
-        Return a function that writes this decision to disk.
-        """
+        """Stop following or counting a leader that has contradicted committed entries."""
         return self.prepare_record(server_id, _DISTRUSTED)
 
     def prepare_merge(
@@ -319,8 +303,6 @@ class Incarnations:
 
         If the records are from a `leader`, their indexes refer to its log, which is known to match
         the local one up to `matched`.
-
-        Return a function that writes them to disk, or None if no record is newer.
         """
         # A leader's record of itself has the index of its latest configuration.
         leader_index = next((i.since for i in records if i.server_id == leader), MAX_UINT64)
@@ -329,18 +311,12 @@ class Incarnations:
         return self._prepare_write() if learned else None
 
     def prepare_admission(self, matched_index: int) -> Callable[[], None] | None:
-        """Adopt a leader's record of this server, if the log now matches up to its index.
-
-        Return a function that writes it to disk, or None if no write is needed.
-        """
+        """Adopt a leader's record of this server, if the log now matches up to its index."""
         must_write = self.proof.confirm(matched_index)
         return self._prepare_write() if must_write else None
 
     def prepare_clear(self) -> Callable[[], None]:
-        """Drop all records, because this server's disk was rolled back and they are outdated.
-
-        Return a function that writes the change to disk.
-        """
+        """Drop all records, because this server's disk was rolled back and they are outdated."""
         self._latest_records = {}
         self.proof.reset()
         return self._prepare_write()
@@ -462,11 +438,7 @@ class Incarnations:
     # ---- reporting ----
 
     def report_excluded_voter(self, server_id: ServerID, incarnation: str) -> None:
-        """Report that a voter no longer counts toward a quorum, because its data is not trusted.
-
-        This increments a metric, notifies observers and logs an error. The last two are
-        rate-limited.
-        """
+        """Count a voter whose data is not trusted, and report it at a limited rate."""
         count(self._context.metrics, "raft.voter.replaced")
         throttle = self._report_throttles.setdefault(
             (server_id, incarnation), Throttle(self._context.runtime, _REPORT_INTERVAL)
@@ -491,10 +463,7 @@ class Incarnations:
         )
 
     def replaced_voters(self) -> list[ServerID]:
-        """Return the voters that `report_excluded_voter` has reported and that still do not count.
-
-        Thread-safe.
-        """
+        """Return the reported voters that still do not count. Thread-safe."""
         return sorted(
             {
                 server_id
@@ -553,23 +522,13 @@ class Epochs:
         return self._epochs[-1] if self._epochs else 0
 
     def is_unknown(self, epoch: int) -> bool:
-        """Return True if a peer remembers an epoch (a period of history) that this disk lacks.
-
-        That means the disk was rolled back. An epoch that is older than all retained epochs is
-        assumed to be known.
-        """
+        """Return True if a peer remembers an epoch that this disk lacks, unless it is too old."""
         epochs = self._epochs
         is_too_old = len(epochs) == _EPOCHS_KEPT and _epoch_number(epoch) < _epoch_number(epochs[0])
         return bool(epoch) and epoch not in epochs and not is_too_old
 
     def advance_if_due(self, term: int, commit_index: int) -> None:
-        """Begin a new epoch, a period in this disk's history that peers use to detect a rollback.
-
-        Do nothing unless the term has changed, or the current epoch is old and entries were
-        committed during it. The new epoch is written to disk in the background.
-
-        Called on the main thread while a leader is known.
-        """
+        """Begin a new epoch in the background, if that is due. Main thread, under a leader."""
         now, (of_term, of_commit, at) = self._context.runtime.monotonic(), self._epoch_start
         is_over = (
             commit_index > of_commit
@@ -590,16 +549,12 @@ class Epochs:
         self._epochs = epochs
 
     def record_rollback(self, known: int) -> None:
-        """Mark the data directory as rolled back, and begin a new epoch.
-
-        The new epoch is later than `known`, the epoch that a peer remembers.
-        """
+        """Mark the disk as rolled back, and begin an epoch after `known`, which a peer names."""
         self._stable.set(ROLLED_BACK_KEY, b"1")
         self.is_rolled_back = True
         self._begin_epoch(known)
 
     def clear_rollback(self) -> None:
-        """Clear the flag that marks the data directory as rolled back."""
         self._stable.set(ROLLED_BACK_KEY, b"")
         self.is_rolled_back = False
 
@@ -674,10 +629,7 @@ class CommitFloor:
             write("committed as told", lambda: _clear_commit_floor(self._stable))
 
     def observe_request(self, request: AppendEntriesRequest) -> Callable[[], None] | None:
-        """Remember the commit index in a leader's request, if it is the highest so far.
-
-        Return a function that writes it to disk, or None if no write is needed.
-        """
+        """Like `observe_commit`, for the commit index in a leader's request."""
         is_committed = NO_INDEX < request.prev_log_index <= request.leader_commit
         term = request.prev_log_term if is_committed else NO_TERM
         return self.observe_commit(EntryID(term, request.leader_commit))

@@ -50,7 +50,6 @@ class StartupProbe:
         return bool(core.elections.unprobed_servers)
 
     def next_probe_at(self) -> float:
-        """Return the monotonic time at which to repeat the queries."""
         now, period = self._core.runtime.monotonic(), self._core.config.election_timeout
         return now + min(period, self._deadline.remaining() or 0.0)
 

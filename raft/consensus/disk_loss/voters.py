@@ -52,7 +52,6 @@ class VoterTracker:
             self._reported_incarnations.pop(server_id, None)
 
     def on_configuration_change(self, configuration: Configuration) -> None:
-        """Re-evaluate which voters count after a configuration change."""
         self._reported_incarnations = {
             i: met
             for i, met in self._reported_incarnations.items()
@@ -102,11 +101,7 @@ class VoterTracker:
         return not incarnation or self._counted_incarnations.get(server_id) == incarnation
 
     def on_tick(self, reported: Mapping[ServerID, tuple[str, int]]) -> None:
-        """Record the latest epoch of each voter, and send earlier changes to all peers.
-
-        An epoch is a period in the history of a data directory (see `Epochs`). Peers remember it so
-        that the voter can detect a rollback. `reported` maps each voter to the id of its data
-        directory and its latest epoch.
+        """Record the `reported` incarnation and epoch of each voter, and send earlier changes.
 
         Every peer writes the records to disk before further entries. So this runs at most once per
         heartbeat timeout, and not right after the election.

@@ -85,9 +85,7 @@ class ReplicationContext:
     # when a caller is waiting for the result.
     post_urgent: Callable[[ControlMessage], None]
     emit: Callable[[ObservationData], None]
-    # Returns the incarnation records to send to a peer. They say which data directory each voter is
-    # known to use, so that a wiped disk can be detected.
-    incarnation_records: Callable[[ServerID], tuple[IncarnationRecord, ...]]
+    incarnation_records: Callable[[ServerID], tuple[IncarnationRecord, ...]]  # to send to that peer
     # Returns a summary of the committed entries, with which a peer detects lost writes.
     term_ranges: Callable[[], tuple[TermRange, ...]]
     # Returns by how many seconds the main thread is late for its periodic check of the leader
@@ -166,11 +164,8 @@ class HeartbeatSender:
         self.fastest_round_trip = math.inf  # of this term; busy processors do not raise it
         self.failures = 0
         self.unreachable_at = -math.inf  # when the latest heartbeat began that could not connect
-        # The peer's latest promise not to help elect another leader for some time.
         self.lease_promise = PeerPromise()
-        # What the peer last reported about its data directory: its id (the incarnation), and a
-        # counter that reveals a rollback to an older copy (the epoch).
-        self.incarnation_and_epoch = "", 0
+        self.incarnation_and_epoch = "", 0  # as last reported (`disk_loss/incarnations.py`)
         self.asking_incarnation: str | None = None  # set while the peer says `wants_vote`
         self._failed_at = 0.0
         self._confirmed_sequence = 0
@@ -241,9 +236,7 @@ class HeartbeatSender:
             self.peer_header = replace(self.peer_header, incarnation="")
 
     def record_contact(self, peer: RPCHeader, sent_at: float) -> None:
-        """Record that a response from the peer has arrived. Thread-safe.
-
-        Notify the main thread if the peer reports a new incarnation (the id of its data directory).
+        """Record a response, and tell the main thread of a new incarnation. Thread-safe.
 
         The response may have been delayed for any length of time. So only the leader lease may rely
         on the recorded contact time (`consensus/reads.py`).

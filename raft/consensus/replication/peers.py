@@ -304,7 +304,6 @@ class Peers:
             replicator.announce_commit(index)
 
     def probe_again(self) -> None:
-        """Make each replicator recheck where its peer's log matches the leader's."""
         for replicator in self._replicators.values():
             replicator.probe_again()
 
@@ -319,7 +318,6 @@ class Peers:
         return needs <= newest
 
     def send_records(self) -> None:
-        """Send every peer the latest incarnation records."""
         for replicator in self._replicators.values():
             replicator.send_records()
 
@@ -428,15 +426,11 @@ class Peers:
         ]
 
     def lease_promise(self, server_id: ServerID) -> PeerPromise:
-        """Return a peer's latest promise not to elect another leader, which lease reads rely on.
-
-        The promise is empty if the peer has no replicator.
-        """
+        """Return a peer's latest promise, which is empty if it has no replicator."""
         replicator = self._replicators.get(server_id)
         return PeerPromise() if replicator is None else replicator.heartbeats.lease_promise
 
     def last_error(self, server_id: ServerID) -> str:
-        """Return the latest RPC error for a peer, or "" if there is none."""
         peer = self._replicators.get(server_id)
         return peer.heartbeats.last_error if peer is not None else ""
 
@@ -450,7 +444,6 @@ class Peers:
         }
 
     def next_indexes(self) -> dict[ServerID, int]:
-        """Return the index of the next entry to send to each peer."""
         return {i: peer.status().next_index for i, peer in self._replicators.items()}
 
     def states(self) -> tuple[Peer, ...]:

@@ -53,11 +53,9 @@ class Silences:
             self.ended_at = now
 
     def silent_members(self) -> int:
-        """Return how many members are silent."""
         return len(self._seconds)
 
     def seconds(self, server_id: ServerID) -> float:
-        """Return how long a member has been silent."""
         return self._seconds.get(server_id, 0.0)
 
     def encode(self) -> bytes:

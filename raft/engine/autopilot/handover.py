@@ -165,10 +165,7 @@ class ClockJumpHandover:
         self._next_attempt_at = 0.0
 
     def on_tick(self, now: float, *, is_busy: bool) -> None:
-        """Start the change to a new term if the wall clock has jumped, unless `is_busy` is set.
-
-        `is_busy` means that a transfer or user restore is in progress.
-        """
+        """Change the term if the clock has jumped, unless a transfer or a restore `is_busy`."""
         core = self._core
         clock_error = abs(core.runtime.wall_time_ns() - self._timers.real_now())
         if clock_error < _MAX_CLOCK_ERROR_NS or now < self._next_attempt_at or is_busy:
@@ -204,7 +201,6 @@ class HealthHandover:
         self._last_inherited = core.raft_log.last_index()  # the last entry of earlier terms
 
     def _next_attempt_time(self) -> float:
-        """Return the earliest time for the next transfer attempt, counted from now."""
         core = self._core
         return core.runtime.monotonic() + core.config.election_timeout * _HEALTH_RETRY_TIMEOUTS
 

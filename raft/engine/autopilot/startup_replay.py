@@ -112,7 +112,6 @@ class StartupReplay:
         return self._state.applied_index < self._incoming == index
 
     def end_transfer(self) -> None:
-        """Note that no snapshot is arriving any more."""
         self._incoming = NO_INDEX
 
     def holds_calls(self) -> bool:

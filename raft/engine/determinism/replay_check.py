@@ -133,7 +133,6 @@ class ReplayCheck:
             self._logger.error("%s", self.describe())
 
     def reset(self) -> None:
-        """Forget the replay so far."""
         self.suspects = []
         self.has_compared = self._has_varied = self._is_repeated = False
 

@@ -132,7 +132,6 @@ class ResultRecord:
         self.save()
 
     def has_unwritten(self) -> bool:
-        """Return True if `flush` would write to the file."""
         return self._written < self._end and self.path is not None
 
     def flush(self) -> None:
@@ -142,7 +141,6 @@ class ResultRecord:
             self._written = self._end
 
     def save(self) -> None:
-        """Write the new slots and the findings."""
         self.flush()
         self._write(0, self._head())
 

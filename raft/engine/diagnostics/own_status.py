@@ -21,7 +21,6 @@ class OwnStatus:
         self.crashes: tuple[float, ...] = ()  # the times of day of the starts after a crash
 
     def uptime(self) -> float:
-        """Return the seconds since the node has started."""
         return self._runtime.monotonic() - self._started_at
 
     def for_leader(self, unapplied: int = 0) -> bytes:

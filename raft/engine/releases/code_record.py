@@ -35,7 +35,6 @@ class CodeRecord(NamedTuple):
         return cls(migrations={**record.migrations, last_release: []})
 
     def save(self, stable: StableStore) -> None:
-        """Store the record durably."""
         stable.set(_KEY, json.dumps(self).encode())
 
     def after(self, machine: object, release: str) -> CodeRecord:

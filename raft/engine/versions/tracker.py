@@ -92,7 +92,6 @@ class Versions(NamedTuple):
         return f"version {needed.own} of the state machine" if self.own < needed.own else ""
 
     def join(self, other: Versions) -> Versions:
-        """Return the field-wise maximum of `self` and `other`."""
         return Versions(*map(max, self, other, strict=False))
 
     def newer_than(self, other: Versions) -> Versions:
