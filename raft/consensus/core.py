@@ -17,7 +17,14 @@ from raft.consensus.disk_loss.first_election import FirstElection
 from raft.consensus.disk_loss.incarnations import CommitFloor, Epochs, Incarnations
 from raft.consensus.election_history import ElectionHistory
 from raft.consensus.inbox import Inbox, fail_request
-from raft.consensus.inbox_messages import Apply, Bootstrap, ClientMessage, Message
+from raft.consensus.inbox_messages import (
+    Apply,
+    Bootstrap,
+    ClientMessage,
+    ControlMessage,
+    Message,
+    TailWriteFailed,
+)
 from raft.consensus.lease_promise import LeasePromise
 from raft.consensus.replication.replication_lag import ReplicationLag
 from raft.consensus.replication.silences import Silences
@@ -269,6 +276,14 @@ class Core(NodeContext):
         if write.error is not None:
             self.storage_error = write.error
             raise StorageFailedError(f"{name} could not be stored: {write.error}") from write.error
+
+    def write_then_post(self, name: str, action: Callable[[], None], done: ControlMessage) -> None:
+        """Start a leader's write. Post `done` once it is durable, or else `TailWriteFailed`."""
+
+        def on_done(write: Write) -> None:
+            self.inbox.post(done if write.error is None else TailWriteFailed(write.error))
+
+        self.disk.submit(name, action, on_done)
 
     def set_storage_error(self, error: BaseException | None) -> None:
         """Stop trusting the stores because of `error`. Pass None only after rereading them."""

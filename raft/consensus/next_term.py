@@ -2,26 +2,18 @@
 
 from functools import partial
 
-from raft.consensus.inbox_messages import LeaderCallback, TailWriteFailed
+from raft.consensus.inbox_messages import LeaderCallback
 from raft.consensus.leader import Leader
 from raft.consensus.request_vote import reason_not_to_lead
 from raft.consensus.state import HardState
-from raft.consensus.storage.writer import Write
 
 
 def vote_for_next_term(leader: Leader) -> None:
     """Store a sole voter's vote for itself in the background, and keep serving meanwhile."""
     core = leader.core
     vote = HardState(leader.term + 1, core.local_id, core.header.address)
-
-    def on_written(write: Write) -> None:
-        if write.error is not None:
-            core.inbox.post(TailWriteFailed(write.error))
-        else:
-            on_elected = partial(_continue_in_next_term, leader, vote)
-            core.inbox.post(LeaderCallback(leader.term, on_elected))
-
-    core.disk.submit("vote record", partial(vote.save, core.stable), on_written)
+    on_elected = LeaderCallback(leader.term, partial(_continue_in_next_term, leader, vote))
+    core.write_then_post("vote record", partial(vote.save, core.stable), on_elected)
 
 
 def _continue_in_next_term(leader: Leader, vote: HardState) -> None:

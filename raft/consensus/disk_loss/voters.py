@@ -4,9 +4,8 @@ from collections.abc import Callable, Mapping
 
 from raft.consensus.core import Core
 from raft.consensus.disk_loss.incarnations import IncarnationVerdict
-from raft.consensus.inbox_messages import PeerIncarnationSeen, TailWriteFailed
+from raft.consensus.inbox_messages import PeerIncarnationSeen
 from raft.consensus.replication.commitment import Commitment
-from raft.consensus.storage.writer import Write
 from raft.messages import IncarnationRecord
 from raft.types import NO_INDEX, Configuration, ServerID
 
@@ -136,11 +135,8 @@ class VoterTracker:
         verdict = core.incarnations.verdict(server_id, incarnation)
         if verdict is IncarnationVerdict.NEW:
             message = PeerIncarnationSeen(self._term, server_id, incarnation)
-            core.disk.submit(
-                "incarnation",
-                core.incarnations.prepare_record(server_id, incarnation),
-                lambda write: self._on_record_written(write, message),
-            )
+            write = core.incarnations.prepare_record(server_id, incarnation)
+            core.write_then_post("incarnation", write, message)
         elif verdict is IncarnationVerdict.KNOWN:
             self.excluded.discard(server_id)
             self._counted_incarnations[server_id] = incarnation
@@ -151,13 +147,3 @@ class VoterTracker:
             self._counted_incarnations.pop(server_id, None)
             self._commitment.admit(server_id, None)
             core.incarnations.report_excluded_voter(server_id, incarnation)
-
-    def _on_record_written(self, write: Write, message: PeerIncarnationSeen) -> None:
-        """Tell the main thread whether the record of a voter's data directory was written.
-
-        Runs on the disk thread.
-        """
-        if write.error is not None:
-            self._core.inbox.post(TailWriteFailed(write.error))
-        else:
-            self._core.inbox.post(message)

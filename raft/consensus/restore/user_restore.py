@@ -380,18 +380,9 @@ class UserRestores:
             core.raft_log.drop_all(last)
             mark_restore_finished(core.stable, last)  # the FSM's state now matches the log
 
-        core.disk.submit(
-            "replace log",
-            timed(core.metrics, "raft.removeOldLogs", replace_log),
-            lambda write: self._on_log_replaced(current, write),
-        )
-
-    def _on_log_replaced(self, restore: _Restore, write: Write) -> None:
-        """Post the result of replacing the log to the main thread. Runs on the disk thread."""
-        if write.error is not None:
-            self._core.inbox.post(TailWriteFailed(write.error))
-        else:
-            self._post(partial(self._append_commit_entry, restore))
+        action = timed(core.metrics, "raft.removeOldLogs", replace_log)
+        replaced = LeaderCallback(self._term, partial(self._append_commit_entry, current))
+        core.write_then_post("replace log", action, replaced)
 
     def _append_commit_entry(self, current: _Restore) -> None:
         """Append the no-op that commits the restore and completes the caller's future."""
