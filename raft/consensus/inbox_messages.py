@@ -168,15 +168,21 @@ ClientMessage = (
 # ---- control messages (those that are valid for only one term or round carry its number) ----
 
 
+class ControlMessage:
+    """Base class for the messages that the node's own threads post."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
-class CommitAdvanced:
+class CommitAdvanced(ControlMessage):
     """A quorum has stored more entries, so the leader of `term` can advance its commit index."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
-class NewerTermSeen:
+class NewerTermSeen(ControlMessage):
     """A peer responded with a newer term, so the leader of `term` must step down (§5.1)."""
 
     term: int
@@ -186,7 +192,7 @@ class NewerTermSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class HeartbeatAcknowledged:
+class HeartbeatAcknowledged(ControlMessage):
     """A voter responded to a heartbeat, which confirms the reads numbered up to `sequence`."""
 
     term: int
@@ -196,7 +202,7 @@ class HeartbeatAcknowledged:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerIncarnationSeen:
+class PeerIncarnationSeen(ControlMessage):
     """A peer has reported its incarnation, the id of its data directory.
 
     The message is posted again once the leader has durably recorded a new incarnation.
@@ -208,17 +214,17 @@ class PeerIncarnationSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class ReportChanged:
+class ReportChanged(ControlMessage):
     """The state machine has something to report that the leader is waiting for."""
 
 
 @dataclass(frozen=True, slots=True)
-class BatchApplied:
+class BatchApplied(ControlMessage):
     """The state machine has finished a batch, while commands wait for room in the leader's log."""
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderCallback:
+class LeaderCallback(ControlMessage):
     """A callback to run on the main thread, unless the leadership of `term` has ended."""
 
     term: int
@@ -226,7 +232,7 @@ class LeaderCallback:
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreStored:
+class RestoreStored(ControlMessage):
     """The leader of `term` has stored the snapshot of a user restore, or failed with `error`."""
 
     term: int
@@ -236,26 +242,26 @@ class RestoreStored:
 
 
 @dataclass(frozen=True, slots=True)
-class ConfigReloaded:
+class ConfigReloaded(ControlMessage):
     """The settings have changed, so deadlines based on the old timeouts must be recomputed."""
 
 
 @dataclass(frozen=True, slots=True)
-class TailWriteFailed:
+class TailWriteFailed(ControlMessage):
     """A leader's write to its own log failed. Every role must handle this message."""
 
     error: BaseException
 
 
 @dataclass(frozen=True, slots=True)
-class LogCorrupted:
+class LogCorrupted(ControlMessage):
     """A thread has read a corrupt entry from the log store."""
 
     error: LogCorruptError
 
 
 @dataclass(frozen=True, slots=True)
-class VoteReceived:
+class VoteReceived(ControlMessage):
     """A voter's response in one election round. If the request failed, `reason` says why."""
 
     round: int
@@ -280,7 +286,7 @@ class VoteReceived:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadConfirmed:
+class ReadConfirmed(ControlMessage):
     """The leader returned a read index. The `futures` complete once `index` is applied locally."""
 
     index: int
@@ -288,7 +294,7 @@ class ReadConfirmed:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotTaken:
+class SnapshotTaken(ControlMessage):
     """The snapshot thread has durably stored a local snapshot."""
 
     meta: SnapshotMeta
@@ -297,14 +303,14 @@ class SnapshotTaken:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotNeeded:
+class SnapshotNeeded(ControlMessage):
     """The leader of `term` needs a snapshot to send to a peer, but has none that is readable."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotReceived:
+class SnapshotReceived(ControlMessage):
     """A snapshot from the leader was stored durably, or receiving it failed with `error`."""
 
     rpc: RPC
@@ -315,37 +321,17 @@ class SnapshotReceived:
 
 
 @dataclass(frozen=True, slots=True)
-class FSMRestoreFailed:
+class FSMRestoreFailed(ControlMessage):
     """Restoring the FSM failed, so it must not apply entries and this node must not lead."""
 
     error: BaseException
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderExited:
+class LeaderExited(ControlMessage):
     """The leader has closed its connections after `last_contact`, and accepts no new one."""
 
     last_contact: float | None
 
 
-ControlMessage = (
-    CommitAdvanced
-    | LeaderExited
-    | NewerTermSeen
-    | HeartbeatAcknowledged
-    | PeerIncarnationSeen
-    | ReportChanged
-    | BatchApplied
-    | LeaderCallback
-    | RestoreStored
-    | ConfigReloaded
-    | TailWriteFailed
-    | LogCorrupted
-    | VoteReceived
-    | ReadConfirmed
-    | SnapshotTaken
-    | SnapshotReceived
-    | SnapshotNeeded
-    | FSMRestoreFailed
-)
 Message = ControlMessage | ClientMessage | RPC
