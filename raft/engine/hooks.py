@@ -13,7 +13,7 @@ from raft.engine.diagnostics.entry_types import scan_with_types
 from raft.engine.diagnostics.explain import update_advertised_health
 from raft.engine.leader_hooks import LeaderHooks
 from raft.engine.releases import elections
-from raft.engine.releases.labels import OtherReleaseError, OutvotedError
+from raft.engine.releases.labels import SEALED, OtherReleaseError, OutvotedError
 from raft.engine.requests import receive_request
 from raft.engine.services import Services
 from raft.messages import RPC, Request, ServerReport
@@ -81,7 +81,8 @@ class NodeHooks:
 
     def expects_new_leader(self) -> bool:
         """Return True if a follower should keep its election timeout short without a leader."""
-        return elections.is_switching(self._core)
+        # The new leader of a switch of releases may die before it is heard.
+        return self._core.features.release.label == SEALED or self.is_standby()
 
     def reason_to_campaign(self) -> str:
         """Return why a follower that has answered a pre-vote should campaign itself, or ""."""

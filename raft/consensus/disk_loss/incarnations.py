@@ -11,7 +11,6 @@
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
-from functools import partial
 
 from raft.codec import (
     DEFAULT_MAX_ITEMS,
@@ -87,10 +86,6 @@ def reset_after_recovery(stable: StableStore) -> None:
 def readmission_mark(server_id: ServerID) -> bytes:
     """Return the extensions of an entry that demotes a wiped voter."""
     return dumps(f"readmit {server_id}")
-
-
-def _cap_record_index(index: int, record: IncarnationRecord) -> IncarnationRecord:
-    return record._replace(since=min(record.since, index))
 
 
 def _supersedes(record: IncarnationRecord, other: IncarnationRecord) -> bool:
@@ -343,7 +338,10 @@ class Incarnations:
         at the same index.
         """
         if any(record.since >= first for record in self._latest_records.values()):
-            older = partial(_cap_record_index, first - 1)
+
+            def older(record: IncarnationRecord) -> IncarnationRecord:
+                return record._replace(since=min(record.since, first - 1))
+
             self._latest_records = {i: older(record) for i, record in self._latest_records.items()}
             # Do not copy from `_latest_records`: a record must not count before it is durable.
             with self._records_lock:

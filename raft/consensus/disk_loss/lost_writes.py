@@ -11,6 +11,7 @@ Main thread only, unless a function says otherwise.
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from typing import NoReturn
 
 from raft.consensus.core import Core
@@ -26,7 +27,7 @@ from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.status.findings import Finding, Kind
 from raft.types import NO_INDEX, EntryID, Log, ServerID
 
-_MAX_FILES_NAMED = 3  # a report must fit into a message header
+_MAX_FILES_NAMED = 3  # a report must fit into a heartbeat
 
 
 def check_leader_history(
@@ -215,10 +216,10 @@ def describe_lost_writes(core: Core) -> Iterator[Finding]:
         f"Acknowledged writes are lost: a leader lacked entries that were committed on {own}, so a"
         " disk was probably rolled back."
     )
+    finding = partial(Finding, Kind.LOST_WRITES, servers=[own], cause=f"lost writes of {own}")
     if files:
         more = ", ..." if len(files) > _MAX_FILES_NAMED else ""
-        yield Finding(
-            Kind.LOST_WRITES,
+        yield finding(
             f"{lost} {own} saved them in {', '.join(files[:_MAX_FILES_NAMED])}{more}.",
             steps=[
                 "Repeat the writes that you need, and then move the file out of that folder (`raft"
@@ -226,17 +227,12 @@ def describe_lost_writes(core: Core) -> Iterator[Finding]:
                 "If it lacks some, they were only in a snapshot, as after a recovery: keep the"
                 " folder.",
             ],
-            servers=[own],
-            cause=f"lost writes of {own}",
         )
     if history.save_error:
-        yield Finding(
-            Kind.LOST_WRITES,
+        yield finding(
             f"{lost} {own} cannot save them: {history.save_error}. So it keeps them in its log,"
             " and accepts no entries from that leader.",
             steps=["Keep its data directory (`raft help backup`)."],
-            servers=[own],
-            cause=f"lost writes of {own}",
         )
     if rejected:
         reason = f"whose log conflicts with entries committed on {own}"
@@ -245,8 +241,7 @@ def describe_lost_writes(core: Core) -> Iterator[Finding]:
                 f"whose log lacks part of the recovered state of {own}. That part may or may not"
                 " include acknowledged writes"
             )
-        yield Finding(
-            Kind.LOST_WRITES,
+        yield finding(
             f"{own} does not follow {' or '.join(rejected)}, {reason}.",
             steps=[
                 f"Keep the data directory of {own}, which may hold the only copy of acknowledged"
@@ -254,8 +249,6 @@ def describe_lost_writes(core: Core) -> Iterator[Finding]:
                 f"Save its state with `raft backup lost-state.raft` on the host of {own}, and read"
                 ' "Lost writes" in `raft help backup`.',
             ],
-            servers=[own],
-            cause=f"lost writes of {own}",
         )
 
 

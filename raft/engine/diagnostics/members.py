@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 
 from raft.consensus.bootstrap import FIRST_INDEX
 from raft.consensus.state import PublishedState
@@ -160,21 +161,14 @@ def advise_on_peer(
 def election_problems(core: Services, now: PublishedState) -> Iterator[Finding]:
     """Yield findings that explain why no leader is known and this server has not been elected."""
     lost, own = core.elections.last_lost_round, core.local_id
-    yield Finding(
-        Kind.NO_LEADER, "No leader is known here, so no command works on this host.", servers=[own]
-    )
+    no_leader = partial(Finding, Kind.NO_LEADER, servers=[own])
+    yield no_leader("No leader is known here, so no command works on this host.")
     yield from _incomplete_log(core)
     if not now.configuration.has_vote(own):
         voters = ", ".join(server.id for server in now.configuration.voters())
-        yield Finding(
-            Kind.NO_LEADER,
-            f"{own} has no vote and cannot lead.",
-            steps=[f"Ask the voters: {voters}."],
-            servers=[own],
-        )
+        yield no_leader(f"{own} has no vote and cannot lead.", [f"Ask the voters: {voters}."])
     elif unheard := ", ".join(core.elections.unprobed_servers):
-        yield Finding(
-            Kind.NO_LEADER,
+        yield no_leader(
             f"{own} is the only voter, unless its data was rolled back. So it waits up to"
             f" {_CAMPAIGN_WINDOW * core.config.election_timeout:g} s after a start for {unheard}"
             " of MEMBERS.",
@@ -182,27 +176,21 @@ def election_problems(core: Services, now: PublishedState) -> Iterator[Finding]:
                 "Wait, start those servers, or remove them from MEMBERS. After a recovery, start"
                 " them only with empty folders."
             ],
-            servers=[own],
         )
     elif finding := core.first_election.describe(now.last_log):
         yield finding
     elif lost is not None:
         quorum, refusals = lost.voters // 2 + 1, lost.refusals.values()
         wiped = sum(each.cause == Cause.VOTER_LOST_DISK for each in refusals)
-        yield Finding(
-            Kind.NO_LEADER,
-            f"{own} got {lost.votes} of {lost.voters} votes, and needs {quorum}.",
-            servers=[],
-        )
+        summary = f"{own} got {lost.votes} of {lost.voters} votes, and needs {quorum}."
+        yield no_leader(summary, servers=[])
         for peer, (reason, cause, _) in lost.refusals.items():
             is_silent = peer in lost.unreachable
             error, steps = advise_on_peer(core, peer, reason, is_silent=is_silent)
             if cause == Cause.NOT_A_VOTER:
                 steps = [_REMOVED_ADVICE]
             servers = [peer] if is_silent or cause == Cause.VOTER_LOST_DISK else []
-            vote = Finding(
-                Kind.NO_LEADER, f"{peer} has not voted for {own}: {error}", steps, servers
-            )
+            vote = no_leader(f"{peer} has not voted for {own}: {error}", steps, servers=servers)
             yield replace(vote, steps=[f"For {peer}: {step}" for step in steps], text=str(vote))
         if leader := next((each.leader for each in refusals if each.leader), ""):
             yield _describe_unheard_leader(core, now, leader)
@@ -212,8 +200,7 @@ def election_problems(core: Services, now: PublishedState) -> Iterator[Finding]:
                 and s not in core.status.reached
                 for s in now.configuration.servers
             ):
-                yield Finding(
-                    Kind.NO_LEADER,
+                yield no_leader(
                     "`raft move` needs a leader.",
                     steps=[
                         "If a majority has moved, start it at the old addresses again, and move"

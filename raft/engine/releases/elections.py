@@ -4,15 +4,9 @@ It applies nothing, so it normally leaves the election to the others: it would o
 over. But every deployment has such servers, and their logs may keep the others from winning.
 """
 
-from raft.engine.releases.labels import SEALED
 from raft.engine.services import Services
 
 _STANDBY_WAIT_TIMEOUTS = 3  # election timeouts without a leader before a standby node campaigns
-
-
-def is_switching(core: Services) -> bool:
-    """Return True during a switch of releases, whose new leader may die before it is heard."""
-    return core.features.release.label == SEALED or bool(core.fsm.standby())
 
 
 def may_campaign(core: Services, leaderless_seconds: float) -> bool:
