@@ -83,6 +83,10 @@ def _running(name: str | None, voters: Reports) -> Reports:
     }
 
 
+def _blocked(summary: str, *steps: str) -> Finding:
+    return Finding(Kind.SWITCH_BLOCKED, summary, list(steps), servers=[])
+
+
 def _advise_on_names(voters: Reports) -> list[str]:
     """Return the step that finds out why derived names differ, if they do."""
     names = {each.name for each in voters.values() if is_derived_name(each.name)}
@@ -296,10 +300,8 @@ class Deployments:
         return has_vote and server_id not in self._peers.voters.excluded
 
     def _is_settled(self) -> bool:
-        return (
-            self._core.state.applied_index >= self._decided_at
-            and not self._core.fsm.restores.failure
-        )
+        core = self._core
+        return core.state.applied_index >= self._decided_at and not core.fsm.restores.failure
 
     def _is_ready(self, report: ReleaseReport) -> bool:
         return report.state == ReleaseState.SEALED and report.progress >= self._decided_at
@@ -410,12 +412,10 @@ class Deployments:
         later = self._ticked_at + self._stall_limit
         self._switch_at = min(self._switch_at, later) if lacks_only_silent else math.inf
         if lacking and self._ticked_at < self._switch_at:
-            return Finding(
-                Kind.SWITCH_BLOCKED,
+            return _blocked(
                 "Changed code could still change earlier writes, because the voters have never"
                 " all run a release.",
-                steps=[f"Start {', '.join(lacking)} with release {majority or own} too."],
-                servers=[],
+                f"Start {', '.join(lacking)} with release {majority or own} too.",
             )
         if majority in ("", own):
             self._dispatch(Apply(*make_release_entry(FENCE)))
@@ -467,16 +467,12 @@ class Deployments:
             return None
         name, until, reason, _ = self._release.failed_switch
         if name is not None and name in others.values() and self._ticked_at < until:
-            return Finding(
-                Kind.SWITCH_BLOCKED,
+            return _blocked(
                 f"The switch to {describe_release(name)} has failed, because {reason}. Release"
                 f" {own} goes on, and tries again in {format_duration(until - self._ticked_at)}.",
-                steps=[
-                    f"Keep it on {self._core.local_id}.",
-                    f"If its `snapshot` is broken, deploy the fix there with RAFT_RELEASE={own}."
-                    + " Set that on the other hosts too." * is_derived_name(own),
-                ],
-                servers=[],
+                f"Keep it on {self._core.local_id}.",
+                f"If its `snapshot` is broken, deploy the fix there with RAFT_RELEASE={own}."
+                + " Set that on the other hosts too." * is_derived_name(own),
             )
         # A name does not say whether its release is the next one or the previous one.
         verbs = {i: "stands by" if not voters[i].can_apply() else "is a guest" for i in others}
@@ -523,11 +519,7 @@ class Deployments:
     def _end_seal_if_due(self, voters: Reports) -> Finding | None:
         quorum = self._core.membership.latest.quorum()
         if self._release.is_stopping or sum(not i.is_stopping for i in voters.values()) < quorum:
-            return Finding(
-                Kind.SWITCH_BLOCKED,
-                "The release is sealed, because servers are stopping. Commands wait.",
-                servers=[],
-            )
+            return _blocked("The release is sealed, because servers are stopping. Commands wait.")
         name, sealed = self._majority_release(voters), self._sealed_release(voters)
         if name is None and not self._peers.have_voters_reported():
             return None
@@ -560,12 +552,12 @@ class Deployments:
         summary = "Commands wait until a majority has restored the state of the replay."
         failure = self._snapshot_failure()
         if not (failure or self._has_stalled(voters)):
-            return Finding(Kind.SWITCH_BLOCKED, summary, servers=[])
+            return _blocked(summary)
         step = "Run `raft doctor` on the other hosts."
         if failure:
             summary += f" Its snapshot has failed: {failure}."
             step = f"If `snapshot` is broken, deploy a fix with RAFT_RELEASE={sealed} on all hosts."
-        finding = Finding(Kind.SWITCH_BLOCKED, summary, steps=[step], servers=[])
+        finding = _blocked(summary, step)
         self._fail_held(LeadershipTransferInProgressError(str(finding)))
         return finding
 
@@ -604,10 +596,8 @@ class Deployments:
         step = f"for {waiting} to restore the state" if waiting else "for a new leader"
         if waiting and self._core.snapshotter.is_busy():
             step = f"for {self._core.local_id} to save the state"
-        return Finding(
-            Kind.SWITCH_BLOCKED,
-            f"Commands wait, because the switch to {describe_release(name)} waits {step}.",
-            servers=[],
+        return _blocked(
+            f"Commands wait, because the switch to {describe_release(name)} waits {step}."
         )
 
     def _await_majority(self, voters: Reports, sealed: str | None) -> Finding:
@@ -622,14 +612,10 @@ class Deployments:
                 verb = "cannot restore the state with" if has_failed else "runs"
                 servers.append(f"{server.id} {verb} {describe_release(report.name)}")
         way_back = f", or release {sealed} on one" if sealed else ""
-        finding = Finding(
-            Kind.SWITCH_BLOCKED,
+        finding = _blocked(
             f"Commands wait, because no release has a majority: {'; '.join(servers)}.",
-            steps=[
-                f"Deploy one release on {members.quorum()} voters{way_back}.",
-                *_advise_on_names(voters),
-            ],
-            servers=[],
+            f"Deploy one release on {members.quorum()} voters{way_back}.",
+            *_advise_on_names(voters),
         )
         if self._has_stalled(voters):
             self._fail_held(LeadershipTransferInProgressError(str(finding)))
