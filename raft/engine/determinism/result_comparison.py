@@ -142,16 +142,15 @@ class ResultComparison:
                 ",".join(sorted(states)),
             )
 
-    def _servers_with_own_code(self, *, only_voters: bool = True) -> set[ServerID]:
-        """Return the servers that respond, and that apply commands with the leader's code."""
+    def _servers_with_own_code(self) -> set[ServerID]:
+        """Return the voters that respond, and that apply commands with the leader's code."""
         core, down = self._core, {peer.id for peer in self._core.peers() if peer.failures}
         version = advertised_versions(core.report.program).own
         own = core.release_report().name, ReleaseState.ACTIVE, version
         found = set()
         for server_id, said in ({core.local_id: core.report} | core.peer_reports()).items():
-            report = said.release
-            is_alike = (report.name, report.state, advertised_versions(said.program).own) == own
-            if is_alike and (not only_voters or core.membership.latest.has_vote(server_id)):
+            theirs = said.release.name, said.release.state, advertised_versions(said.program).own
+            if theirs == own and core.membership.latest.has_vote(server_id):
                 found.add(server_id)
         return found - down
 

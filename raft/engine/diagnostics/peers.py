@@ -26,8 +26,8 @@ _KINDS_OF_REFUSALS: dict[type[BaseException] | None, Kind] = {
 }
 
 
-def peer_problems(core: Services, common: Finding | None) -> Iterator[Finding]:
-    """Yield the leader's findings about its peers, but not their copies of its own `common` one."""
+def peer_problems(core: Services) -> Iterator[Finding]:
+    """Yield the leader's findings about its peers, but not their copies of its failed migration."""
     peers, reports = describe_peers(core), PeerReports(core)
     silent = 0
     for peer in peers:
@@ -60,9 +60,10 @@ def peer_problems(core: Services, common: Finding | None) -> Iterator[Finding]:
             )
     yield from duplicate_ids(core, peers)
     has_staging = any(peer.suffrage is ServerSuffrage.STAGING for peer in peers)
-    if (silent or has_staging) and _has_bare_quorum(peers, silent):
+    voters = 1 + sum(peer.suffrage is ServerSuffrage.VOTER for peer in peers)
+    if (silent or has_staging) and voters - silent == voters // 2 + 1:
         yield Finding(Kind.NO_SPARE, "If one more server fails, no command works.", servers=[])
-    yield from _relayed_problems(core, reports, common)
+    yield from _relayed_problems(core, reports)
     yield from _broken_links(reports)
     yield from _wrong_clocks(reports)
     yield from slow_hosts(core, reports)
@@ -80,11 +81,6 @@ def peer_problems(core: Services, common: Finding | None) -> Iterator[Finding]:
             steps=["Find the command that is not deterministic.", *REPAIR_ADVICE],
             servers=list(odd),
         )
-
-
-def _has_bare_quorum(peers: list[Peer], silent: int) -> bool:
-    voters = 1 + sum(peer.suffrage is ServerSuffrage.VOTER for peer in peers)
-    return voters - silent == voters // 2 + 1
 
 
 def _describe_failing_peer(core: Services, peer: Peer, reports: PeerReports) -> Finding:
@@ -113,11 +109,10 @@ def join_findings(findings: Iterable[Finding]) -> str:
     return "  ".join(" ".join(str(each).split()) for each in findings)
 
 
-def _relayed_problems(
-    core: Services, reports: PeerReports, common: Finding | None
-) -> Iterator[Finding]:
+def _relayed_problems(core: Services, reports: PeerReports) -> Iterator[Finding]:
     """Yield what the peers report: their own findings, or a feature that they lack."""
     absent = {peer.id for peer in reports.peers if peer.failures}
+    common = None if core.features.sql is None else core.features.sql.failure
     for peer, report in core.peer_reports().items():
         status = reports.statuses.get(peer)
         found = () if status is None else status.findings

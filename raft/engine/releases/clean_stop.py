@@ -72,7 +72,8 @@ def ask_to_stop(core: Services, began: float) -> None:
             answered_at = runtime.monotonic()
         except RaftError, OSError:
             is_at_end = core.state.applied_index >= core.state.published().last_log.index
-            if core.storage_error is not None or not (release.record or _has_label(core)):
+            has_had_release = release.record or release.label or core.fsm.standby()
+            if core.storage_error is not None or not has_had_release:
                 return  # this server can save nothing, or has never run under a release
             if release.label == SEALED and is_at_end and not may_be_sender:
                 return
@@ -88,10 +89,6 @@ def ask_to_stop(core: Services, began: float) -> None:
             " release=%s",
             release.own,
         )
-
-
-def _has_label(core: Services) -> bool:
-    return bool(core.features.release.label or core.fsm.standby())
 
 
 def time_spent_on_apply(core: Services, began: float) -> float:

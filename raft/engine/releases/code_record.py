@@ -10,7 +10,7 @@ from typing import NamedTuple
 from raft.consensus.state import read_value
 from raft.errors import InvalidConfigError
 from raft.interfaces import StableStore
-from raft.status.machine_status import Code, WithStatus
+from raft.status.machine_status import WithStatus
 
 _KEY = b"MachineCode"
 _PARTS_KEY = b"CodeParts"  # `CodeName.parts` by release, ending with the last
@@ -39,14 +39,13 @@ class CodeRecord(NamedTuple):
 
     def after(self, machine: object, release: str) -> CodeRecord:
         """Return the record once `machine` has started under the name `release`."""
-        code = _describe(machine)
         others = [each for each in self.migrations.items() if each[0] != release]
-        migrations = dict([*others, (release, code.migrations)][-_KEPT_RELEASES:])
+        migrations = dict([*others, (release, _migrations(machine))][-_KEPT_RELEASES:])
         return CodeRecord(migrations=migrations)
 
     def new_migrations(self, machine: object, release: str) -> list[str]:
         """Return the migrations that `release` did not have here, or without one the last code."""
-        own = _describe(machine).migrations
+        own = _migrations(machine)
         *_, last = self.migrations.values()
         known = self.migrations.get(release, own) if release else last
         return [name for name in own if name not in known]
@@ -90,5 +89,5 @@ def describe_changes(stable: StableStore, parts: Mapping[str, str]) -> dict[str,
     return changes
 
 
-def _describe(machine: object) -> Code:
-    return machine._raft_describe_code() if isinstance(machine, WithStatus) else Code([], b"")
+def _migrations(machine: object) -> list[str]:
+    return machine._raft_describe_code().migrations if isinstance(machine, WithStatus) else []
