@@ -396,7 +396,7 @@ class Core(NodeContext):
         if (restored := self.pending_restore.meta) and upto >= restored.index:
             self.restored_at = self.runtime.wall_time_ns() / 1e9
             self.state.record_event(f"a restore has replaced the state, at entry {restored.index}")
-            self.pending_restore.on_commit(upto)
+            self.pending_restore.settle(restored)
         self.fsm.commit(upto, applies, wake=wake)
 
     def known_committed_index(self) -> int:

@@ -84,10 +84,10 @@ def _receive_relay(core: Services, role: Role, rpc: RPC, request: RelayRequest) 
 
 
 def _answer_stop(core: Services, role: Role, request: StopRequest) -> StopResponse:
-    sender, report, is_granted = request.header.id, request.release, False
+    sender, is_granted = request.header.id, False
     if isinstance(role, Leader) and core.membership.latest.server(sender) is not None:
         is_delayed = role.hooks.results.delays_stop(sender)
-        is_granted = role.hooks.deployments.may_stop(sender, report) and not is_delayed
+        is_granted = role.hooks.deployments.may_stop(sender, request.release) and not is_delayed
     return StopResponse(core.header, core.state.term, is_granted=is_granted)
 
 

@@ -28,13 +28,11 @@ class PendingRestore:
         self._logger = logger
         self.meta: SnapshotMeta | None = None
 
-    def on_commit(self, upto: int) -> None:
-        """Make the pending restore permanent if the commit index `upto` has reached it."""
-        meta = self.meta
-        if meta is not None and upto >= meta.index:
-            self.meta = None
-            self._run_on_disk_thread(lambda: self._snapshots.settle(meta.id))
-            self._logger.info("restored snapshot is committed id=%s index=%d", meta.id, meta.index)
+    def settle(self, meta: SnapshotMeta) -> None:
+        """Make the pending restore permanent, because the commit index has reached it."""
+        self.meta = None
+        self._run_on_disk_thread(lambda: self._snapshots.settle(meta.id))
+        self._logger.info("restored snapshot is committed id=%s index=%d", meta.id, meta.index)
 
     def replace(self, meta: SnapshotMeta) -> None:
         """Switch to a leader's snapshot, and remove the uncommitted snapshot that it replaces."""

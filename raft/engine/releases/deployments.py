@@ -285,11 +285,10 @@ class Deployments:
 
     def _reports(self, *, only_voters: bool = True) -> Reports:
         said = self._peers.reachable_reports(only_voters=only_voters)
-        reports = {i: each.release for i, each in said.items()}
         own = self._core.release_report()
         if self._ticked_at < self._leaving_until:
             own = own._replace(is_stopping=True)
-        return reports | {self._core.local_id: own}
+        return {i: each.release for i, each in said.items()} | {self._core.local_id: own}
 
     def _voters(self) -> Reports:
         """Return the reports of the voters that respond, and that have not lost their data."""
