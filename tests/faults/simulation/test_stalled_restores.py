@@ -189,16 +189,15 @@ def test_a_restore_outlasts_stalls_that_begin_once_its_snapshot_is_committed(wor
     def story():
         leader, *others = world.elect()
         pending = leader.node._core.pending_restore
-        on_commit = pending.on_commit
+        settle = pending.settle
 
-        def stall_followers(index):
-            if pending.meta is not None and index == pending.meta.index:
-                for host in others:
-                    host.process.pause()
-                    world.scheduler.call_later(3, host.process.resume)
-            on_commit(index)
+        def stall_followers(meta):
+            for host in others:
+                host.process.pause()
+                world.scheduler.call_later(3, host.process.resume)
+            settle(meta)
 
-        pending.on_commit, began = stall_followers, world.scheduler.now
+        pending.settle, began = stall_followers, world.scheduler.now
         assert world.restore(leader) is None
         assert world.scheduler.now > began + 3
 
