@@ -155,6 +155,7 @@ def test_an_authority_is_replaced_under_load(cluster, tmp_path, monkeypatch):
     cluster.assert_no_request_failed()
 
 
+@pytest.mark.full
 def test_the_secret_is_changed_under_load(cluster, tmp_path, monkeypatch):
     def restart_with(listed):
         for host in cluster.hosts:

@@ -284,7 +284,7 @@ def lose_all_and_restore_a_backup(site):
 
 @both_frameworks
 @pytest.mark.timeout(600)
-@pytest.mark.full(keep=1)
+@pytest.mark.full
 def test_embedded_nodes_and_python_calls_lose_no_write(framework):
     with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
         site = Site(Path(folder), framework, cleanup)

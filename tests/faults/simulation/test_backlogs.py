@@ -55,6 +55,7 @@ def run(seed, story):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.full(keep=1)
 def test_a_new_leader_with_a_backlog_hands_over(seed):
     def story(world, n1, n2, n3):
         n2.call(transfer_to(n3), 5)
@@ -97,6 +98,7 @@ def test_a_new_leader_names_its_backlog_as_the_obstacle():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.full(keep=1)
 def test_the_last_host_of_a_release_applies_its_backlog_before_it_stops(seed):
     def story(world, n1, n2, n3):
         leave_only_the_lagging_host(world, n1, n2, n3)
@@ -108,6 +110,7 @@ def test_the_last_host_of_a_release_applies_its_backlog_before_it_stops(seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("program", [NEW, OLD], ids=["deployment", "restart"])
+@pytest.mark.full(keep=2)
 def test_the_last_current_host_seals_and_does_not_wait_for_the_lagging_one(seed, program):
     def story(world, n1, n2, n3):
         world.deploy(n1)
@@ -120,6 +123,7 @@ def test_the_last_current_host_seals_and_does_not_wait_for_the_lagging_one(seed,
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.full(keep=1)
 def test_the_lagging_host_reopens_its_release_if_the_sealing_one_stays_away(seed):
     def story(world, n1, n2, n3):
         world.deploy(n1)

@@ -29,6 +29,7 @@ def switch_with(seed, slow_down):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.full(keep=3)
 def test_a_switch_waits_one_election_timeout_for_a_slow_restore(seed):
     pause, leaders = switch_with(seed, lambda host: setattr(host.fsm, "delay", 8.0))
 

@@ -35,6 +35,7 @@ def run_with_only(fault, seed, times=3):
         )  # `make faults NAME=bugs` prints only the first line
 
 
+@pytest.mark.full
 def test_a_watch_that_is_cut_off_raises_and_then_resumes():
     assert occurs(lambda seed: run_with_only("cut_off_for_long", seed, 1)["watch_timeouts"], 1, 10)
 
@@ -67,6 +68,7 @@ def test_a_restore_does_not_overtake_a_queued_query(monkeypatch, seed):
     assert run_with_only("restore_in_vain", seed)["restore_in_vain"]
 
 
+@pytest.mark.full
 def test_a_watch_does_not_fall_back_with_a_failed_restore():
     fault = "fall_back_to_older_snapshot"
 
