@@ -1,5 +1,7 @@
 """Test that an old cluster keeps no more than a young one."""
 
+import pytest
+
 from benchmarks.fleet.simulated import Fleet, Total
 from raft.sessions import ExactlyOnce
 from tests.faults.simulation.aging import AgingCluster
@@ -22,6 +24,8 @@ def grown(young, old, slack):
     return {key: (young[key], count) for key, count in old.items() if count > young[key] + slack}
 
 
+@pytest.mark.full
+@pytest.mark.timeout(900)
 def test_nothing_grows_with_ten_times_as_many_events(tmp_path, monkeypatch):
     def story(cluster):
         cluster.age(EVENTS)
