@@ -12,6 +12,7 @@ from raft.engine.diagnostics.stats import describe_peers
 from raft.engine.services import Services
 from raft.errors import ClusterMismatchError, WrongServerError
 from raft.status.findings import Finding, Kind
+from raft.status.release_state import ReleaseState
 from raft.types import Peer, ServerSuffrage, sanitize_for_log
 from raft.util.durations import format_duration
 from raft.util.network_errors import EXPIRED_ADVICE, RemoteConflictError, RemoteStorageError, advise
@@ -75,10 +76,13 @@ def peer_problems(core: Services) -> Iterator[Finding]:
         # common than all others.
         is_split = len(odd) + len(silent_ones) == len(peers) + 1
         what = "s of {} differ" if is_split else " of {} differs from that of the others"
+        # An outvoted server reports its own repair, which is only a restart.
+        outvoted = {i for i, r in core.peer_releases().items() if r.state == ReleaseState.OUTVOTED}
+        repair = () if outvoted.issuperset(odd) else REPAIR_ADVICE
         yield Finding(
             Kind.DIVERGED,
             f"The state{what.format(' and '.join(odd))}, as last compared.",
-            steps=["Find the command that is not deterministic.", *REPAIR_ADVICE],
+            steps=["Find the command that is not deterministic.", *repair],
             servers=list(odd),
         )
 

@@ -118,6 +118,10 @@ def test_a_server_is_outvoted_if_the_periodic_comparison_finds_another_digest(le
         world.hosts[leader].call(lambda node: node.compare_replicas(5), 10)
         world.cluster.wait_for(lambda: world.standing_by() == {"n3"}, 10, "a verdict")
         world.assert_served()
+        world.scheduler.sleep(3)
+        (advice,) = (" ".join(each.node.explain()) for each in world.hosts if each.is_leader())
+        assert "restart n3 before any other host" in advice
+        assert "raft backup" not in advice
 
     world.scheduler.run(run)
 
