@@ -70,8 +70,8 @@ class Callers:
         self._emit(FailedCommandObservation(log.index, log.term, error, is_answered))
         if not is_answered and self._throttle.allow():
             self._logger.warning(
-                "command raised an exception (it may be half applied, unless the machine undoes it)"
-                " index=%d error=%s at=%s not_logged_before=%d",
+                "command raised an exception (a dataclass or SQLiteFSM undoes it, but other"
+                " machines may keep half of it) index=%d error=%s at=%s not_logged_before=%d",
                 log.index,
                 safe_repr(error),
                 error_location(error),
