@@ -53,6 +53,7 @@ class NodeHooks:
 
     def on_leader_commit(self, index: int) -> None:
         self._core.startup_replay.observe(index)
+        self._core.standby_check.on_leader_commit(index)
 
     def on_new_incarnation(self, incarnation: str) -> None:
         client = self._core.leader_client

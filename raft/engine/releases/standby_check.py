@@ -70,6 +70,11 @@ class StandbyCheck:
         fraction = _POLL_FRACTION if is_voter else _NONVOTER_POLL_FRACTION
         return fraction * self._config.heartbeat_timeout
 
+    def on_leader_commit(self, index: int) -> None:
+        """Go by the commit index that replication brings, if the transport cannot ask for one."""
+        if index and not self._leader.supports_forwarding():
+            self._track_snapshots(index)
+
     def _warn_if_overdue(self, report: ReleaseReport) -> None:
         if report.state != ReleaseState.STANDBY:
             self._warn_at = None

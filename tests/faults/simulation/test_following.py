@@ -1,7 +1,10 @@
 """A host with other code never shows an outdated object as current, and can replace any host."""
 
+from types import NoneType
+
 import pytest
 
+from raft.engine.forwarding import leader_client
 from raft.engine.releases import object_readers
 from raft.errors import AnswerLostError, NotAppliedError
 from tests.faults.simulation.counters import Counters
@@ -25,7 +28,12 @@ def read_barrier(host):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_standby_host_is_ready_only_once_its_object_has_the_writes(seed):
+@pytest.mark.parametrize("can_forward", [True, False])
+def test_a_standby_host_is_ready_only_once_its_object_has_the_writes(
+    seed, can_forward, monkeypatch
+):
+    if not can_forward:
+        monkeypatch.setattr(leader_client, "WithForwarding", NoneType)
     world = Counters(seed, has_query=False)
 
     def run():
