@@ -85,8 +85,8 @@ def ask_to_stop(core: Services, began: float) -> None:
             return
     if core.release_report().state == ReleaseState.ACTIVE:
         core.logger.warning(
-            "stopping without a leader's consent, so start this host with the same code if the"
-            " cluster asks for it release=%s",
+            "stopping without a leader's consent, so keep this release's code, which may have to"
+            " run once more release=%s",
             release.own,
         )
 
