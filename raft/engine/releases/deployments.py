@@ -61,6 +61,8 @@ from raft.types import Peer, ServerID
 from raft.util.durations import format_duration
 
 _POLL_INTERVAL = 0.02  # seconds between ticks while commands wait
+# Each tick slows a switch's snapshot and restore, so the interval grows to this share of its time.
+_POLL_SHARE = 0.04
 # After an election, they wait only until the no-op is applied, which usually takes milliseconds.
 _NEW_LEADER_POLL_INTERVAL, _NEW_LEADER_SECONDS = 0.002, 0.1
 _RETRY_FACTOR = 4  # a failed switch is tried again after this multiple of the stall limit
@@ -112,7 +114,8 @@ class Deployments:
         self._decided_at = core.raft_log.last_index() + 1  # the no-op, or the latest own entry
         self._is_new_cluster = self._decided_at == _FIRST_START_INDEX
         self._label: str | None = None  # at the end of the log; unknown until the no-op is applied
-        self._elected_at = self._ticked_at = self._progress_at = core.runtime.monotonic()
+        self._ticked_at = self._progress_at = core.runtime.monotonic()
+        self._label_at = self._ticked_at  # the election, or this leader's latest change of `_label`
         self._progress: set[object] = set()
         self._snapshot_asked_at = -math.inf
         self._refreshes = Refreshes(core)
@@ -170,8 +173,11 @@ class Deployments:
         """Return when `on_tick` is due, apart from the leader's usual ticks."""
         if not self._release.is_used or not self.delays_commands():
             return math.inf
-        is_new = self._label is None and self._ticked_at < self._elected_at + _NEW_LEADER_SECONDS
-        return self._ticked_at + (_NEW_LEADER_POLL_INTERVAL if is_new else _POLL_INTERVAL)
+        waited = self._ticked_at - self._label_at
+        if self._label is None and waited < _NEW_LEADER_SECONDS:
+            return self._ticked_at + _NEW_LEADER_POLL_INTERVAL
+        is_switching = self._label == SEALED
+        return self._ticked_at + max(_POLL_INTERVAL, _POLL_SHARE * waited if is_switching else 0.0)
 
     def label_for_restore(self) -> str | None:
         """Return the label for a user's snapshot, or None while no release is open."""
@@ -674,6 +680,7 @@ class Deployments:
         text = f"{SEALED} {own}{suffix}" if label == SEALED else label
         entry = Apply(*make_release_entry(ENTRY_PREFIX + text.encode()))
         self._label, self._decided_at = label, self._dispatch(entry)
+        self._label_at = core.runtime.monotonic()
         self._progress.clear()
         if self._effect_log is not None:  # the entry itself causes no snapshot
             self._snapshot_asked_at = -math.inf

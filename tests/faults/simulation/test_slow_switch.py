@@ -2,6 +2,7 @@
 
 import pytest
 
+from raft.engine.releases.deployments import Deployments
 from raft.engine.releases.labels import SEALED
 from tests.faults.simulation.switch import SEEDS, Switch
 
@@ -44,3 +45,23 @@ def test_leadership_does_not_go_back_while_a_slow_host_stores_the_new_term(seed)
     assert leaders[-1:] == ["n2"]
     assert "n3" not in leaders
     assert pause < 3.0
+
+
+def test_a_long_snapshot_is_polled_less_often_and_still_noticed_soon(monkeypatch):
+    switch, ticks, on_tick = Switch(0), [], Deployments.on_tick
+
+    def story():
+        switch.begin()
+        new, _, old = switch.hosts
+        snapshot = old.fsm.snapshot
+        old.fsm.snapshot = lambda: switch.scheduler.sleep(6.0) or snapshot()
+        switch.cluster.wait_for(
+            lambda: old.node._core.features.release.label == SEALED, 5, "a seal"
+        )
+        monkeypatch.setattr(Deployments, "on_tick", lambda self: ticks.append(1) or on_tick(self))
+        began = switch.scheduler.now
+        switch.write(new)
+        assert 6.0 <= switch.scheduler.now - began < 6.5
+        assert len(ticks) < 150
+
+    switch.scheduler.run(story)
