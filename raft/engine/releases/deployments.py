@@ -62,7 +62,7 @@ from raft.util.durations import format_duration
 
 _POLL_INTERVAL = 0.02  # seconds between ticks while commands wait
 # Each tick slows a switch's snapshot and restore, so the interval grows to this share of its time.
-_POLL_SHARE = 0.04
+_POLL_SHARE, _MAX_POLL_INTERVAL = 0.04, 0.08
 # After an election, they wait only until the no-op is applied, which usually takes milliseconds.
 _NEW_LEADER_POLL_INTERVAL, _NEW_LEADER_SECONDS = 0.002, 0.1
 _RETRY_FACTOR = 4  # a failed switch is tried again after this multiple of the stall limit
@@ -176,8 +176,8 @@ class Deployments:
         waited = self._ticked_at - self._label_at
         if self._label is None and waited < _NEW_LEADER_SECONDS:
             return self._ticked_at + _NEW_LEADER_POLL_INTERVAL
-        is_switching = self._label == SEALED
-        return self._ticked_at + max(_POLL_INTERVAL, _POLL_SHARE * waited if is_switching else 0.0)
+        grown = min(_POLL_SHARE * waited, _MAX_POLL_INTERVAL) if self._label == SEALED else 0.0
+        return self._ticked_at + max(_POLL_INTERVAL, grown)
 
     def label_for_restore(self) -> str | None:
         """Return the label for a user's snapshot, or None while no release is open."""

@@ -62,6 +62,6 @@ def test_a_long_snapshot_is_polled_less_often_and_still_noticed_soon(monkeypatch
         began = switch.scheduler.now
         switch.write(new)
         assert 6.0 <= switch.scheduler.now - began < 6.5
-        assert len(ticks) < 150
+        assert len(ticks) < 200  # at the shortest interval, there would be over 300
 
     switch.scheduler.run(story)
