@@ -180,6 +180,7 @@ class EncryptedStream(SocketStream):
         with self._tls_lock:
             self._incoming.write(raw)
             try:
+                # With a buffer, `read` returns a count, but its stub declares bytes.
                 count: int = self._tls.read(size, buffer)  # type: ignore[assignment]
             except ssl.SSLWantReadError:
                 self._may_have_buffered = False

@@ -30,7 +30,7 @@ THREE, FIVE = servers("n1", "n2", "n3"), servers("n1", "n2", "n3", "n4", "n5")
 
 
 class Host(NamedTuple):
-    """What a server says about itself."""
+    """The header and the report that a server sends."""
 
     header: RPCHeader
     report: ServerReport
