@@ -212,7 +212,7 @@ def election_problems(core: Services, now: PublishedState) -> Iterator[Finding]:
                 Kind.NO_MAJORITY,
                 "Too few voters are available to elect a leader.",
                 steps=[
-                    "Start those that are down.",
+                    *(["Start those that are down."] if lost.unreachable else []),
                     "If a majority has permanently lost its disks or its addresses, stop this"
                     " service and run `raft recover`, which lists the options.",
                 ],
