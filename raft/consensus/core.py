@@ -437,9 +437,11 @@ class Core(NodeContext):
         """Return a `NotLeaderError` that names the current leader, if one is known."""
         address, server_id = self.state.leader
         problem, advice = self.hooks.explain_refusal(refused)
-        if problem:
+        if not problem:
+            return NotLeaderError(leader_id=server_id, leader_address=address, advice=advice)
+        if server_id == self.local_id:
             return NotLeaderError(problem)
-        return NotLeaderError(leader_id=server_id, leader_address=address, advice=advice)
+        return NotLeaderError(problem, server_id, address)  # admin requests can still go there
 
     def reject_not_leader(self, message: Message) -> None:
         """Fail a client request with `NotLeaderError`. Other kinds of message are ignored."""

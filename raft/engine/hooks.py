@@ -136,7 +136,7 @@ class NodeHooks:
         return bool(self._core.fsm.standby())
 
     def explain_refusal(self, refused: LogType | None) -> tuple[str, str]:
-        """Return why no leader could serve a request either, and advice for the type of entry."""
+        """Return why no leader could serve a command either, and advice for the type of entry."""
         can_forward = self._core.leader_client.supports_forwarding()
         advice = _FOLLOWER_ADVICE.get(refused, "") if can_forward and refused is not None else ""
         return self._core.describe_missing_release(), advice

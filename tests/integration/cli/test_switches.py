@@ -263,3 +263,14 @@ def test_a_recovery_warns_of_a_changed_result(hosts, caplog):
     output = hosts.succeed("n1", "raft recover --yes")
 
     assert "another result in the recovery" in output + caplog.text
+
+
+def test_commands_on_a_follower_reach_the_leader_while_all_hosts_stand_by(hosts):
+    hosts.check_out("a")
+    hosts.form()
+    hosts.crash(*hosts.members)
+    hosts.check_out("b")
+    hosts.start(*hosts.members)
+
+    for name in hosts.members:
+        hosts.read(name, "The cluster takes no writes, because its leader cannot", "raft status")
