@@ -8,6 +8,7 @@ import random
 from functools import partial, wraps
 from inspect import signature
 from itertools import repeat
+from statistics import median
 
 import pytest
 
@@ -169,12 +170,17 @@ def pools_beside_leader(slowness, world):
     return [world.pool(place, 16, repeat(0.001), TIMEOUT, seconds=4.0) for place in FOLLOWERS]
 
 
+@pytest.mark.timeout(120)
 def test_a_leader_that_is_ten_times_slower_does_not_slow_the_other_hosts():
-    usual, slowed = (run_program(partial(pools_beside_leader, i), Setup()) for i in (1.0, 10.0))
+    """In a few schedules one pool gets a fifth more than the other, however fast the leader is."""
 
-    for before, after in zip(usual, slowed, strict=True):
+    def successes_of_hosts(slowness):
+        runs = [run_program(partial(pools_beside_leader, slowness), Setup(), i) for i in range(3)]
+        return [median(map(Group.successes, pools)) for pools in zip(*runs, strict=True)]
+
+    for before, after in zip(successes_of_hosts(1.0), successes_of_hosts(10.0), strict=True):
         print(f"usual leader: {before}\nslow leader:  {after}")
-        assert after.successes() >= 0.9 * before.successes()
+        assert after >= 0.9 * before
 
 
 # ---- programs that must fail no call: the ways to use `apply` ----
