@@ -21,6 +21,7 @@ from raft import (
     validate_config,
 )
 from raft.backup import take_and_open_snapshot
+from raft.engine.releases import object_readers
 from raft.engine.releases.labels import LABEL_PREFIX
 from raft.errors import RemoteError
 from raft.futures import Future
@@ -38,6 +39,12 @@ from tests.integration.cluster.helpers import (
 from tests.integration.cluster.releases import Journal, Site, findings, running, state_of, unwrapped
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _standby_hosts_only_relay(monkeypatch):
+    """As under `raft serve`, with either clock. `test_following.py` has the other kind."""
+    monkeypatch.setattr(object_readers, "shares_process", lambda _: False)
 
 
 def in_background(work):
