@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import batched
 from unittest.mock import Mock
 
 import pytest
@@ -182,9 +183,10 @@ def work(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("repeats", [0, 0.1], ids=["muted at once", "usual"])
-def test_random_commands_leave_no_change_after_an_exception(repeats, work, monkeypatch):
+@pytest.mark.parametrize("seeds", list(batched(range(amount(8, full=200)), 50, strict=False)))
+def test_random_commands_leave_no_change_after_an_exception(seeds, repeats, work, monkeypatch):
     monkeypatch.setattr(monitor, "_REPEATS_PER_BYTE", repeats)
-    raised = sum(check_machine(seed)["raised"] for seed in range(amount(8, full=200)))
+    raised = sum(check_machine(seed)["raised"] for seed in seeds)
 
     assert 0.1 < work.count("restore") / raised < 0.9  # the others were proved to need no undo
 
