@@ -174,6 +174,15 @@ def test_once_the_log_reaches_as_far_it_speaks_for_itself():
         assert answers(without_leader(same), (5, 2)) == [(True, "")]
 
 
+def test_the_floor_stays_while_the_log_lacks_committed_entries_of_the_leaders_own_term():
+    node = ScriptedNode(configuration=servers())
+    told(node, (5, 60), 60)
+
+    assert told(node, (0, 0), 60, entries(1, terms=[4, 5])).success
+
+    assert answers(without_leader(node), (5, 2), (5, 60)) == [REFUSED, (True, "")]
+
+
 def test_nothing_is_acknowledged_if_the_disk_fails_when_that_is_forgotten():
     node = ScriptedNode(configuration=servers())
     told(node, (9, 60), 60)

@@ -276,6 +276,21 @@ def test_disk_recovery_loads_hard_state_stored_by_a_failed_write():
     assert (node.core.hard_state, node.core.state.term) == (HardState(5, "n2", "n2:1"), 5)
 
 
+def test_disk_recovery_does_not_take_an_uncommitted_configuration_for_committed():
+    changed = servers("n1", "n2", "n3", "n4")
+    node = node_with(1)
+    node.ask(append(1, (2, 1), [configuration_entry(3, 1, changed)], commit=2))
+    node.store.before_write = failing
+    with pytest.raises(StorageFailedError):
+        node.core.save_hard_state(HardState(5))
+    node.store.before_write = lambda _: None
+
+    assert recover_disk(node.core)
+
+    members = node.core.membership
+    assert (members.committed, members.latest) == (node.configuration, changed)
+
+
 def test_a_vote_record_that_fell_back_halts():
     """A disk that lost a durable vote must not vote again."""
     node = node_with(1, hard_state=HardState(5, "n2", "n2:1"))

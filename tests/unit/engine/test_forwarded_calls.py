@@ -5,7 +5,9 @@ import pytest
 from raft.errors import (
     EnqueueTimeoutError,
     ResultTimeoutError,
+    SessionForgottenError,
 )
+from raft.sessions import Refused
 from tests.unit.engine.forwarding import TERM, ForwardedCallsHarness
 
 
@@ -76,3 +78,17 @@ def test_a_command_returns_to_its_client_only_if_another_node_cannot_repeat_it(
     assert (type(call.future.error(0)) if call.future.done() else None) is error
     assert call.claim() == host.calls.is_pending(call) == (error is None)
     assert other.claim()
+
+
+@pytest.mark.parametrize("is_clients_session", [False, True])
+def test_a_command_of_an_expired_session_is_resent_only_if_the_node_owns_the_session(
+    host, is_clients_session
+):
+    call = host.sent
+    call.is_numbered, call.notify_session_expiry = True, is_clients_session
+
+    host.calls.complete(call, 8, Refused("expired", is_session_unknown=True))
+
+    assert (bool(host.again), call.future.done()) == (not is_clients_session, is_clients_session)
+    if is_clients_session:
+        assert isinstance(call.future.error(0), SessionForgottenError)

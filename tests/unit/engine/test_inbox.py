@@ -1,5 +1,7 @@
 """Test the main thread's inbox, including the priority order of its messages."""
 
+from collections import deque
+
 import pytest
 
 from raft.consensus.backpressure import ByteBudget
@@ -272,6 +274,21 @@ def test_closing_wakes_the_main_thread_and_whoever_waits_for_room(runtime, inbox
 
     assert seen == ["refused"]
     assert inbox.take(None) is None
+
+
+def test_a_request_that_is_queued_just_after_the_shutdown_drained_the_inbox_fails(runtime, inbox):
+    class InterruptedQueue(deque):
+        def append(self, message):
+            inbox.close()  # as another thread may, after `submit` has found the inbox open
+            inbox.drain()
+            super().append(message)
+
+    inbox._clients = InterruptedQueue()
+
+    late = submit(runtime, inbox, command())
+
+    assert late.future.done()
+    assert isinstance(late.future.error(0), ShutdownNotAppliedError)
 
 
 def test_draining_hands_out_everything_once(runtime, inbox):

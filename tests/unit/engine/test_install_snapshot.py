@@ -113,6 +113,20 @@ def test_a_catch_up_snapshot_that_arrives_after_a_compaction_keeps_the_log(make,
     assert (node.core.raft_log.last_index(), node.fsm.restores) == (7, 0)
 
 
+@pytest.mark.parametrize(("index", "is_installed"), [(2, False), (3, True)])
+def test_a_server_that_cannot_apply_an_entry_installs_a_snapshot_that_covers_it(
+    make, index, is_installed
+):
+    """The log has the snapshot's entries, so the snapshot would otherwise only be acknowledged."""
+    node = make(1, 1, 1)
+    commit(node, 4)
+    node.core.fsm.missed_abort = lambda: 3
+
+    assert send(node, install(1, index, 1)).response.success
+
+    assert bool(node.snapshots.list()) == is_installed
+
+
 def test_a_snapshot_replaces_state_and_log(make):
     """ETC-60, ETC-67, Figure 5.3: the sender is the leader, and passes the cluster id check."""
     node = make()

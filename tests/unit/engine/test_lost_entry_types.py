@@ -6,7 +6,13 @@ import pytest
 
 from raft.encoding.shared_format import VERSION_ENTRY_DATA
 from raft.messages import AppendEntriesRequest
-from raft.sessions import ExactlyOnce, Operation, encode_open_session, join_extensions
+from raft.sessions import (
+    ExactlyOnce,
+    Operation,
+    SessionReplay,
+    encode_open_session,
+    join_extensions,
+)
 from raft.snapshots import FileSnapshotStore
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, entries, header, servers
@@ -90,6 +96,17 @@ def test_a_session_that_neither_the_log_nor_the_snapshot_shows_is_not_guessed(tm
     lines = lose(tmp_path, 7, snapshot_at=14, log_from=5)
 
     assert {i: lines[i]["type"] for i in types_from(7)} == types_from(7) | {12: "unknown"}
+
+
+@pytest.mark.parametrize(("corrupt", "kind"), [(1, "refused"), (2, "unknown"), (3, "refused")])
+def test_the_fate_of_a_command_is_unknown_if_the_entry_that_opened_its_session_is_corrupt(
+    corrupt, kind
+):
+    replay = SessionReplay(None)
+
+    replay.skip(corrupt)
+
+    assert replay.type_of(Log(4, 1, data=b"pay 1", extensions=in_session(2, 1))) == kind
 
 
 def test_a_line_has_the_operation_id_of_its_command(tmp_path):

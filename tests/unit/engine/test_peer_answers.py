@@ -97,3 +97,13 @@ def test_a_query_that_has_timed_out_at_one_peer_is_not_passed_to_the_next(node):
         answers._ask(peer, due_at)
 
     assert len(asked) == 1
+
+
+@pytest.mark.parametrize(("has_run", "first"), [(True, "n2"), (False, "n3")])
+def test_a_query_of_unknown_cost_goes_to_a_follower_before_the_leader(node, has_run, first):
+    if has_run:
+        node.core.fsm.workload.record_query(b"count", 0.001)
+
+    node.core.peer_answers.add_query(b"count", Future(REMOTE))
+
+    assert node.core.peer_answers._peers()[0].id == first

@@ -1,4 +1,4 @@
-"""Test that a follower is not ready while its log is far behind, and only then."""
+"""Test that a follower is not ready, and holds calls, only while its log is far behind."""
 
 import pytest
 
@@ -49,3 +49,23 @@ def test_a_follower_that_trails_a_busy_leader_is_ready_until_it_falls_behind():
     send(node, 0, 5000)
     node.runtime.advance(1)
     assert not is_ready(node.core)
+
+
+def test_a_server_that_has_caught_up_after_its_start_does_not_hold_calls():
+    node = ScriptedNode()
+    send(node, 1, 3)
+    assert node.core.startup_replay.holds_calls()
+
+    send(node, 1, 3)
+
+    assert not node.core.startup_replay.holds_calls()
+
+
+def test_a_server_that_stays_behind_after_its_start_holds_calls_only_for_a_few_seconds():
+    node = ScriptedNode()
+    send(node, 1, 1000)
+    assert node.core.startup_replay.holds_calls()
+
+    node.runtime.advance(3)
+
+    assert not node.core.startup_replay.holds_calls()

@@ -1,5 +1,7 @@
 """Test the role lock, which lets other threads handle a message while the main thread is idle."""
 
+from dataclasses import replace
+
 import pytest
 
 from raft.consensus.candidate import Candidate
@@ -39,6 +41,21 @@ def test_entries_are_stored_and_answered_by_the_thread_that_brings_them(node):
 
     assert writers == [task.greenlet]
     assert (asked.response.success, asked.response.last_log) == (True, 3)
+
+
+def test_entries_that_an_inline_request_commits_are_applied_after_its_response(node):
+    node.start(Follower)
+    asked, deferred = Asked(replace(new_entries(1), leader_commit=2)), []
+    asked.rpc.is_awaited, asked.rpc.defer = True, deferred.append
+    node.runtime.spawn("conn", lambda: node.core.inbox.deliver(asked.rpc))
+    node.runtime.run()
+    assert asked.response.success
+
+    for function in deferred:
+        function()
+    node.runtime.run()
+
+    assert node.fsm.commands() == [b"2/1"]
 
 
 def test_an_inline_handler_responds_only_after_its_write(node):

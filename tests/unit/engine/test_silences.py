@@ -11,6 +11,7 @@ from raft.consensus.state import HardState
 from raft.errors import PeerUnreachableError
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import ScriptedNode
+from tests.unit.roles.fixtures import LeaderHarness
 
 
 @pytest.mark.parametrize(("seconds", "taken_over"), [(1.0, 38.0), (5.0, 0.0)])
@@ -42,3 +43,18 @@ def test_a_new_leader_reports_an_inherited_silence_only_once_its_own_call_has_fa
         call.answer(PeerUnreachableError("connection refused"))
     node.runtime.run()
     assert silence() == 38.0
+
+
+def test_a_member_is_silent_only_from_a_failed_heartbeat_until_its_next_response():
+    leader = LeaderHarness(storing=["n2", "n3"])
+    leader.runtime.advance(0.1)
+    silences = leader.core.silences
+    assert silences.silent_members() == 0
+
+    leader.beating.remove("n3")
+    leader.runtime.advance(0.5)
+    assert silences.seconds("n2") == 0.0 < silences.seconds("n3")
+
+    leader.beating.add("n3")
+    leader.runtime.advance(0.3)
+    assert silences.silent_members() == 0

@@ -174,6 +174,13 @@ def test_a_node_asks_for_receipts_only_while_calls_wait(node):
     assert node.leader.polls == polls
 
 
+def test_a_node_does_not_ask_for_receipts_right_after_a_response(node):
+    for _ in range(5):
+        node.call()
+
+    assert node.leader.polls == 0
+
+
 def test_the_next_request_acknowledges_a_receipt(node):
     node.call()
     node.receive(TICKET, INDEX)

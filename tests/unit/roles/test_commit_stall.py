@@ -189,3 +189,12 @@ def test_time_in_which_the_process_did_not_run_does_not_count():
     watch.core.runtime.now += 100.0
 
     assert watch.advance(0.5 * STALL) is None
+
+
+@pytest.mark.parametrize(("responsive", "steps_down"), [(set(), False), ({"n2"}, True)])
+def test_a_user_restore_excuses_a_stall_only_while_no_majority_responds(responsive, steps_down):
+    watch = Watch()
+    watch.responsive_voters = lambda: responsive
+    watch.watch = CommitStallDetector(watch.core, watch.commitment, watch, lambda: True)
+
+    assert isinstance(watch.advance(1.1 * STALL), LeadershipLostError) == steps_down

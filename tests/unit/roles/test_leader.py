@@ -105,6 +105,29 @@ def test_nonvoters_do_not_make_a_majority():
     assert not future.done()
 
 
+def test_many_nonvoters_get_a_new_entry_with_the_next_batch():
+    nonvoters = ["n2", "n3", "n4", "n5"]
+    timeouts = {"heartbeat_timeout": 2.0, "election_timeout": 2.0}  # no periodic request helps
+    harness = LeaderHarness(servers("n1", nonvoters=nonvoters), storing=nonvoters, **timeouts)
+    harness.runtime.advance(0.5)
+
+    index = harness.node.apply(b"x").index()
+    harness.runtime.advance(0.11)
+
+    assert all((index, TERM) in harness.sent_to(each) for each in nonvoters)
+
+
+def test_a_leader_keeps_no_extra_entries_for_an_unreachable_peer():
+    harness = LeaderHarness(storing=["n2", "n3"])
+    harness.storing.remove("n3")
+    harness.node.apply(b"x")
+    assert sorted(harness.core.peer_indexes()) == [NOOP, NOOP + 1]
+
+    harness.refuse_connections("n3")
+
+    assert harness.core.peer_indexes() == [NOOP + 1]
+
+
 def test_a_barrier_returns_none_once_all_earlier_entries_are_applied():
     """Covers REP-05 of tests/scenarios.md."""
     harness = LeaderHarness(storing=["n2"])

@@ -172,6 +172,19 @@ def test_a_leader_readmits_a_wiped_voter_only_once_that_asks():
     assert led.counts()
 
 
+def test_a_readmission_waits_until_the_previous_membership_change_is_committed():
+    led = Wiped()
+    led.storing = {"n3"}
+    led.change(ChangeKind.ADD_NONVOTER, "n4", "n4:1")
+    members, led.asks = led.core.membership, True
+
+    assert not led.counts()
+    assert members.latest == servers("n1", "n2", "n3", nonvoters=["n4"])
+
+    led.store("n2")
+    assert led.counts()
+
+
 def test_a_voter_that_returns_with_its_old_disk_counts_without_a_readmission():
     led = Wiped()
     led.incarnations["n3"] = "old"

@@ -62,6 +62,12 @@ def test_a_slow_disk_counts_in_the_choice_of_a_successor():
     assert slowness_rank(peer, report_of(QUICK)) == 0 < slowness_rank(peer, report_of(SLOW_DISK))
 
 
+def test_a_long_round_trip_counts_in_the_choice_of_a_successor():
+    near, far = (Peer("n2", "n2:1", ServerSuffrage.VOTER, round_trip=each) for each in (0.001, 0.2))
+
+    assert slowness_rank(near, report_of(QUICK)) < slowness_rank(far, report_of(QUICK))
+
+
 def ready():
     """A leader whose two followers have the whole log."""
     return LeaderHarness(storing=["n2", "n3"], election_timeout=0.2, heartbeat_timeout=0.2)
