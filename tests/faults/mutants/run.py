@@ -10,6 +10,7 @@ Exit status: 0 if enough mutants are killed, 1 if too few are, 2 if the tests fa
 
 import argparse
 import hashlib
+import os
 import re
 import subprocess
 import sys
@@ -25,6 +26,7 @@ from tests.patching import AT_ONCE, ROOT, Workshop, WrongCheckError, try_all
 FOLDERS = ("raft/consensus", "raft/engine")
 FILES = ("raft/encoding/entries.py", "raft/sessions.py")
 TESTS = (
+    "tests/unit/code_name",
     "tests/unit/engine",
     "tests/unit/roles",
     "tests/unit/paper",
@@ -103,6 +105,8 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=200, help="how many (200)")
     parser.add_argument("--jobs", type=int, default=AT_ONCE, help=f"processes ({AT_ONCE})")
     options = parser.parse_args()
+    # Each survivor runs every test that reaches it, so the full tier's amounts would cost minutes.
+    os.environ.pop("RAFT_TEST_FULL", None)
     begun = time.monotonic()
     mutants = drawn(options.seed, options.count, *options.only)
     shares = [mutants[first :: options.jobs] for first in range(min(options.jobs, len(mutants)))]
