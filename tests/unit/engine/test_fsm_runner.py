@@ -142,6 +142,19 @@ def test_an_apply_exception_fails_the_future_but_not_the_node():
     assert (node.core.state.applied_index, node.crashes) == (2, [])
 
 
+def test_exceptions_that_no_caller_receives_are_logged_once_in_ten_seconds(caplog):
+    node = node_with(4, RecordingFSM(lambda log: 1 / 0))
+
+    commit(node, 4)
+    node.runtime.advance(11)
+    commit(node, 5)
+
+    first, second = (each for each in caplog.messages if "command raised an exception" in each)
+    assert "index=2 " in first
+    assert "index=5 " in second
+    assert second.endswith("not_logged_before=2")
+
+
 def test_the_main_thread_never_waits_for_a_slow_fsm():
     node = node_with(3)
     door = node.runtime.event()

@@ -7,7 +7,7 @@ from raft.engine.diagnostics.gauges import Gauges
 from raft.engine.diagnostics.stats import collect_stats
 from raft.metrics import InmemSink
 from raft.testing.script import ScriptedNode, entries
-from raft.types import Log, Peer, RaftState, ServerSuffrage
+from raft.types import EMPTY_CONFIGURATION, Log, Peer, RaftState, ServerSuffrage
 from tests.unit.fake_leadership import FakeLeadership
 
 
@@ -178,3 +178,10 @@ def test_a_stalled_store_does_not_freeze_the_verdict():
     harness.runtime.advance(20)
 
     assert (harness.gauges()["raft.ready"], harness.gauges()["raft.faults"]) == (0, 1)
+
+
+def test_the_stats_of_a_server_without_a_cluster_are_all_strings():
+    stats = collect_stats(ScriptedNode(EMPTY_CONFIGURATION).core)
+
+    assert stats["cluster_id"] == ""
+    assert {type(each) for each in stats.values()} == {str}

@@ -51,6 +51,13 @@ def test_a_command_that_failed_on_the_node_may_fail_in_the_recovery(tmp_path, ca
     assert "count=1" in caplog.text
 
 
+def test_a_recovery_names_the_first_exception_of_the_commands_that_raise(tmp_path, caplog):
+    server = SoleServer(tmp_path)
+    server.run(b"a", b"b", fsm=RaisingLate())
+    server.recover(RaisingLate())
+    assert "count=2 first=ValueError(1) at " in caplog.text
+
+
 def test_a_recovery_names_the_first_command_with_another_result(server, caplog):
     server.recover(Reworded())
     assert "variables index=3" in caplog.text

@@ -5,6 +5,7 @@ import pytest
 from raft.engine.releases.kept_states import KeptStates
 from raft.engine.releases.labels import RELEASE_KEY, OtherReleaseError, UnreadableStateError
 from raft.errors import FSMFailedError, StoreError
+from raft.interfaces import VersionedFSM
 from raft.testing.script import configuration_entry, servers
 from raft.types import Log
 from tests.unit.sole_server import Machine, OnDisk, SoleServer, raiser
@@ -120,6 +121,22 @@ def test_the_first_release_is_not_rehearsed():
     server.stop()
     server.run(release="first")
     assert server.fsm.restores == 1
+
+
+def test_a_release_that_lacks_a_version_of_the_snapshot_is_refused_with_that_reason():
+    class Versioned(Machine, VersionedFSM):
+        version = 2
+
+        def use_version(self, version): ...
+
+    server = SoleServer()
+    node = server.start(Versioned(), release="old")
+    node.apply(b"a").result(1)
+    node.snapshot().result(1)
+    server.stop_without_sealing()
+
+    with pytest.raises(UnreadableStateError, match="version 2 of the state machine"):
+        server.start(release="new")
 
 
 def test_sealed_state_on_disk_is_restored_once_and_not_rehearsed():

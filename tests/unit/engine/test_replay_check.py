@@ -34,11 +34,11 @@ class Orders:
         raise NotImplementedError
 
 
-def run_until_crash(fsm, path, batches):
+def run_until_crash(fsm, path, batches, *, is_development=False):
     """Apply and acknowledge the batches of indexes, and return the finding."""
     logger, snapshots = logging.getLogger("raft"), InmemSnapshotStore()
     record, hasher = ResultRecord(path, "disk", logger), StateHasher(fsm, snapshots)
-    replay = ReplayCheck("n1", record, hasher, logger, keep_copy=str, is_development=False)
+    replay = ReplayCheck("n1", record, hasher, logger, keep_copy=str, is_development=is_development)
     checks = ResultChecks("n1", record, hasher, replay, lambda: None, lambda index, mark: False)
     callers = SimpleNamespace(find_awaited=lambda logs: [True] * len(logs))
     machine = Applier(fsm, snapshots, None, checks=checks, callers=callers)
@@ -58,6 +58,20 @@ def test_a_new_command_does_not_count_as_a_change_by_the_replay(tmp_path, caplog
 
     assert run_until_crash(fsm, path, batches) == ""
     assert "has changed results, but not the state" in caplog.text
+
+
+@pytest.mark.parametrize("is_development", [False, True])
+def test_a_changed_replay_is_a_finding_except_on_a_development_node(tmp_path, is_development):
+    class Edited(Orders):
+        def apply(self, log):
+            return not super().apply(log)
+
+    path = tmp_path / "raft.results"
+    run_until_crash(Orders(), path, [[1, 2]])
+
+    finding = run_until_crash(Edited(), path, [[1, 2]], is_development=is_development)
+
+    assert ("entry 1 has another result" in finding) != is_development
 
 
 def replay_random_history(seed):
