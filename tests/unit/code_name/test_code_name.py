@@ -482,6 +482,13 @@ def test_a_view_may_be_edited_after_the_import(tmp_path, monkeypatch):
     assert code == name_of(tmp_path, {"kv.py": machine()})
 
 
+def test_an_unchanged_constant_does_not_count_as_edited_after_the_import(tmp_path, monkeypatch):
+    files = {"kv.py": "A = 1" + machine("A")}
+    monkeypatch.setattr(loaded_code, "_IMPORTED_AT", 0)
+
+    assert name_of(tmp_path, files).unseen == ()
+
+
 # ---- cost ----
 
 

@@ -335,6 +335,15 @@ EFFECTIVE = {
         "kv.py": "from util import fill\nT = {}\nfor step in [fill]: step(T)" + machine("T"),
         "util.py": "def fill(table): table['a'] = <1|2>",
     },
+    "a table that is changed through a list": {
+        "kv.py": "T = {}\ndef main():\n tables = []\n tables.append(T)\n tables[0]['a'] = <1|2>"
+        + machine("T")
+    },
+    "an argument of a method that changes a table": {
+        "kv.py": "T = {}" + machine("T") + "import plugin",
+        "plugin.py": "from util import Setup\nsetup = Setup()\nsetup.fill(<1|2>)",
+        "util.py": "from kv import T\nclass Setup:\n def fill(self, a): T['a'] = a",
+    },
     "an argument of the constructor": {"kv.py": STORE + "A = <1|2>\ndef main(): return Store(A)"},
     "the default of an option": {
         "kv.py": STORE + "def main():\n import argparse\n parser = argparse.ArgumentParser()\n"
