@@ -435,6 +435,8 @@ class Slice:
         scope = reader.scope
         if isinstance(reader.node, ast.arguments) and scope.parent is not None:
             scope = scope.parent
+        if reader.source is not None and scope.is_class:  # no name leads to an attribute's import
+            self._use_all(scope, self._resolve_in(*reader.source, True, set()))
         called = set[DottedName]()
         for each in ast.walk(node):
             self._follow_text(scope, each)

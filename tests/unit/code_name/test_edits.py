@@ -286,6 +286,18 @@ EFFECTIVE = {
         "kv.py": "def f():\n from rules import price\n return price" + machine("f()")
     }
     | RULES,
+    "an import in a class": {
+        "kv.py": "class Fees:\n from rules import price" + machine("Fees.price()")
+    }
+    | RULES,
+    "an import in the machine's class": {
+        "kv.py": machine("self.rules.price()").replace("rate = 1", "import rules")
+    }
+    | RULES,
+    "a constant that a class computes from its import": {
+        "kv.py": "class Fees:\n import rules as r\n A = r.price()" + machine("Fees.A")
+    }
+    | RULES,
     "a lazy import": {"kv.py": "lazy import rules" + machine("rules.price()")} | RULES,
     "a module as a whole": {"kv.py": "import rules" + machine("getattr(rules, log)")} | RULES,
     "a package as a whole": {
