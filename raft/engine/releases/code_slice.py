@@ -312,6 +312,9 @@ class Slice:
             scope = self._open(module)
             if name and not module.is_compiled:
                 yield from self._resolve(scope, name, opens, seen)
+                may_be_computed = "__getattr__" in scope.binders and name[0] not in scope.binders
+                if opens and may_be_computed and not self.project.find(f"{module_name}.{name[0]}"):
+                    yield (scope, "__getattr__"), name
             else:
                 yield (scope, _WHOLE), ()
         if name and module.folders:

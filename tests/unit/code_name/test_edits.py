@@ -222,6 +222,11 @@ HARMLESS = {
         "settings.py": "LIMIT = 1\ntry: from local import *\nexcept ImportError: pass",
         "<local|none>.py": "ALLOWED_HOSTS = ['<a|b>']",
     },
+    "a package's __getattr__, beside the module that is used": {
+        "kv.py": "from shop import rules" + machine("rules.A"),
+        "shop/__init__.py": "def __getattr__(name): raise AttributeError(<1|2>)",
+        "shop/rules.py": "A = 1",
+    },
     "a module that only a view imports": {
         "kv.py": STORE + "def view(): import reports",
         "reports.py": "from kv import Store\nTITLE = <1|2>",
@@ -296,6 +301,11 @@ EFFECTIVE = {
     | RULES,
     "a constant that a class computes from its import": {
         "kv.py": "class Fees:\n import rules as r\n A = r.price()" + machine("Fees.A")
+    }
+    | RULES,
+    "a module's __getattr__": {
+        "kv.py": "from api import price" + machine("price()"),
+        "api.py": "def __getattr__(name):\n import rules\n return getattr(rules, name)",
     }
     | RULES,
     "a lazy import": {"kv.py": "lazy import rules" + machine("rules.price()")} | RULES,
