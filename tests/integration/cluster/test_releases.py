@@ -22,7 +22,7 @@ from raft import (
 )
 from raft.backup import take_and_open_snapshot
 from raft.engine.releases import object_readers
-from raft.engine.releases.labels import LABEL_PREFIX
+from raft.engine.releases.labels import LABEL_PREFIX, SEALED
 from raft.errors import RemoteError
 from raft.futures import Future
 from raft.messages import RelayRequest, RPCHeader
@@ -76,10 +76,10 @@ def test_the_cluster_switches_at_the_second_of_three_hosts():
         assert n1.node.stats().items() >= {"release": "b", "release_state": "standby"}.items()
         assert leader.node.stats()["releases"] == "n1 b standby; n2 a active; n3 a active"
 
-        site.roll_out("b", [n2])
+        site.deploy(n2, "b")
 
-        site.await_states("active", "active", "standby")
-        assert site.write(n3) == "b"
+        site.await_states("active", "active", "standby")  # even before the first command of b
+        assert [site.write(n2), site.write(n3)] == ["b", "b"]
 
 
 def test_the_first_host_can_be_rolled_back():
@@ -341,7 +341,9 @@ def test_the_named_release_hands_the_state_over_even_if_it_is_stopped_at_once():
         send = transport.timeout_now  # delayed, so that the host asks a leader that stands by
         transport.timeout_now = lambda *args: time.sleep(0.8 * HEARTBEAT) or send(*args)
         site.deploy(host, "a")
+        release = host.node._core.features.release
         site.deploy(host, "b")
+        assert release.label == SEALED  # or b could follow only if the stop's snapshot is complete
         assert site.write() == "b"
 
 
