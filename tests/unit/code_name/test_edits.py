@@ -11,7 +11,7 @@ from tests.unit.code_name.projects import installed, machine, name_of
 
 STORE = machine()
 SHARING = (
-    "import logging, threading\nTABLE, LIMIT = {'a': 1}, 5\nlog = logging.getLogger()\n"
+    "import logging, threading\nTABLE, LIMIT = {'a': 1}, 5\nlog = logging.getLogger('kv')\n"
     + machine("TABLE['a'], LIMIT, log.info(''), threading.Lock()")
 )
 # A port of hraftd: the store owns its node, and the service owns the store.
