@@ -158,6 +158,9 @@ class SlowTrials(FaultGroup):
         self._heal()
         with no_periodic_snapshots(cluster):
             if leader := self._setup.wait_until_stable(_CALM_SECONDS):
+                # The threshold does not suspend the first snapshot of a release on disk.
+                voters = self._targets.voters(leader)
+                self._setup.wait_until(lambda: not any(map(_lacks_base, voters)))
                 with slow_hosts(cluster):
                     self._restore(leader)
         return leader is not None
@@ -174,6 +177,10 @@ class SlowTrials(FaultGroup):
         for server in voters:
             has_backup = partial(_has_mark, server, mark)
             cluster.wait_for(has_backup, SLOW_TIMEOUT, f"a slow restore on {server}")
+
+
+def _lacks_base(server: SimServer) -> bool:
+    return server.node._core.fsm.lacks_base()
 
 
 def _has_mark(server: SimServer, mark: bytes) -> bool:
