@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
+from raft.engine.fsm.restores import MAX_STALL_TIMEOUTS
+from raft.engine.releases.deployments import _RETRY_FACTOR
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.machine import Program
 from raft.testing.simulation.runtime import SimulationError
@@ -13,6 +15,7 @@ from tests.faults.simulation.campaign.fault_limits import (
 )
 from tests.faults.simulation.campaign.operations import Operations
 from tests.faults.simulation.campaign.releases import ReleaseTrials
+from tests.faults.simulation.campaign.scenario import TIMEOUT
 from tests.faults.simulation.combined.slow_hosts import (
     SLOW_TIMEOUT,
     no_periodic_snapshots,
@@ -22,6 +25,13 @@ from tests.faults.simulation.combined.slow_hosts import (
 _MAX_STEP_SECONDS = 1.0  # between two steps of the operator, and between two random faults
 # A host may restore a snapshot that was on its way before the seal, and one more after an election.
 _MAX_RESTORES_PER_SWITCH = 3
+_STALL_LIMIT = MAX_STALL_TIMEOUTS * TIMEOUT
+
+
+def _start_seconds(server: SimServer) -> float:
+    """Return how long a server is silent after its start, if it rehearses new code."""
+    durations = server.durations
+    return durations.start + 3 * durations.restore + 2 * durations.snapshot
 
 
 class Deployments(ReleaseTrials):
@@ -141,7 +151,10 @@ class Deployments(ReleaseTrials):
                     raise SimulationError(f"a slow switch repeats: {count} restores on {server}")
             return all(each.node._core.release_report().state == "active" for each in upgraded)
 
-        self._cluster.wait_for(has_switched, SLOW_TIMEOUT, "a slow switch")
+        # A start that outlasts the stall limit makes the leader give up, and try again later.
+        is_retried = any(_start_seconds(each) > _STALL_LIMIT for each in upgraded)
+        timeout = SLOW_TIMEOUT + _RETRY_FACTOR * _STALL_LIMIT * is_retried
+        self._cluster.wait_for(has_switched, timeout, "a slow switch")
 
     def roll_out_on_new_disks(self) -> None:
         """Replace each host along with its disk, and wait only until it is ready."""
